@@ -52,7 +52,7 @@ fn stops_and_can_be_skipped(kafka: &Kafka, poison: &Message, word: &str) {
         skipping.metric("walpost_messages_failed_total", "") == Some(1.0)
             && skipping.metric("walpost_messages_skipped_total", "").is_some_and(|count| count >= 1.0)
     });
-    assert!(skipping.log().contains(POISON_ID), "a skipped row is logged");
+    skipping.wait_log(POISON_ID, seconds(10));
     scene.wait_slot_follows(seconds(20));
     skipping.stop();
     kafka.verify(&workload, &expected).assert_at_least_once();

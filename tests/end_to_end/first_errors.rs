@@ -14,7 +14,8 @@ fn assert_says(command: WalpostCommand, words: &[&str]) -> Walpost {
         all_said(&said)
     });
     assert!(!relay.readyz().0, "ready: {said}");
-    assert!(all_said(&relay.log()), "the log does not say what the probe says: {said}");
+    // A thread of its own writes the log, so the probe may answer first.
+    wait_for(seconds(10), &format!("the log to say what the probe says: {said}"), || all_said(&relay.log()));
     assert!(relay.get("/livez").is_ok_and(|(code, _)| code == 200), "alive, whatever the two ends do");
     relay
 }

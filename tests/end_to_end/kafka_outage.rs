@@ -71,7 +71,7 @@ fn a_topic_that_is_deleted_and_made_again_goes_on() {
     }
     relay.wait_published(400, seconds(90));
     assert_eq!(postgres.walsender(&scene.name), walsender, "a Kafka fault touched the Postgres session");
-    assert!(relay.log().contains("has lost records"), "what the topic held before is gone, and nobody is told");
+    relay.wait_log("has lost records", seconds(10));
     relay.stop();
     kafka.verify(&workload, &expected).assert_exactly_once();
 }

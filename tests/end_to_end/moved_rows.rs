@@ -50,7 +50,7 @@ fn a_row_that_its_mark_moves_to_another_partition_is_published_once() {
     insert(&scene, 1..=3);
     relay.wait_published(3, seconds(40));
     relay.wait_log("the publication leaves published_at out", seconds(40));
-    assert!(relay.log().contains("moves a row of public.outbox_messages"), "{}", relay.log_tail());
+    relay.wait_log("moves a row of public.outbox_messages", seconds(10));
     scene.walpost("setup").succeeds(seconds(30));
     insert(&scene, 4..=4);
     wait_for(seconds(60), "the marks", || sql.number("select count(*) from outbox_done") == 4);

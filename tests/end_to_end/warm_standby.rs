@@ -99,7 +99,7 @@ fn a_relay_is_no_synchronous_standby() {
     println!("200 rows took {:?}", began.elapsed());
     kafka.wait_arrived(&workload, &expected, seconds(40));
     scene.wait_slot_follows(seconds(20));
-    assert!(relay.log().contains("synchronous_standby_names = '*'"), "{}", relay.log_tail());
+    relay.wait_log("synchronous_standby_names = '*'", seconds(10));
 
     // Without the standby a commit waits, though Kafka has its row.
     standby.stop(Stop::Fast, seconds(30));
