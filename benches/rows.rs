@@ -6,15 +6,15 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use walpost::ack::AckTracker;
 use walpost::config::Config;
-use walpost::lsn::Lsn;
-use walpost::outbox::Mapping;
-use walpost::router::{Router, Token};
-use walpost::source::decoder::Decoder;
-use walpost::source::pgoutput::encode::{self, Cell};
-use walpost::source::protocol::{Frame, MESSAGE_BYTES_MAX, take_message};
-use walpost::source::{Column, Relation, Row, SourceEvent};
+use walpost::message::outbox::Mapping;
+use walpost::message::router::{Router, Token};
+use walpost::pgoutput::decoder::Decoder;
+use walpost::pgoutput::parser::encode::{self, Cell};
+use walpost::pgoutput::{Column, Relation, Row, SourceEvent};
+use walpost::postgres::replication::protocol::{Frame, MESSAGE_BYTES_MAX, take_message};
+use walpost::relay::ack::AckTracker;
+use walpost::units::Lsn;
 
 /// That of the binary.
 #[global_allocator]

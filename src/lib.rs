@@ -1,48 +1,42 @@
 //! walpost relays a transactional outbox from Postgres to Kafka by reading the write-ahead log.
 //!
-//! The modules, in the order in which a row passes them:
-//!
 //! ```text
-//!  source   connection → frames → pgoutput → rows         (I/O in connection and stream, the rest pure)
-//!  outbox   a row of the table → OutboxMessage            (pure)
-//!  router   OutboxMessage → Record: topic, key, headers   (pure)
-//!  sink     Record → Kafka; what comes back is a Delivery
-//!  ack      deliveries → the watermark, without holes     (pure)
-//!  relay    the loop that joins them, and the only place that sees both ends
+//!  postgres::replication → pgoutput → message → kafka        `relay` joins them and owns the loop
+//!          ▲                                      │
+//!          └───────── checkpoint (store) ◀────────┘ delivery reports
 //! ```
 //!
-//! Around them: `config` and `cli` (what the user asked for), `postgres` (SQL connections, the slot, the checkpoint
-//! record), `names` (names in SQL), `telemetry` (logs, metrics, health) and `commands` (one file per command).
+//! A module imports only those that are declared before it. `docs/architecture.md` says what each holds.
 
-/// Whether the relay has the named [`planted::Bug`]: never, but in the simulation.
+/// Whether the relay has the named [`injected_bug::Bug`]: never, but in the simulation.
 #[cfg(feature = "simulation")]
-macro_rules! planted {
+macro_rules! injected_bug {
     ($bug:ident) => {
-        $crate::planted::is_planted($crate::planted::Bug::$bug)
+        $crate::injected_bug::is_injected($crate::injected_bug::Bug::$bug)
     };
 }
 #[cfg(not(feature = "simulation"))]
-macro_rules! planted {
+macro_rules! injected_bug {
     ($bug:ident) => {
         false
     };
 }
 
 #[cfg(feature = "simulation")]
-pub mod planted;
-pub mod error_text;
-pub mod lsn;
+pub mod injected_bug;
+pub mod diagnosis;
+pub mod units;
+#[macro_use]
+pub mod sql;
 pub mod names;
-pub mod plural;
 pub mod config;
-pub mod cli;
-pub mod source;
-pub mod outbox;
-pub mod router;
-pub mod sink;
-pub mod ack;
-pub mod parking;
-pub mod relay;
+pub mod pgoutput;
+pub mod message;
 pub mod postgres;
-pub mod telemetry;
+pub mod catalog;
+pub mod store;
+pub mod table;
+pub mod kafka;
+pub mod status;
+pub mod relay;
 pub mod commands;

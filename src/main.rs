@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use walpost::cli::{
+use walpost::commands;
+use walpost::commands::bench::{BenchError, BenchOptions};
+use walpost::commands::cli::{
     BackfillArgs, BenchArgs, Cli, Command, ParkedCommand, PruneArgs, RecoverArgs, ReplayArgs, SetupArgs, TailArgs,
     WhichParked, exit,
 };
-use walpost::commands;
-use walpost::commands::bench::{BenchError, BenchOptions};
 use walpost::commands::demo::DemoError;
 use walpost::commands::doctor::DoctorOptions;
 use walpost::commands::hand_back::HandBackError;
@@ -22,11 +22,11 @@ use walpost::commands::tail::{TailError, TailOptions};
 use walpost::commands::teardown::{TeardownError, TeardownOptions};
 use walpost::commands::top::TopError;
 use walpost::config::{Config, Environment, Loaded, LogFormat};
-use walpost::error_text::ErrorText as _;
-use walpost::postgres::replay::Choice;
+use walpost::diagnosis::ErrorText as _;
 use walpost::relay::RunOptions;
 use walpost::relay::shutdown::leave;
-use walpost::telemetry::logging;
+use walpost::status::logging;
+use walpost::table::replay::Choice;
 
 /// Of Rust and C alike: librdkafka allocates for each record on the loop's thread and frees on its own, which makes the
 /// system's allocator a fifth of the relay's CPU.
@@ -95,9 +95,9 @@ fn exit_on_panic() {
 }
 
 /// Standard output for a command that changes something: whoever stopped reading must not stop it half way.
-struct Heedless(io::Stdout);
+struct IgnoreBrokenPipe(io::Stdout);
 
-impl io::Write for Heedless {
+impl io::Write for IgnoreBrokenPipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.0.write(bytes) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
@@ -182,7 +182,7 @@ async fn run(cli: &Cli, environment: &Environment) -> io::Result<u8> {
                 install,
                 row_filter: None,
             };
-            end(commands::setup::run(&config, &options, &mut Heedless(out)).await, SetupError::exit_code)
+            end(commands::setup::run(&config, &options, &mut IgnoreBrokenPipe(out)).await, SetupError::exit_code)
         }
         Command::Doctor(args) => {
             let options = DoctorOptions { json: args.json };
@@ -232,7 +232,10 @@ async fn run(cli: &Cli, environment: &Environment) -> io::Result<u8> {
             let mut answers = io::BufReader::new(io::stdin());
             let ask = io::stdin().is_terminal().then_some(&mut answers as &mut (dyn io::BufRead + Send));
             let options = TeardownOptions { yes: args.yes, handed_back: false };
-            end(commands::teardown::run(&config, options, ask, &mut Heedless(out)).await, TeardownError::exit_code)
+            end(
+                commands::teardown::run(&config, options, ask, &mut IgnoreBrokenPipe(out)).await,
+                TeardownError::exit_code,
+            )
         }
         Command::Replay(args) => {
             let ReplayArgs { all, in_table, to, rate, after, dry_run, yes, json, .. } = args.clone();
@@ -251,7 +254,7 @@ async fn run(cli: &Cli, environment: &Environment) -> io::Result<u8> {
             };
             let mut answers = io::BufReader::new(io::stdin());
             let ask = io::stdin().is_terminal().then_some(&mut answers as &mut (dyn io::BufRead + Send));
-            end(commands::replay::run(config, options, ask, &mut Heedless(out)).await, ReplayError::exit_code)
+            end(commands::replay::run(config, options, ask, &mut IgnoreBrokenPipe(out)).await, ReplayError::exit_code)
         }
         Command::Prune(args) => {
             let PruneArgs { older_than, in_table, include_earlier, pause, dry_run, yes, json } = args.clone();
@@ -263,7 +266,7 @@ async fn run(cli: &Cli, environment: &Environment) -> io::Result<u8> {
         Command::HandBack(args) => {
             let mut answers = io::BufReader::new(io::stdin());
             let ask = io::stdin().is_terminal().then_some(&mut answers as &mut (dyn io::BufRead + Send));
-            let handed = commands::hand_back::run(&config, args.yes, ask, &mut Heedless(out)).await;
+            let handed = commands::hand_back::run(&config, args.yes, ask, &mut IgnoreBrokenPipe(out)).await;
             end(handed, HandBackError::exit_code)
         }
         Command::Bench(args) => {
@@ -271,7 +274,7 @@ async fn run(cli: &Cli, environment: &Environment) -> io::Result<u8> {
                 args.clone();
             let options =
                 BenchOptions { rows, rows_per_commit, payload_bytes, keys, rate, seconds, writers, partitions, json };
-            end(commands::bench::run(&config, options, &mut Heedless(out)).await, BenchError::exit_code)
+            end(commands::bench::run(&config, options, &mut IgnoreBrokenPipe(out)).await, BenchError::exit_code)
         }
         Command::Demo(_) => end(commands::demo::run().await, DemoError::exit_code),
         Command::Version(_) | Command::Completions(_) | Command::Man(_) | Command::Config(_) => Ok(exit::DONE),
@@ -299,7 +302,7 @@ async fn prune(
     }
     for config in tables {
         let ask = ask.as_mut().map(|ask| &mut **ask as &mut (dyn io::BufRead + Send));
-        let pruned = commands::prune::run(config, options, ask, &mut Heedless(io::stdout())).await;
+        let pruned = commands::prune::run(config, options, ask, &mut IgnoreBrokenPipe(io::stdout())).await;
         let code = end(pruned, PruneError::exit_code)?;
         if code != exit::DONE {
             return Ok(code);
@@ -313,7 +316,7 @@ async fn recover(config: &Config, options: RecoverOptions) -> io::Result<u8> {
     let mut answers = io::BufReader::new(io::stdin());
     for config in commands::shards::each(config).await {
         let ask = io::stdin().is_terminal().then_some(&mut answers as &mut (dyn io::BufRead + Send));
-        let healed = commands::recover::run(config, options, ask, &mut Heedless(io::stdout())).await;
+        let healed = commands::recover::run(config, options, ask, &mut IgnoreBrokenPipe(io::stdout())).await;
         let code = end(healed, RecoverError::exit_code)?;
         if code != exit::DONE {
             return Ok(code);

@@ -15,19 +15,19 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
-use crate::cli::exit;
+use crate::catalog::CatalogError;
+use crate::commands::cli::exit;
 use crate::commands::progress::bar;
 use crate::commands::setup::SetupError;
 use crate::commands::teardown::TeardownError;
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
-use crate::postgres::catalog::CatalogError;
+use crate::diagnosis::ErrorText as _;
+use crate::kafka::{KafkaSink, SettingsRefused};
+use crate::message::router::{Router, TemplateError};
 use crate::postgres::{AddressError, ConnectError, Connector, SqlError};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{GaveUp, Relay, RunOptions};
-use crate::router::{Router, TemplateError};
-use crate::sink::{KafkaSink, SettingsRefused};
-use crate::telemetry::{State, Telemetry};
+use crate::status::{State, Telemetry};
 
 mod load;
 mod report;

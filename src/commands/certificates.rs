@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::telemetry::certificates::{Certificate, Pem, ShownTo};
+use crate::status::certificates::{Certificate, Pem, ShownTo};
 
 /// All of them that may be there. A PKCS#12 file for Kafka is not looked into.
 pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {

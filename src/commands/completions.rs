@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use crate::cli::{Cli, CompletionsArgs};
+use crate::commands::cli::{Cli, CompletionsArgs};
 
 /// Prints the script of one shell.
 pub fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {

@@ -2,13 +2,13 @@
 
 use std::io::{self, Write};
 
-use crate::cli::{self, Cli, ConfigCommand, exit};
+use crate::commands::cli::{self, Cli, ConfigCommand, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, Loaded, Problem, reference, schema, show, template};
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
+use crate::kafka::properties::{self, Refused};
+use crate::message::router::Router;
 use crate::postgres::Connector;
-use crate::router::Router;
-use crate::sink::properties::{self, Refused};
 
 /// Prints what was asked for and returns the exit code. Problems are the result of `check` and go to `out`; for `show`
 /// they are an error and go to `err`.
@@ -118,7 +118,7 @@ fn check_json(warnings: &[String], errors: Option<&ConfigErrors>) -> serde_json:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Command;
+    use crate::commands::cli::Command;
 
     fn run_line(line: &str, environment: &Environment) -> (u8, String, String) {
         let cli = Cli::try_parse_from(line.split_ascii_whitespace()).unwrap();

@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::cli::exit;
+use crate::commands::cli::exit;
 use crate::config::{self, SecretSource};
-use crate::plural::counted;
+use crate::kafka::reader::{Arrival, ReadError, Reader};
 use crate::postgres::{AddressError, ConnectError, Connector, Session};
-use crate::sink::reader::{Arrival, ReadError, Reader};
+use crate::units::counted;
 
 mod child;
 mod judge;

@@ -11,29 +11,32 @@
 use std::io::{BufRead, Write};
 use std::sync::Arc;
 
-use crate::cli::exit;
+use crate::catalog;
+use crate::catalog::slot::{self, SlotFacts};
+use crate::commands::cli::exit;
 use crate::commands::confirm::names_slot;
 use crate::commands::prune::{self, PruneError};
 use crate::commands::run::by_end;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::teardown::{self, TeardownError, TeardownOptions};
 use crate::config::{Config, OnPoison};
-use crate::lsn::Lsn;
+use crate::kafka::{KafkaSink, SettingsRefused};
+use crate::message::router::{Router, TemplateError};
 use crate::names::TableName;
-use crate::plural::counted;
-use crate::postgres::checkpoint::{self, Checkpoint, CheckpointError, State};
-use crate::postgres::division::ShardState;
-use crate::postgres::parked::{self, ParkedError};
-use crate::postgres::slot::{self, SlotFacts};
-use crate::postgres::sweep::{Broom, Pass, ROWS_A_LOOK, RowVersion, Sweep, SweepError};
-use crate::postgres::{AddressError, Connector, Session, catalog, division, recovery};
+use crate::pgoutput::{Column, Relation};
+use crate::postgres::{AddressError, Connector, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{GaveUp, Relay, RunOptions};
-use crate::router::{Router, TemplateError};
-use crate::sink::{KafkaSink, SettingsRefused};
-use crate::source::table::TableReader;
-use crate::source::{Column, Relation};
-use crate::telemetry::Telemetry;
+use crate::status::Telemetry;
+use crate::store::checkpoint::{self, Checkpoint, CheckpointError, State};
+use crate::store::division;
+use crate::store::division::ShardState;
+use crate::store::parked::{self, ParkedError};
+use crate::table::cleanup::{Cleaner, CleanupError, CleanupMode, Pass, ROWS_A_LOOK, RowVersion};
+use crate::table::reader::TableReader;
+use crate::table::recovery;
+use crate::units::Lsn;
+use crate::units::counted;
 
 /// Shows up in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost hand-back";
@@ -48,7 +51,7 @@ pub enum HandBackError {
     #[error(transparent)]
     Parked(#[from] ParkedError),
     #[error(transparent)]
-    Sweep(#[from] SweepError),
+    CleanupMode(#[from] CleanupError),
     #[error(transparent)]
     Kafka(#[from] SettingsRefused),
     #[error("route.topic cannot be used")]
@@ -86,7 +89,7 @@ impl HandBackError {
             HandBackError::Refused { .. } | HandBackError::Kafka(_) | HandBackError::Template(_) => exit::CONFIGURATION,
             HandBackError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
             HandBackError::Parked(error) => by_sqlstate(error.sqlstate()),
-            HandBackError::Sweep(error) => by_sqlstate(error.sqlstate()),
+            HandBackError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             HandBackError::Read(error) => by_kind(error.kind()),
             HandBackError::Relay(why) => by_end(why),
             HandBackError::NotConfirmed => exit::USAGE,
@@ -145,7 +148,7 @@ pub async fn run(
         });
     }
     let outbox = prune::find(&session, config).await?;
-    let (broom, table) = (Broom::new(&outbox, Sweep::Mark).map_err(PruneError::from)?, &outbox.table);
+    let (broom, table) = (Cleaner::new(&outbox, CleanupMode::Mark).map_err(PruneError::from)?, &outbox.table);
     is_free(&session, config).await?;
     let published = prune::published(&session, config, &outbox).await?;
     let earlier = broom.unmarked_before(&session, published).await?;

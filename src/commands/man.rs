@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap_mangen::Man;
 
-use crate::cli::{Cli, ManArgs, exit};
+use crate::commands::cli::{Cli, ManArgs, exit};
 
 /// Prints the page that was asked for, or writes all of them to a folder. Returns the exit code.
 pub fn run(args: &ManArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Result<u8> {

@@ -3,6 +3,7 @@
 
 pub mod bench;
 mod certificates;
+pub mod cli;
 pub mod completions;
 pub mod config;
 mod confirm;

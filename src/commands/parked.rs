@@ -5,16 +5,16 @@ use std::io::{BufRead, Write};
 
 use serde_json::{Value as Json, json};
 
+use crate::catalog::CatalogError;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::shards;
 use crate::config::Config;
-use crate::outbox::{PoisonReason, Shown};
-use crate::plural::counted;
-use crate::postgres::catalog::CatalogError;
-use crate::postgres::parked::{self, ParkedError, Shelved, WholeShelved};
+use crate::kafka::admin_commands::AdminCommands;
+use crate::message::outbox::{PoisonReason, Shown};
 use crate::postgres::{AddressError, ConnectError, Connector, Session};
-use crate::sink::admin_commands::AdminCommands;
-use crate::telemetry::{human_bytes, human_seconds};
+use crate::status::{human_bytes, human_seconds};
+use crate::store::parked::{self, ParkedDetails, ParkedEntry, ParkedError};
+use crate::units::counted;
 
 /// What the command line asks for.
 #[derive(Clone, Debug)]
@@ -139,7 +139,7 @@ fn missing(error: ParkedError) -> ParkedCommandError {
 }
 
 fn list(
-    found: &[Shelved],
+    found: &[ParkedEntry],
     slots: &[String],
     commands: &AdminCommands,
     as_json: bool,
@@ -194,7 +194,7 @@ async fn show(
     out: &mut (dyn Write + Send),
 ) -> Result<(), ParkedCommandError> {
     let found = parked::show(session, slots, id).await.map_err(missing)?;
-    let Some(WholeShelved { message, value, headers, row, position, epoch }) = found else {
+    let Some(ParkedDetails { message, value, headers, row, position, epoch }) = found else {
         return Err(ParkedCommandError::Unknown { id, slot: named(slots) });
     };
     let mut whole = json_of(&message);
@@ -261,7 +261,7 @@ async fn wish(
     Ok(())
 }
 
-fn json_of(message: &Shelved) -> Json {
+fn json_of(message: &ParkedEntry) -> Json {
     json!({
         "id": message.id,
         "state": message.state,

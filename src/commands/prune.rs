@@ -6,20 +6,24 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::cli::exit;
+use crate::catalog::setup_plan::{self, TableProblem};
+use crate::catalog::{self, CatalogError};
+use crate::commands::cli::exit;
 use crate::commands::progress::bar;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::config::Config;
+use crate::message::outbox::{Mapping, MappingError};
 use crate::names::{TableName, TableNameError};
-use crate::outbox::{Mapping, MappingError};
-use crate::plural::counted;
-use crate::postgres::catalog::{self, CatalogError};
-use crate::postgres::checkpoint::CheckpointError;
-use crate::postgres::recovery::MARK;
-use crate::postgres::schema::{self, TableProblem};
-use crate::postgres::sweep::{self, Broom, Outbox, Pass, Published, Sweep, SweepError, Unsweepable, Untold};
-use crate::postgres::{AddressError, ConnectError, Connector, Session, days, division};
-use crate::telemetry::{human_count, human_seconds};
+use crate::postgres::{AddressError, ConnectError, Connector, Session};
+use crate::status::{human_count, human_seconds};
+use crate::store::checkpoint::CheckpointError;
+use crate::store::division;
+use crate::table::cleanup::{
+    self, Cleaner, CleanupError, CleanupMode, CleanupUnsupported, Outbox, Pass, Published, Untold,
+};
+use crate::table::days;
+use crate::table::recovery::MARK;
+use crate::units::counted;
 
 /// What the command line asks for.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +58,7 @@ pub enum PruneError {
     #[error("the columns of the table cannot be read as an outbox")]
     Columns(#[from] Box<MappingError>),
     #[error(transparent)]
-    Unsweepable(#[from] Unsweepable),
+    CleanupUnsupported(#[from] CleanupUnsupported),
     #[error("nothing tells which rows are in Kafka: {0}")]
     Untold(#[from] Untold),
     #[error(transparent)]
@@ -62,7 +66,7 @@ pub enum PruneError {
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
-    Sweep(#[from] SweepError),
+    CleanupMode(#[from] CleanupError),
     #[error("this deletes rows; say --yes, because there is no terminal to ask on, or --dry-run")]
     NotConfirmed,
     #[error("nothing was deleted")]
@@ -79,14 +83,14 @@ impl PruneError {
             PruneError::Connect(error) => by_kind(error.kind()),
             PruneError::Catalog(error) => by_sqlstate(error.sqlstate()),
             PruneError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
-            PruneError::Sweep(error) => by_sqlstate(error.sqlstate()),
+            PruneError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             PruneError::Untold(Untold::NoRecord { .. } | Untold::NoFirstRow) => exit::CONFIGURATION,
             PruneError::Untold(_) | PruneError::Output(_) => exit::TEMPORARY,
             PruneError::Address(_)
             | PruneError::TableName(_)
             | PruneError::Table(_)
             | PruneError::Columns(_)
-            | PruneError::Unsweepable(_) => exit::CONFIGURATION,
+            | PruneError::CleanupUnsupported(_) => exit::CONFIGURATION,
         }
     }
 }
@@ -94,11 +98,11 @@ impl PruneError {
 /// The outbox as the settings name it.
 pub(crate) async fn find(session: &Session, config: &Config) -> Result<Outbox, PruneError> {
     if config.headers.id.is_empty() {
-        return Err(Unsweepable::NoIdHeader.into());
+        return Err(CleanupUnsupported::NoIdHeader.into());
     }
     let name = TableName::parse(&config.postgres.table)?;
     let lookup = catalog::table(session, &name).await?;
-    let table = schema::usable(&name, &lookup)?.clone();
+    let table = setup_plan::usable(&name, &lookup)?.clone();
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset).map_err(Box::new)?;
     // Those of several shards pass all rows among them.
     let Some(whole) = division::read(session, &config.postgres.slot).await?.whole(config) else {
@@ -122,7 +126,7 @@ pub(crate) async fn find(session: &Session, config: &Config) -> Result<Outbox, P
 /// Which rows are in Kafka now.
 pub(crate) async fn published(session: &Session, config: &Config, outbox: &Outbox) -> Result<Published, PruneError> {
     let identity = catalog::identity(session).await?;
-    Ok(sweep::published(session, &config.postgres.slot, &identity, outbox).await??)
+    Ok(cleanup::published(session, &config.postgres.slot, &identity, outbox).await??)
 }
 
 /// Deletes, or counts. `ask` is where an answer is read from; None: there is no terminal.
@@ -136,7 +140,7 @@ pub async fn run(
     let connector = Connector::new(&config.postgres).map_err(PruneError::Address)?;
     let session = connector.sql("walpost prune").await.map_err(|error| PruneError::Connect(Box::new(error)))?;
     let outbox = find(&session, config).await?;
-    let (broom, table) = (Broom::new(&outbox, Sweep::Delete { older_than })?, &outbox.table);
+    let (broom, table) = (Cleaner::new(&outbox, CleanupMode::Delete { older_than })?, &outbox.table);
     let mut published = published(&session, config, &outbox).await?;
     if options.include_earlier {
         published.first_row = i64::MIN;

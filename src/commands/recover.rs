@@ -18,17 +18,19 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::catalog::slot::{self, SlotFacts};
+use crate::catalog::{self, fingerprint};
 use crate::config::Config;
-use crate::lsn::Lsn;
-use crate::postgres::checkpoint::{self, Begun, State};
-use crate::postgres::recovery::{self, AtRisk, Recovered};
-use crate::postgres::slot::{self, SlotFacts};
-use crate::postgres::{Client, ConnectError, Connector, ErrorKind, catalog, division, fingerprint};
+use crate::kafka::KafkaSink;
+use crate::message::router::Origin;
+use crate::postgres::{Client, ConnectError, Connector, ErrorKind};
 use crate::relay::republish::{Asides, Preparer, Tally};
 use crate::relay::shutdown::Shutdown;
-use crate::router::Origin;
-use crate::sink::KafkaSink;
-use crate::source::table::TableReader;
+use crate::store::checkpoint::{self, Begun, State};
+use crate::store::division;
+use crate::table::reader::TableReader;
+use crate::table::recovery::{self, AtRisk, Recovered};
+use crate::units::Lsn;
 
 mod error;
 mod further;
@@ -47,7 +49,7 @@ use print::Report;
 
 /// Shows up in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost recover";
-/// The other command that works like this. Stands in the record from its beginning until a relay signs on; sql/083 looks for it.
+/// The other command that works like this. Stands in the record from its beginning until a relay signs on; `statement!(recovery, finish)` looks for it.
 const BACKFILL: &str = "walpost backfill";
 /// A broker has to answer within this; a dry run only asks which cluster it is.
 const KAFKA_WITHIN: Duration = Duration::from_secs(30);

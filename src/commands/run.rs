@@ -8,24 +8,24 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cli::exit;
+use crate::catalog::slot;
 use crate::commands::certificates;
+use crate::commands::cli::exit;
 use crate::commands::setup::{self, SetupError, SetupOptions};
 use crate::commands::shards;
 use crate::config::{Config, Http};
-use crate::error_text::ErrorText as _;
-use crate::postgres::slot;
+use crate::diagnosis::ErrorText as _;
+use crate::kafka::reader::ReadError;
+use crate::kafka::stand_in::StandInError;
+use crate::kafka::{KafkaSink, SettingsRefused};
+use crate::message::router::{Router, TemplateError};
 use crate::postgres::{AddressError, Connector, ErrorKind, Session};
 use crate::relay::session::slot_status;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::start::{NotNow, Prepare, held, split_remedy};
+use crate::relay::start::{Prepare, StartBlocked, held, split_remedy};
 use crate::relay::{GaveUp, Relay, RunOptions};
-use crate::router::{Router, TemplateError};
-use crate::sink::reader::ReadError;
-use crate::sink::stand_in::StandInError;
-use crate::sink::{KafkaSink, SettingsRefused};
-use crate::telemetry::server::{self, ServeError, Server};
-use crate::telemetry::{Board, Events, SlotStatus, Target, Telemetry, Traces, TracesError};
+use crate::status::server::{self, ServeError, Server};
+use crate::status::{Events, ProcessStatus, SlotStatus, Target, Telemetry, Traces, TracesError};
 
 mod fleet;
 mod sweeper;
@@ -107,7 +107,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Res
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
     let whole = Prepared::new(config.clone(), options, telemetry.clone(), shutdown.clone())?;
-    let board = Board::with_events(telemetry, whole.connector.place(), events);
+    let board = ProcessStatus::with_events(telemetry, whole.connector.place(), events);
     board.certificates.watch(certificates::shown(&config, &whole.connector));
     let admin = Admin::start(&config.http, board.clone()).await?;
     tracing::info!(
@@ -134,10 +134,10 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Res
 }
 
 fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
-    let details = [("librdkafka", &*crate::sink::librdkafka_version())];
+    let details = [("librdkafka", &*crate::kafka::librdkafka_version())];
     let telemetry = Telemetry::of_shard(env!("CARGO_PKG_VERSION"), &details, shard);
     telemetry.metrics.expect_retries(Target::Postgres, ["session"]);
-    telemetry.metrics.expect_retries(Target::Kafka, crate::sink::REBUILD_REASONS);
+    telemetry.metrics.expect_retries(Target::Kafka, crate::kafka::REBUILD_REASONS);
     telemetry.update(|status| status.slot.name = Some(config.postgres.slot.clone()));
     telemetry
 }
@@ -180,7 +180,7 @@ struct Admin {
 }
 
 impl Admin {
-    async fn start(http: &Http, board: Arc<Board>) -> Result<Admin, RunError> {
+    async fn start(http: &Http, board: Arc<ProcessStatus>) -> Result<Admin, RunError> {
         if http.listen.is_none() {
             return Ok(Admin::default());
         }
@@ -222,7 +222,7 @@ struct Setup {
 }
 
 impl Prepare for Setup {
-    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), NotNow>> {
+    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
             // Making a slot may wait for minutes. It says for whom, if another session can look.
             let watcher = match Connector::new(&self.config.postgres) {
@@ -232,7 +232,8 @@ impl Prepare for Setup {
             let watcher = watcher.as_deref();
             let mut said = LogLines::default();
             let made =
-                setup::bring_about(&session.client, watcher, &self.config, &SetupOptions::default(), &mut said).await;
+                setup::apply_to_shards(&session.client, watcher, &self.config, &SetupOptions::default(), &mut said)
+                    .await;
             match made {
                 Ok(()) => Ok(()),
                 // What a person must decide on, the look that follows says in full.
@@ -241,7 +242,7 @@ impl Prepare for Setup {
                 Err(SetupError::TableBesideRelay { holder, .. }) => Err(held(&self.config.postgres.slot, &holder)),
                 Err(error) if error.exit_code() == exit::TEMPORARY => {
                     let remedy = "nothing, if it passes: walpost tries again".to_owned();
-                    Err(NotNow::Trouble { kind: ErrorKind::Other, text: error.text(), remedy })
+                    Err(StartBlocked::Trouble { kind: ErrorKind::Other, text: error.text(), remedy })
                 }
                 Err(error) => Err(split_remedy(&error.text())),
             }

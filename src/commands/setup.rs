@@ -4,20 +4,20 @@
 
 use std::io::Write;
 
+use crate::catalog::fitted;
+use crate::catalog::history::{Seen, Verdict, judge};
+use crate::catalog::server::{self, ServerFacts};
+use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
+use crate::catalog::slot::{self, SlotFacts};
+use crate::catalog::steps::{self, Follow};
+use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
 use crate::config::{Config, Preset};
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
+use crate::message::outbox::{Field, Mapping};
 use crate::names::{TableName, quote_ident};
-use crate::outbox::{Field, Mapping};
-use crate::postgres::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
-use crate::postgres::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces, State};
-use crate::postgres::fitted;
-use crate::postgres::history::{Seen, Verdict, judge};
-use crate::postgres::schema::{self, Plan, Present, Step, StepKind, Wanted};
-use crate::postgres::server::{self, ServerFacts};
-use crate::postgres::slot::{self, SlotFacts};
-use crate::postgres::steps::{self, Follow};
-use crate::postgres::sweep::Sweep;
 use crate::postgres::{Client, Connector, Session};
+use crate::store::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces, State};
+use crate::table::cleanup::CleanupMode;
 
 mod adopt;
 mod divide;
@@ -170,8 +170,8 @@ impl Found {
     fn plan(&self, config: &Config, options: &SetupOptions, name: &TableName) -> Result<Plan, SetupError> {
         let create_table = options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost));
         let columns = match (self.table(), create_table) {
-            (Some(table), _) => Some(schema::mapped_columns(config, table)?),
-            (None, Some(preset)) => Some(schema::mapped_columns(config, &schema::preset_table(preset))?),
+            (Some(table), _) => Some(setup_plan::mapped_columns(config, table)?),
+            (None, Some(preset)) => Some(setup_plan::mapped_columns(config, &setup_plan::preset_table(preset))?),
             (None, None) => None,
         };
         let own_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
@@ -183,7 +183,7 @@ impl Found {
             create_table,
             grants: options.grants.as_deref(),
             row_filter: options.row_filter.as_deref().or(own_filter),
-            sweeps: &Sweep::asked_for(config),
+            sweeps: &CleanupMode::asked_for(config),
             by_day: options.by_day,
         };
         let present = Present {
@@ -194,7 +194,7 @@ impl Found {
             schema_version: self.schema_version,
             current_schema: &self.current_schema,
         };
-        let mut plan = schema::plan(&wanted, &present);
+        let mut plan = setup_plan::plan(&wanted, &present);
         if let (None, Some(publication), Some(table)) = (&options.row_filter, present.publication, present.table)
             && let Some(step) = fitted::filter_step(publication, &wanted, table, present.version)
         {
@@ -231,12 +231,12 @@ pub async fn run(config: &Config, options: &SetupOptions, out: &mut (dyn Write +
     // Only to say for whom the slot waits; setup works without it.
     let watcher = if options.print { None } else { connect(config).await.ok() };
     let watcher = watcher.as_ref().map(|session| &session.client);
-    bring_about(&session.client, watcher, config, options, out).await
+    apply_to_shards(&session.client, watcher, config, options, out).await
 }
 
 /// Runs setup over `client`, for each shard where the outbox is divided or is to be. `watcher` is a second session that can
 /// say, while a slot waits, for whom it waits.
-pub async fn bring_about(
+pub async fn apply_to_shards(
     client: &Client,
     watcher: Option<&Client>,
     config: &Config,
@@ -277,7 +277,7 @@ pub async fn apply(
         TableLookup::Found(_) => false,
     };
     if !(options.create_table && is_missing) {
-        schema::usable(&name, &found.lookup)?;
+        setup_plan::usable(&name, &found.lookup)?;
     }
     if options.print {
         return print(&found, config, options, &name, further::steps(client, config, options).await?, out);
@@ -334,7 +334,7 @@ async fn make_steps(
     out: &mut (dyn Write + Send),
 ) -> Result<(TableFacts, bool), SetupError> {
     let table_made = found.make_table(client, config, options, name, out).await?;
-    let table = schema::usable(name, &found.lookup)?.clone();
+    let table = setup_plan::usable(name, &found.lookup)?.clone();
     let plan = found.plan(config, options, name)?;
     let mut records = found.forbidden.is_none();
     for step in &plan.steps {
@@ -389,7 +389,7 @@ fn check_server(found: &Found, slot: &str) -> Result<(), SetupError> {
 
 /// What Postgres computes stands in no publication of most versions.
 fn check_columns(config: &Config, table: &TableFacts, server: &ServerFacts) -> Result<(), SetupError> {
-    let not_sent = schema::not_sent(table, &schema::mapped_columns(config, table)?, server.version);
+    let not_sent = setup_plan::not_sent(table, &setup_plan::mapped_columns(config, table)?, server.version);
     if not_sent.is_empty() {
         return Ok(());
     }
@@ -400,7 +400,7 @@ fn check_columns(config: &Config, table: &TableFacts, server: &ServerFacts) -> R
             not_sent.join(", "),
             table.sql()
         ),
-        remedy: format!("As its rows would come without it, {}", schema::PLAIN_COLUMN),
+        remedy: format!("As its rows would come without it, {}", setup_plan::PLAIN_COLUMN),
     })
 }
 

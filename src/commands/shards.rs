@@ -1,9 +1,10 @@
 //! Commands that speak of one slot, where an outbox is divided among several: they take each in turn, or the one that `--shard`
 //! names.
 
+use crate::catalog;
 use crate::config::Config;
-use crate::postgres::division::{self, Division, ShardState};
-use crate::postgres::{Client, Connector, catalog};
+use crate::postgres::{Client, Connector};
+use crate::store::division::{self, Division, ShardState};
 
 /// The settings of each shard that is in use or on its way out. Those of the outbox itself where it is not divided, and where
 /// Postgres cannot be asked: the command then says why.

@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use crate::config::Config;
-use crate::telemetry::client::{Answer, Silence, ask};
-use crate::telemetry::{SlotStatus, State, Status, WalStatus, facts, json_text};
+use crate::status::client::{Answer, Silence, ask};
+use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text};
 
 /// The relay answers in a millisecond; what takes this long hangs.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -135,8 +135,8 @@ mod tests {
 
     use super::*;
     use crate::config;
-    use crate::lsn::Lsn;
-    use crate::telemetry::{Board, Telemetry, server};
+    use crate::status::{ProcessStatus, Telemetry, server};
+    use crate::units::Lsn;
     use tokio::net::TcpListener;
 
     fn config(listen: Option<SocketAddr>) -> Config {
@@ -145,7 +145,7 @@ mod tests {
 
     async fn serve(listen: &str, telemetry: &Arc<Telemetry>) -> server::Server {
         let http = config::Http { listen: listen.parse().ok(), ..Default::default() };
-        server::serve(&http, Board::of(telemetry.clone(), "")).await.unwrap().unwrap()
+        server::serve(&http, ProcessStatus::of(telemetry.clone(), "")).await.unwrap().unwrap()
     }
 
     async fn printed(config: &Config, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {

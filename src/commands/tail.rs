@@ -11,26 +11,27 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
+use crate::catalog::setup_plan::{self, TableProblem};
+use crate::catalog::slot;
+use crate::catalog::synchronous;
+use crate::catalog::{self, CatalogError};
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::config::Config;
-use crate::lsn::Lsn;
+use crate::message::outbox::MappingError;
+use crate::message::router::TemplateError;
 use crate::names::{TableName, TableNameError};
-use crate::outbox::MappingError;
-use crate::plural::counted;
-use crate::postgres::catalog::{self, CatalogError};
-use crate::postgres::division::{self, ShardState};
+use crate::pgoutput::SourceEvent;
+use crate::pgoutput::decoder::{DecodeError, Decoder};
 use crate::postgres::error::StreamError;
-use crate::postgres::schema::{self, TableProblem};
-use crate::postgres::slot;
-use crate::postgres::{AddressError, ConnectError, Connector, Session, synchronous};
+use crate::postgres::replication::connection::Connection;
+use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
+use crate::postgres::replication::stream::Stream;
+use crate::postgres::{AddressError, ConnectError, Connector, Session};
 use crate::relay::shutdown::Shutdown;
-use crate::router::TemplateError;
-use crate::source::SourceEvent;
-use crate::source::connection::Connection;
-use crate::source::decoder::{DecodeError, Decoder};
-use crate::source::protocol::{self, Frame, StandbyStatusUpdate};
-use crate::source::stream::Stream;
-use crate::telemetry::human_bytes;
+use crate::status::human_bytes;
+use crate::store::division::{self, ShardState};
+use crate::units::Lsn;
+use crate::units::counted;
 
 mod compare;
 mod print;
@@ -210,7 +211,7 @@ fn describe(end: &End, options: &TailOptions) -> String {
 async fn publications(control: &Session, config: &Config) -> Result<Vec<String>, TailError> {
     let name = TableName::parse(&config.postgres.table)?;
     let lookup = catalog::table(control, &name).await?;
-    let table = schema::usable(&name, &lookup)?;
+    let table = setup_plan::usable(&name, &lookup)?;
     let division = division::read(control, &config.postgres.slot).await?;
     let open =
         division.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));

@@ -3,17 +3,20 @@
 
 use std::io::{BufRead, Write};
 
+use crate::catalog::history::{Seen, Verdict, judge};
+use crate::catalog::neighbour;
+use crate::catalog::slot::{self, SlotError, SlotFacts};
+use crate::catalog::steps;
+use crate::catalog::{self, CatalogError, PublicationFacts, TableLookup};
 use crate::commands::confirm::names_slot;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::config::Config;
 use crate::names::{TableName, TableNameError, quote_ident};
-use crate::postgres::catalog::{self, CatalogError, PublicationFacts, TableLookup};
-use crate::postgres::checkpoint::{self, CheckpointError};
-use crate::postgres::history::{Seen, Verdict, judge};
-use crate::postgres::recovery;
-use crate::postgres::slot::{self, SlotError, SlotFacts};
-use crate::postgres::{AddressError, Client, ConnectError, Connector, SqlError, first_rows, steps};
-use crate::postgres::{backlog, division, neighbour};
+use crate::postgres::{AddressError, Client, ConnectError, Connector, SqlError};
+use crate::store::checkpoint::{self, CheckpointError};
+use crate::store::first_rows;
+use crate::store::{backlog, division};
+use crate::table::recovery;
 
 /// What the command line asks for.
 #[derive(Clone, Copy, Debug, Default)]

@@ -15,9 +15,9 @@ use futures_util::StreamExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::cli::exit;
+use crate::commands::cli::exit;
 use crate::config::Config;
-use crate::telemetry::client::ask;
+use crate::status::client::ask;
 use lines::{Line, Look, Terminal};
 
 mod lines;

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use crate::cli::VersionArgs;
+use crate::commands::cli::VersionArgs;
 
 /// Prints the version; `--json` as an object to which members may be added.
 pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {

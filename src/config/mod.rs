@@ -53,7 +53,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     amounts::duration(written::clean(text), Duration::ZERO, Duration::from_secs(3650 * 86_400))
 }
 
-/// Everything a command needs to know. Built by [`crate::cli`]; every value in it is already valid by itself.
+/// Everything a command needs to know. Built by [`crate::commands::cli`]; every value in it is already valid by itself.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `name`: the relay's name, the same for all replicas.

@@ -16,9 +16,9 @@ use crate::postgres::address::{Address, Host, Keepalive, PasswordFrom, Server, S
 use crate::postgres::connect_error::{Attempt, ConnectError};
 use crate::postgres::error::{ErrorKind, Failure};
 use crate::postgres::passfile;
+use crate::postgres::replication::protocol::ProtocolError;
 use crate::postgres::socket::{RawSocket, Socket};
 use crate::postgres::tls::{SslMode, Tls, TlsError};
-use crate::source::protocol::ProtocolError;
 
 /// Where libpq as Debian and as upstream builds it looks for a socket.
 const SOCKET_FOLDERS: &[&str] = &["/var/run/postgresql", "/tmp"];

@@ -5,8 +5,8 @@ use std::fmt;
 use std::io;
 
 use crate::postgres::remedy::{POOLER, auth_remedy, server_remedy};
+use crate::postgres::replication::protocol::{ProtocolError, take_text};
 use crate::postgres::tls::TlsError;
-use crate::source::protocol::{ProtocolError, take_text};
 
 /// Why it failed, as far as the reaction differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

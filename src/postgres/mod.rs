@@ -1,5 +1,5 @@
 //! Connections to Postgres: one address, one TLS, one set of session settings for the replication connection (in
-//! `source`) and for SQL.
+//! `replication`) and for SQL.
 //!
 //! ```text
 //!  dsn      the text → names and values              (pure)
@@ -10,7 +10,7 @@
 //!  error    what went wrong, and the remedy
 //! ```
 //!
-//! On top of the SQL session: the slot, the catalog, walpost's schema and its checkpoint.
+//! This is a client for any Postgres. It knows nothing of outboxes.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -24,43 +24,18 @@ use crate::config::{self, Secret, SecretSource};
 
 pub mod address;
 mod address_error;
-pub mod backlog;
-pub mod catalog;
-pub mod checkpoint;
 pub mod connect_error;
-pub mod control;
-pub mod days;
 pub(crate) mod dial;
-pub mod division;
 mod dsn;
 pub mod error;
-pub mod fingerprint;
-pub mod fitted;
-pub mod first_rows;
-pub mod history;
-pub mod marks;
-pub mod neighbour;
-pub mod parked;
 mod keys;
 mod passfile;
-pub mod provider;
-pub mod publication_age;
-pub mod recovery;
 mod remedy;
-pub mod replay;
-pub mod row_moves;
-pub mod schema;
-pub mod server;
+pub mod replication;
 mod settings;
-pub mod shards;
-pub mod slot;
 pub(crate) mod socket;
-mod statement;
-pub mod steps;
-pub mod sweep;
-pub mod synchronous;
+pub(crate) mod statement;
 pub mod tls;
-mod unsweepable;
 
 pub use address::AddressError;
 pub use connect_error::ConnectError;

@@ -13,7 +13,7 @@ const STATEMENT_WITHIN: Duration = Duration::from_secs(10);
 
 /// A statement that failed, or hung.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Trouble<E: Error + 'static> {
+pub(crate) enum Trouble<E: Error + 'static> {
     #[error("a statement failed")]
     Failed(#[source] E),
     #[error("a statement took longer than {} s", STATEMENT_WITHIN.as_secs())]
@@ -21,7 +21,7 @@ pub(super) enum Trouble<E: Error + 'static> {
 }
 
 /// Waits for it, and no longer than for ten seconds.
-pub(super) async fn within<T, E: Error + 'static>(
+pub(crate) async fn within<T, E: Error + 'static>(
     statement: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Trouble<E>> {
     match timeout(STATEMENT_WITHIN, statement).await {
@@ -31,7 +31,7 @@ pub(super) async fn within<T, E: Error + 'static>(
 }
 
 /// The kind of the SQL client's error in a chain of causes.
-pub(super) fn kind_in(error: &(dyn Error + 'static)) -> Option<ErrorKind> {
+pub(crate) fn kind_in(error: &(dyn Error + 'static)) -> Option<ErrorKind> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<tokio_postgres::Error>() {

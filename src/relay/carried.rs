@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::ack::Remembered;
-use crate::lsn::Lsn;
-use crate::postgres::catalog::Identity;
-use crate::postgres::checkpoint::{Checkpoint, State as RecordState};
-use crate::postgres::history::{self, Memory, Seen, Verdict};
+use crate::catalog::Identity;
+use crate::catalog::history::{self, Memory, Seen, Verdict};
+use crate::relay::ack::Remembered;
 use crate::relay::session::Left;
+use crate::store::checkpoint::{Checkpoint, State as RecordState};
+use crate::units::Lsn;
 
 /// Requests of an earlier holder that died may still reach the brokers for so long.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// See the module.
-pub struct Carried {
+pub struct ResumeState {
     /// Names this process in the record, so that it knows its own hand after a reconnect.
     holder: String,
     /// Of the history that the last session was on.
@@ -46,10 +46,10 @@ pub struct Taken<'a> {
     pub now: Instant,
 }
 
-impl Carried {
+impl ResumeState {
     /// `holder`: no two processes have the same.
-    pub fn new(holder: String) -> Carried {
-        Carried {
+    pub fn new(holder: String) -> ResumeState {
+        ResumeState {
             holder,
             memory: None,
             remembered: Remembered::default(),
@@ -118,12 +118,12 @@ impl Carried {
             memory.confirmed = memory.confirmed.max(left.confirmed);
             memory.received = memory.received.max(left.received);
             memory.recorded = memory.recorded.max(left.recorded);
-            if planted!(StartsAhead) {
+            if injected_bug!(StartsAhead) {
                 memory.confirmed = memory.received;
             }
         }
         match left.remembered {
-            Some(remembered) if !planted!(RemembersNothing) => self.remembered.merge(remembered),
+            Some(remembered) if !injected_bug!(RemembersNothing) => self.remembered.merge(remembered),
             _ => self.remembered = Remembered::default(),
         }
         self.remembered.forget_below(left.confirmed);
@@ -132,7 +132,7 @@ impl Carried {
 
     /// The slot is ours, and a session is about to begin.
     pub fn begin(&mut self, taken: &Taken<'_>) {
-        if self.epoch != Some(taken.epoch) && !planted!(RemembersAnotherHistory) {
+        if self.epoch != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
             self.remembered = Remembered::default();
         }
         let quiet = match taken.record {
@@ -142,7 +142,7 @@ impl Carried {
             Some(record) => record.holder.as_deref() != Some(&self.holder),
         };
         // Before we sign on: after that the record no longer tells that somebody else was here.
-        if quiet && !planted!(TakesOverAtOnce) {
+        if quiet && !injected_bug!(TakesOverAtOnce) {
             self.quiet_until = Some(taken.now + QUIET);
         }
         self.epoch = Some(taken.epoch);
@@ -170,7 +170,7 @@ impl Carried {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::slot::{SlotFacts, WalStatus};
+    use crate::catalog::slot::{SlotFacts, WalStatus};
 
     fn identity(flush_lsn: u64) -> Identity {
         Identity {
@@ -228,7 +228,7 @@ mod tests {
         }
     }
 
-    fn judge(carried: &mut Carried, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> Verdict {
+    fn judge(carried: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> Verdict {
         carried.judge(Seen {
             relay: "orders",
             slot_name: "walpost",
@@ -242,8 +242,8 @@ mod tests {
     }
 
     /// Has confirmed 0x500 and read up to 0x900 in epoch 7.
-    fn streamed() -> Carried {
-        let mut carried = Carried::new("us".into());
+    fn streamed() -> ResumeState {
+        let mut carried = ResumeState::new("us".into());
         let (identity, record) = (identity(0x900), record(7, 0x100));
         let (confirmed, now) = (Lsn(0x100), Instant::now());
         let (same_history, kept) = (true, true);

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::plural::counted;
-use crate::sink::desk::Short;
-use crate::sink::{Oldest, Waiting};
-use crate::telemetry::{State, utc};
+use crate::kafka::admin_client::Short;
+use crate::kafka::{Oldest, Waiting};
+use crate::status::{State, utc};
+use crate::units::counted;
 
 /// Rows wait and nothing was delivered for so long: not ready.
 pub const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -184,7 +184,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::ack::Ticket;
+    use crate::kafka::Ticket;
 
     fn calm() -> Facts<'static> {
         Facts {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::config::Config;
-use crate::router::{Header, Record};
+use crate::message::router::{Header, Record};
 
 /// The record for `dead_letter.topic`.
 pub fn of(config: &Config, mut record: Record, reason: &str, sentence: &str) -> Record {

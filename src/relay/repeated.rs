@@ -1,9 +1,9 @@
 //! Tells what passes from what comes back: a server that ends the stream with the same error, again and again, before
 //! anything more could be confirmed, will do so for ever. Pure.
 
-use crate::lsn::Lsn;
+use crate::catalog::publication_age::is_unknown_publication;
 use crate::postgres::error::{ErrorKind, ServerError};
-use crate::postgres::publication_age::is_unknown_publication;
+use crate::units::Lsn;
 
 /// So many times in a row are no accident.
 const TIMES: u32 = 3;

@@ -8,20 +8,21 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-use crate::ack::{AckTracker, ROW_OVERHEAD, Ticket};
 use crate::config::{Config, OnPoison, OnRouteError};
-use crate::lsn::Lsn;
-use crate::outbox::row_json;
-use crate::parking::{Aside, Standing, Unit};
-use crate::plural::counted;
+use crate::kafka::Ticket;
+use crate::kafka::sink::Busy;
+use crate::kafka::{Delivery, KafkaSink, Waiting};
+use crate::message::outbox::row_json;
+use crate::message::router::Record;
 use crate::postgres::ConnectError;
-use crate::postgres::parked::ParkedError;
+use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
 use crate::relay::condition::{STALLED_AFTER, TOPIC_PATIENCE};
 use crate::relay::dead_letter;
-use crate::router::Record;
-use crate::sink::kafka::Busy;
-use crate::sink::{Delivery, KafkaSink, Waiting};
-use crate::source::table::{TableReader, TableRow};
+use crate::store::parked::ParkedError;
+use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState};
+use crate::table::reader::{TableReader, TableRow};
+use crate::units::Lsn;
+use crate::units::counted;
 
 mod aside;
 mod prepare;
@@ -148,9 +149,9 @@ impl Publishing<'_, '_> {
         let bytes = read.row.frame.len() + ROW_OVERHEAD;
         match self.preparer.prepare(read) {
             Ok(Prepared::Send(record)) => self.send(record, bytes, now),
-            Ok(Prepared::Wait(record)) => self.set_aside(record, Standing::Waiting)?,
+            Ok(Prepared::Wait(record)) => self.set_aside(record, ParkedState::Waiting)?,
             Ok(Prepared::WaitWhole { unit, message_id }) => {
-                let aside = self.preparer.aside(&read.row, Some(unit), message_id, Standing::Waiting);
+                let aside = self.preparer.aside(&read.row, Some(unit), message_id, ParkedState::Waiting);
                 if let Some(asides) = &mut self.asides {
                     asides.put(self.preparer, aside)?;
                 }
@@ -175,7 +176,7 @@ impl Publishing<'_, '_> {
         }
     }
 
-    fn set_aside(&mut self, record: Record, standing: Standing) -> Result<(), PublishError> {
+    fn set_aside(&mut self, record: Record, standing: ParkedState) -> Result<(), PublishError> {
         let Some(asides) = &mut self.asides else { return Ok(()) };
         asides.record(self.preparer, self.config, record, standing)
     }
@@ -196,8 +197,8 @@ impl Publishing<'_, '_> {
             OnPoison::Park => {
                 let (topic, key) = self.preparer.place(row, message.as_deref());
                 let id = message.as_ref().map(|message| String::from_utf8_lossy(&message.message_id).into_owned());
-                let standing = Standing::Parked { reason: reason.to_owned(), error: poison.sentence.clone() };
-                let aside = Aside { topic, key, ..self.preparer.aside(row, None, id, standing) };
+                let standing = ParkedState::Parked { reason: reason.to_owned(), error: poison.sentence.clone() };
+                let aside = ParkedMessage { topic, key, ..self.preparer.aside(row, None, id, standing) };
                 if let Some(asides) = &mut self.asides {
                     asides.put(self.preparer, aside)?;
                 }
@@ -230,7 +231,7 @@ impl Publishing<'_, '_> {
         self.sink.turn(now, &mut deliveries);
         for delivery in deliveries.drain(..) {
             match delivery {
-                Delivery::Delivered { ticket, .. } | Delivery::There { ticket } => {
+                Delivery::Delivered { ticket, .. } | Delivery::AlreadyDelivered { ticket } => {
                     self.tracker.delivered(ticket);
                     self.confirmed += 1;
                     self.last_delivery = now;
@@ -259,12 +260,15 @@ impl Publishing<'_, '_> {
         let is_letter = *record.topic == *self.config.dead_letter.topic;
         match self.policy() {
             OnPoison::Park => {
-                let parked = Standing::Parked { reason: reason.to_owned(), error: sentence };
+                let parked = ParkedState::Parked { reason: reason.to_owned(), error: sentence };
                 self.take_back(ticket, parked)?;
                 self.preparer.tally.set_aside += 1;
-                if let Some(unit) = Unit::of(&record.topic, record.key.as_ref()) {
+                if let Some(unit) = OrderingScope::of(&record.topic, record.key.as_ref()) {
                     // What was read behind it, and is not stored yet.
-                    self.take_back_all(|other, held| other > ticket && aside::is_of(held, &unit), Standing::Waiting)?;
+                    self.take_back_all(
+                        |other, held| other > ticket && aside::is_of(held, &unit),
+                        ParkedState::Waiting,
+                    )?;
                 }
             }
             OnPoison::DeadLetter if !is_letter => {
@@ -298,7 +302,7 @@ impl Publishing<'_, '_> {
     }
 
     /// Parks a record that the sink holds, or that waits for it.
-    fn take_back(&mut self, ticket: Ticket, standing: Standing) -> Result<(), PublishError> {
+    fn take_back(&mut self, ticket: Ticket, standing: ParkedState) -> Result<(), PublishError> {
         let record = match self.pending.take_if(|(pending, _)| *pending == ticket) {
             Some((_, record)) => {
                 self.sink.pass(ticket);
@@ -309,7 +313,7 @@ impl Publishing<'_, '_> {
         self.tracker.delivered(ticket);
         let Some(record) = record else { return Ok(()) };
         self.preparer.tally.withdraw(&record.topic);
-        if standing == Standing::Waiting {
+        if standing == ParkedState::Waiting {
             self.preparer.tally.waiting += 1;
         }
         self.set_aside(record, standing)
@@ -318,7 +322,7 @@ impl Publishing<'_, '_> {
     fn take_back_all(
         &mut self,
         wanted: impl Fn(Ticket, &Record) -> bool,
-        standing: Standing,
+        standing: ParkedState,
     ) -> Result<(), PublishError> {
         let held = self.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)));
         let tickets: Vec<Ticket> = held.filter(|(at, record)| wanted(*at, record)).map(|(at, _)| at).collect();
@@ -342,17 +346,17 @@ impl Publishing<'_, '_> {
             return Err(PublishError::Topic { topic, problem, remedy });
         }
         let held = self.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)));
-        let of_topic: Vec<(Ticket, Option<Unit>)> = held
+        let of_topic: Vec<(Ticket, Option<OrderingScope>)> = held
             .filter(|(_, record)| *record.topic == topic)
-            .map(|(ticket, record)| (ticket, Unit::of(&record.topic, record.key.as_ref())))
+            .map(|(ticket, record)| (ticket, OrderingScope::of(&record.topic, record.key.as_ref())))
             .collect();
         for (ticket, unit) in of_topic {
             let queues = self.preparer.parked.as_ref().map(|parked| &parked.queues);
             let standing = match unit.zip(queues).is_some_and(|(unit, queues)| queues.has(&unit)) {
-                true => Standing::Waiting,
-                false => Standing::Parked { reason: "route".to_owned(), error: problem.clone() },
+                true => ParkedState::Waiting,
+                false => ParkedState::Parked { reason: "route".to_owned(), error: problem.clone() },
             };
-            self.preparer.tally.set_aside += u64::from(standing != Standing::Waiting);
+            self.preparer.tally.set_aside += u64::from(standing != ParkedState::Waiting);
             self.take_back(ticket, standing)?;
         }
         Ok(())

@@ -10,29 +10,30 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::ack::{AckTracker, ROW_OVERHEAD, Remembered, Ticket};
+use crate::catalog::slot::SlotFacts;
 use crate::config::{self, Config, OnPoison, OnRouteError};
-use crate::error_text::ErrorText as _;
-use crate::lsn::Lsn;
+use crate::diagnosis::ErrorText as _;
+use crate::kafka::Ticket;
+use crate::kafka::refusal::GOES_ON;
+use crate::kafka::sink::Busy;
+use crate::kafka::{Delivery, KafkaSink, TopicId, Waiting};
+use crate::message::outbox::{Mapping, Poison, row_json};
+use crate::message::router::{Record, Routed, Router, Token};
 use crate::names::TableName;
-use crate::outbox::{Mapping, Poison, row_json};
-use crate::parking::Queues;
+use crate::pgoutput::decoder::Decoder;
+use crate::pgoutput::{Relation, Row, SourceEvent};
 use crate::postgres::StreamError;
-use crate::postgres::control::{Control, Event, Order};
-use crate::postgres::slot::SlotFacts;
+use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
+use crate::postgres::replication::stream::{Stream, Wire};
 use crate::postgres::socket::Socket;
+use crate::relay::ack::{AckTracker, ROW_OVERHEAD, Remembered};
 use crate::relay::condition::{self, Facts, Quiet, Waits};
+use crate::relay::control::{Control, Event, Order};
 use crate::relay::repeated::Unreadable;
 use crate::relay::shutdown::Shutdown;
-use crate::router::{Record, Routed, Router, Token};
-use crate::sink::kafka::Busy;
-use crate::sink::refusal::GOES_ON;
-use crate::sink::{Delivery, KafkaSink, TopicId, Waiting};
-use crate::source::decoder::Decoder;
-use crate::source::protocol::{Frame, StandbyStatusUpdate};
-use crate::source::stream::{Stream, Wire};
-use crate::source::{Relation, Row, SourceEvent};
-use crate::telemetry::{Doing, EndStatus, SlotStatus, State, Target, Telemetry, TopicMetrics, WalStatus, human_bytes};
+use crate::status::{Activity, EndStatus, SlotStatus, State, Target, Telemetry, TopicMetrics, WalStatus, human_bytes};
+use crate::store::parking::Queues;
+use crate::units::Lsn;
 
 mod clock;
 mod ending;
@@ -47,11 +48,11 @@ mod tally;
 
 use clock::ServerClock;
 pub use ending::Drained;
-use ending::say_goodbye;
+use ending::close_gracefully;
 use parking::Parking;
 use progress::topic_metrics;
 pub use progress::{show_slot, slot_status};
-use reading::{Gulp, Insistence, Pump};
+use reading::{ReadCoalescer, ReadOutcome, ShutdownDetector};
 use silence::Silence;
 use spans::Spans;
 use tables::Table;
@@ -98,7 +99,7 @@ pub enum Failure {
     #[error("the replication connection failed")]
     Stream(#[from] StreamError),
     #[error("the server sent something that is no valid pgoutput")]
-    Decode(#[from] crate::source::decoder::DecodeError),
+    Decode(#[from] crate::pgoutput::decoder::DecodeError),
     #[error(
         "Kafka's client cannot tell what it has stored ({0}); what is not confirmed is published again from the log"
     )]
@@ -108,7 +109,7 @@ pub enum Failure {
 }
 
 /// What a session borrows from the relay, which outlives it.
-pub struct Lent<'a> {
+pub struct SessionContext<'a> {
     pub config: &'a Arc<Config>,
     pub telemetry: &'a Arc<Telemetry>,
     pub sink: &'a mut KafkaSink,
@@ -172,7 +173,7 @@ struct Stop {
 }
 
 pub struct Session<'a, S = Socket> {
-    lent: Lent<'a>,
+    lent: SessionContext<'a>,
     stream: Stream<S>,
     control: Control,
     decoder: Decoder,
@@ -220,7 +221,7 @@ pub struct Session<'a, S = Socket> {
     oldest_since: Option<(Ticket, Instant, SystemTime)>,
     commit_time: Option<SystemTime>,
     server_clock: ServerClock,
-    insistence: Insistence,
+    insistence: ShutdownDetector,
     silence: Silence,
     /// As last seen.
     slot: Option<Box<SlotFacts>>,
@@ -228,14 +229,14 @@ pub struct Session<'a, S = Socket> {
     held_log: Option<(Instant, u64)>,
     early_said_at: Option<Instant>,
     unsafe_message_said: bool,
-    gulp: Gulp,
+    gulp: ReadCoalescer,
     deliveries: Vec<Delivery>,
     tally: Tally,
     spans: Spans,
 }
 
 impl<'a, S: Wire> Session<'a, S> {
-    pub fn new(lent: Lent<'a>, start: Start<S>) -> Session<'a, S> {
+    pub fn new(lent: SessionContext<'a>, start: Start<S>) -> Session<'a, S> {
         let now = Instant::now();
         let decoder = Decoder::with_messages(lent.config.messages.prefix.as_deref());
         let parking = Parking::new(start.queues, start.parked_first, lent.config, now);
@@ -277,13 +278,13 @@ impl<'a, S: Wire> Session<'a, S> {
             oldest_since: None,
             commit_time: None,
             server_clock: ServerClock::new(now),
-            insistence: Insistence::default(),
+            insistence: ShutdownDetector::default(),
             silence: Silence::default(),
             slot: None,
             held_log: None,
             early_said_at: None,
             unsafe_message_said: false,
-            gulp: Gulp::new(now),
+            gulp: ReadCoalescer::new(now),
             deliveries: Vec::new(),
             tally: Tally::default(),
             spans,
@@ -315,7 +316,7 @@ impl<'a, S: Wire> Session<'a, S> {
         if matches!(end, End::Drained(_) | End::Stopped | End::Closed) {
             // What a poison message holds back is not under way.
             let nothing_out = lent.sink.nothing_out();
-            say_goodbye(stream, &status, control, nothing_out && !quiet || planted!(SignsOffEarly)).await;
+            close_gracefully(stream, &status, control, nothing_out && !quiet || injected_bug!(SignsOffEarly)).await;
         } else {
             // Another relay may take the slot from here on.
             drop((stream, control));
@@ -367,7 +368,7 @@ impl<'a, S: Wire> Session<'a, S> {
             let reads = self.listens(&pumped);
             let waits_from = Instant::now();
             let doing = self.doing(&pumped);
-            self.lent.telemetry.metrics.spent(Doing::Work, waits_from.saturating_duration_since(now));
+            self.lent.telemetry.metrics.spent(Activity::Work, waits_from.saturating_duration_since(now));
             // In this order, because each may wait for the ones below it but never for the ones above.
             tokio::select! {
                 biased;
@@ -379,7 +380,7 @@ impl<'a, S: Wire> Session<'a, S> {
                 () = self.lent.sink.woken() => {}
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
-                () = std::future::ready(()), if pumped == Pump::More => {}
+                () = std::future::ready(()), if pumped == ReadOutcome::More => {}
                 read = self.stream.readable(), if reads => {
                     self.gulp.read(read?, Instant::now());
                     self.silence.broken();
@@ -417,7 +418,7 @@ impl<'a, S: Wire> Session<'a, S> {
                     self.last_delivery = now;
                     self.rows_since_record = true;
                 }
-                Delivery::There { ticket } => {
+                Delivery::AlreadyDelivered { ticket } => {
                     self.tracker.delivered(ticket);
                     self.lent.telemetry.metrics.messages_skipped.inc();
                     self.last_delivery = now;

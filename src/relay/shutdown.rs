@@ -12,7 +12,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::telemetry::logging;
+use crate::status::logging;
 
 /// Tells whoever holds it that the relay is to stop. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
 //! The beginning of a session: look at the server, judge whether this relay may stream from the slot and from where, take
-//! the slot, and only then change the record. Every way in which that cannot be done now is a [`NotNow`].
+//! the slot, and only then change the record. Every way in which that cannot be done now is a [`StartBlocked`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
+use crate::catalog::history::{Seen, Verdict};
+use crate::catalog::publication_age::Unrecorded;
+use crate::catalog::setup_plan::{self, TableProblem};
+use crate::catalog::slot::{self, SlotFacts};
+use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
-use crate::lsn::Lsn;
+use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
-use crate::postgres::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
-use crate::postgres::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State as RecordState};
-use crate::postgres::control::{self, Control, Keeping};
 use crate::postgres::error::ErrorKind;
-use crate::postgres::history::{Seen, Verdict};
-use crate::postgres::parked::{self, Lot};
-use crate::postgres::publication_age::Unrecorded;
-use crate::postgres::schema::{self, TableProblem};
-use crate::postgres::shards::reopened;
-use crate::postgres::slot::{self, SlotFacts};
+use crate::postgres::replication::connection::Connection;
 use crate::postgres::{Connector, Session};
 use crate::relay::RunOptions;
-use crate::relay::carried::{Carried, Taken};
+use crate::relay::carried::{ResumeState, Taken};
+use crate::relay::control::{self, Checkpointing, Control};
 use crate::relay::session::{KnownTables, Left, Start};
-use crate::source::connection::Connection;
+use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State as RecordState};
+use crate::store::parked::{self, ParkedStore};
+use crate::store::shards::reopened;
+use crate::units::Lsn;
 
 mod not_now;
 mod older;
@@ -33,7 +33,7 @@ mod publication;
 mod queues;
 mod shard;
 
-pub use not_now::{NotNow, held, split_remedy};
+pub use not_now::{StartBlocked, held, split_remedy};
 use not_now::{
     accept, blocked, catalog_trouble, checkpoint_trouble, connect, parked_trouble, split, take_over_hangs, trouble,
 };
@@ -46,7 +46,7 @@ const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Makes what is missing in Postgres before the first look: `run --setup`.
 pub trait Prepare: Send + Sync {
-    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), NotNow>>;
+    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>>;
 }
 
 /// Begins sessions, and remembers between them.
@@ -56,7 +56,7 @@ pub struct Starter {
     until_caught_up: bool,
     /// The slot in the settings, whatever it was divided into.
     outbox: String,
-    carried: Carried,
+    carried: ResumeState,
     /// To be done once, before the first look.
     prepare: Option<Box<dyn Prepare>>,
     /// The record cannot be kept: said once.
@@ -104,7 +104,7 @@ impl Starter {
             connector,
             until_caught_up,
             outbox,
-            carried: Carried::new(holder()),
+            carried: ResumeState::new(holder()),
             prepare,
             said_no_record: false,
             said_row_filter: false,
@@ -135,7 +135,7 @@ impl Starter {
     }
 
     /// Looks, judges, takes the slot. Changes nothing in Postgres before the slot is ours, but for what `--setup` makes.
-    pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<Start, NotNow> {
+    pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<Start, StartBlocked> {
         let control = self.connector.sql(control::APPLICATION_NAME).await.map_err(connect)?;
         let seeing = self.look(&control).await?;
         let verdict = self.judge(&seeing, kafka_cluster);
@@ -165,7 +165,7 @@ impl Starter {
             != (&seeing.identity.system_identifier, seeing.identity.timeline)
         {
             // What was judged is not what would be read.
-            return Err(NotNow::Trouble {
+            return Err(StartBlocked::Trouble {
                 kind: ErrorKind::Other,
                 text: format!("two connections to {} reached two servers", self.connector.describe()),
                 remedy: "nothing after a failover, walpost tries again; else list only hosts of one cluster, with \
@@ -186,7 +186,7 @@ impl Starter {
             let verdict = self.judge(&again, kafka_cluster);
             if accept(&verdict)? != from {
                 let text = "the slot was moved while it was being taken over".to_owned();
-                return Err(NotNow::Trouble {
+                return Err(StartBlocked::Trouble {
                     kind: ErrorKind::SlotInUse,
                     text,
                     remedy: "nothing: it is tried again".to_owned(),
@@ -204,20 +204,20 @@ impl Starter {
     }
 
     /// Who is it that holds the slot?
-    async fn standby(&self, control: &Session) -> Result<NotNow, NotNow> {
+    async fn standby(&self, control: &Session) -> Result<StartBlocked, StartBlocked> {
         let slot = slot::facts(control, &self.config.postgres.slot).await.map_err(catalog_trouble)?;
         let holder = slot.as_ref().and_then(SlotFacts::held_by);
         Ok(held(&self.config.postgres.slot, holder.as_deref().unwrap_or("a session that has just ended")))
     }
 
-    async fn look(&mut self, client: &Session) -> Result<Seeing, NotNow> {
+    async fn look(&mut self, client: &Session) -> Result<Seeing, StartBlocked> {
         let config = self.config.clone();
         let postgres = &config.postgres;
         let version = catalog::server_version(client).await.map_err(catalog_trouble)?;
         self.version = Some(version);
         let identity = catalog::identity(client).await.map_err(catalog_trouble)?;
         if identity.timeline.is_none() {
-            return Err(NotNow::Trouble {
+            return Err(StartBlocked::Trouble {
                 kind: ErrorKind::ReadOnly,
                 text: format!("{} is a standby in recovery", self.connector.describe()),
                 remedy:
@@ -243,7 +243,7 @@ impl Starter {
             ));
         }
         let lookup = catalog::table(client, &name).await.map_err(catalog_trouble)?;
-        let (table, unusable) = match (schema::usable(&name, &lookup), &lookup) {
+        let (table, unusable) = match (setup_plan::usable(&name, &lookup), &lookup) {
             (Ok(table), _) => (table.clone(), None),
             // It may have been in the log when the epoch began; that is judged first.
             (
@@ -254,7 +254,7 @@ impl Starter {
         };
         // As it is now; rows in the log may have other columns, and are looked at when they come.
         if config.further.is_empty()
-            && let Err(error) = schema::mapped_columns(&self.config, &table)
+            && let Err(error) = setup_plan::mapped_columns(&self.config, &table)
         {
             let remedy =
                 "mend the setting that the reason names, and restart walpost; a setting may list several names";
@@ -337,11 +337,11 @@ impl Starter {
     async fn begin(
         &mut self,
         control: Session,
-        stream: crate::source::stream::Stream,
+        stream: crate::postgres::replication::stream::Stream,
         seeing: Seeing,
         verdict: &Verdict,
         kafka_cluster: Option<&str>,
-    ) -> Result<Start, NotNow> {
+    ) -> Result<Start, StartBlocked> {
         let Seeing { version, identity, table, tables, problem: _, fingerprint, record, slot, closes_at } = seeing;
         let config = self.config.clone();
         let postgres = &config.postgres;
@@ -405,11 +405,11 @@ impl Starter {
             if !recorder.sign_on(&control, Some(&fingerprint)).await.map_err(checkpoint_trouble)? {
                 let text = "the record was changed while the slot was being taken over".to_owned();
                 let remedy = "nothing: it is tried again".to_owned();
-                return Err(NotNow::Trouble { kind: ErrorKind::SlotInUse, text, remedy });
+                return Err(StartBlocked::Trouble { kind: ErrorKind::SlotInUse, text, remedy });
             }
-            Keeping::Record(recorder)
+            Checkpointing::Record(recorder)
         } else {
-            Keeping::Nowhere {
+            Checkpointing::Nowhere {
                 publication: postgres.publication.clone(),
                 schema: table.schema.clone(),
                 table: table.name.clone(),
@@ -421,7 +421,7 @@ impl Starter {
             self.parked(
                 &control,
                 &tables,
-                Lot {
+                ParkedStore {
                     slot: postgres.slot.clone(),
                     system_identifier: identity.system_identifier.clone(),
                     epoch,

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::kit::*;
 
 /// A relay whose topic takes no record above 5,000 bytes.
-struct Lot {
+struct ParkedStore {
     scene: Scene,
     topic: String,
     sql: Sql,
@@ -15,13 +15,13 @@ struct Lot {
 const ROOM: usize = 5_000;
 const TOO_LARGE: usize = 20_000;
 
-impl Lot {
-    fn new(kafka: &Kafka, postgres: &Postgres) -> Lot {
+impl ParkedStore {
+    fn new(kafka: &Kafka, postgres: &Postgres) -> ParkedStore {
         let scene = Scene::new(postgres, kafka, Table::Walpost);
         let topic = format!("parked-{}", unique());
         kafka.create_topic(&topic, 2, &[("max.message.bytes", &ROOM.to_string())]);
         let sql = scene.sql();
-        Lot { scene, topic, sql }
+        ParkedStore { scene, topic, sql }
     }
 
     /// One row: its number is in the payload, beside as many bytes as are asked for.
@@ -61,7 +61,7 @@ impl Lot {
 #[test]
 fn a_parked_message_holds_its_key_and_nothing_else_until_somebody_decides() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let relay = lot.scene.walpost("run").spawn();
     lot.insert("a", 1, 10);
     lot.insert("a", 2, TOO_LARGE);
@@ -119,7 +119,7 @@ fn a_parked_message_holds_its_key_and_nothing_else_until_somebody_decides() {
 #[test]
 fn what_waits_behind_a_discarded_message_is_published() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let relay = lot.scene.walpost("run").spawn();
     for (number, bytes) in [(1, TOO_LARGE), (2, 10), (3, TOO_LARGE), (4, 10)] {
         lot.insert("a", number, bytes);
@@ -144,7 +144,7 @@ fn what_waits_behind_a_discarded_message_is_published() {
 #[test]
 fn a_row_that_makes_no_record_is_parked_whole() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let relay = lot.scene.walpost("run").spawn();
     let insert = |key: &str, payload: &str, headers: &str| {
         lot.sql.execute(&format!(
@@ -190,7 +190,7 @@ fn a_row_that_makes_no_record_is_parked_whole() {
 #[test]
 fn a_row_that_was_parked_without_a_topic_holds_its_key_once_it_has_one() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let insert = |key: &str, number: u32| {
         lot.sql.execute(&format!(
             r#"insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload)
@@ -231,7 +231,7 @@ fn a_row_without_an_id_holds_its_key() {
     for (id, key, number) in [("null", "a", 1), ("gen_random_uuid()", "a", 2), ("gen_random_uuid()", "b", 3)] {
         sql.execute(&format!("insert into outbox_messages values ({id}, 'o', '{key}', 'e', '{{\"n\": {number}}}')"));
     }
-    let lot = Lot { scene: scene.clone(), topic: topic.clone(), sql };
+    let lot = ParkedStore { scene: scene.clone(), topic: topic.clone(), sql };
     wait_for(seconds(40), "the other key", || lot.arrived(kafka, "b") == [3]);
     lot.wait_parked(&relay, 2);
     assert_eq!(lot.arrived(kafka, "a"), [0; 0]);
@@ -243,7 +243,7 @@ fn a_row_without_an_id_holds_its_key() {
 #[test]
 fn beyond_its_limit_the_relay_stops_and_goes_on_when_there_is_room() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let relay = lot.scene.walpost("run").env("WALPOST_PARKED_MAX_ROWS", "3").spawn();
     lot.insert("a", 1, TOO_LARGE);
     for number in 2..6 {
@@ -264,7 +264,7 @@ fn beyond_its_limit_the_relay_stops_and_goes_on_when_there_is_room() {
 #[test]
 fn dead_letters_say_why_and_hold_nothing_back() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let lot = Lot::new(kafka, &postgres);
+    let lot = ParkedStore::new(kafka, &postgres);
     let letters = format!("letters-{}", unique());
     kafka.create_topic(&letters, 1, &[]);
     let run =

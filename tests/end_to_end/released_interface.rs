@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use serde_json::Value;
-use walpost::cli::Cli;
+use walpost::commands::cli::Cli;
 use walpost::config::settings::{Kind, SETTINGS};
 
 use crate::kit::*;

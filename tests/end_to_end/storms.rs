@@ -182,7 +182,7 @@ fn a_topic_that_comes_late_is_waited_for() {
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
 
-/// The librarian's own client may hang after a freeze just as a producer may: a topic that nobody has asked for before must
+/// The metadata_worker's own client may hang after a freeze just as a producer may: a topic that nobody has asked for before must
 /// still be found.
 #[test]
 fn a_broker_that_freezes_again_and_again() {

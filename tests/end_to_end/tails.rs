@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ::walpost::config::{Config, Secret};
-use ::walpost::lsn::Lsn;
-use ::walpost::router::Token as StreamToken;
-use ::walpost::sink::producer::{Inbox, Mailbox};
-use ::walpost::sink::tail::{Cut, Tail, TailAnswer, TailError, TailReader};
+use ::walpost::kafka::producer::{Inbox, Mailbox};
+use ::walpost::kafka::tail::{Cut, Tail, TailAnswer, TailError, TailReader};
+use ::walpost::message::router::Token as StreamToken;
+use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 

@@ -4,13 +4,13 @@
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
-use walpost::lsn::Lsn;
-use walpost::parking::Aside;
-use walpost::postgres::catalog::Identity;
-use walpost::postgres::checkpoint::Recorded;
-use walpost::postgres::control::{Control, Event, Order};
-use walpost::postgres::history;
-use walpost::postgres::parked::Outcome;
+use walpost::catalog::Identity;
+use walpost::catalog::history;
+use walpost::relay::control::{Control, Event, Order};
+use walpost::store::checkpoint::Recorded;
+use walpost::store::parked::Outcome;
+use walpost::store::parking::ParkedMessage;
+use walpost::units::Lsn;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ struct Worker {
 #[derive(Clone)]
 enum Task {
     Look,
-    Park(Vec<Arc<Aside>>),
+    Park(Vec<Arc<ParkedMessage>>),
     FindWork,
     Settle(Arc<Outcome>),
     SignOff,
@@ -115,7 +115,7 @@ impl Worker {
         while let Ok(order) = self.orders.try_recv() {
             self.take(order);
         }
-        match self.is_at_home().await {
+        match self.is_same_server().await {
             Ok(true) => {}
             Ok(false) => {
                 self.tell(Event::RecordGone("another server".to_owned()));
@@ -123,7 +123,7 @@ impl Worker {
             }
             Err(over) => return over,
         }
-        if let Err(over) = self.work_off().await {
+        if let Err(over) = self.run_pending().await {
             return over;
         }
         loop {
@@ -137,13 +137,13 @@ impl Worker {
             while let Ok(order) = self.orders.try_recv() {
                 self.take(order);
             }
-            if let Err(over) = self.work_off().await {
+            if let Err(over) = self.run_pending().await {
                 return over;
             }
         }
     }
 
-    async fn is_at_home(&self) -> Result<bool, Over> {
+    async fn is_same_server(&self) -> Result<bool, Over> {
         let look =
             |state: &mut State| (state.identity(), state.postgres.record.as_ref().map(|record| record.confirmed_lsn));
         let (now, found) = self.commit(look).await?;
@@ -169,7 +169,7 @@ impl Worker {
         });
     }
 
-    async fn work_off(&mut self) -> Result<(), Over> {
+    async fn run_pending(&mut self) -> Result<(), Over> {
         if let Some(lsn) = self.wanted {
             self.record(lsn).await?;
         }

@@ -132,7 +132,7 @@ async fn kill(world: &Shared, loss: Loss) {
         state.slot_goes_back();
         if loss != Loss::None {
             let lost = state.dice.within(0..=3_000);
-            let end = walpost::lsn::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
+            let end = walpost::units::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
             state.lose_log(end, loss == Loss::WithTimeline);
             if loss == Loss::Silent {
                 let alive = (0..state.relays.len()).filter(|number| state.relays[*number].alive);

@@ -16,7 +16,7 @@ pub mod producer;
 pub mod tails;
 
 use broker::{Broker, Topic};
-use client::Librarian;
+use client::MetadataWorker;
 use producer::{Producer, Request};
 use tails::Tails;
 
@@ -33,7 +33,7 @@ pub struct Kafka {
     pub requests: BTreeMap<u64, Request>,
     pub requests_made: u64,
     /// By process.
-    pub librarians: Vec<Librarian>,
+    pub librarians: Vec<MetadataWorker>,
     pub tails: Vec<Tails>,
 }
 
@@ -51,9 +51,9 @@ pub enum Event {
     Answered(u64),
     /// A producer that was ended is gone.
     Gone(usize),
-    /// A librarian has its answer.
+    /// A metadata_worker has its answer.
     Asked(usize),
-    /// A librarian looks at partition counts by itself.
+    /// A metadata_worker looks at partition counts by itself.
     Refreshed(usize),
     TailsRead(usize),
     BrokerUp(usize),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use walpost::config::OnPoison;
-use walpost::lsn::Lsn;
+use walpost::units::Lsn;
 
 use crate::log::{Kind, Log, Row, RowId};
 

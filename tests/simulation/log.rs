@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use walpost::lsn::Lsn;
+use walpost::units::Lsn;
 
 use crate::dice::Dice;
 use crate::plan::Plan;

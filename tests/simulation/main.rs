@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use walpost::planted::Bug;
+use walpost::injected_bug::Bug;
 
 use run::{Outcome, run};
 use world::Trace;

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::lsn::Lsn;
-use walpost::postgres::catalog::Identity;
-use walpost::postgres::checkpoint::{Checkpoint, Recorded, Replaces, State as RecordState};
-use walpost::postgres::slot::{SlotFacts, WalStatus};
-use walpost::telemetry;
+use walpost::catalog::Identity;
+use walpost::catalog::slot::{SlotFacts, WalStatus};
+use walpost::status;
+use walpost::store::checkpoint::{Checkpoint, Recorded, Replaces, State as RecordState};
+use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
 use crate::world::State;
@@ -43,7 +43,7 @@ pub struct Postgres {
     /// No statement ends before.
     pub blocked_until: Instant,
     /// A person has to decide: what a relay must say then.
-    pub person: Option<telemetry::State>,
+    pub person: Option<status::State>,
     /// Nothing is written before these relays have had a look at the server: what grows again meanwhile looks to them like
     /// what was lost.
     pub unaware: BTreeSet<u32>,

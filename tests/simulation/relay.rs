@@ -9,17 +9,17 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
+use walpost::catalog::history::{Seen, Verdict};
 use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
-use walpost::lsn::Lsn;
-use walpost::postgres::checkpoint::Replaces;
-use walpost::postgres::history::{Seen, Verdict};
-use walpost::relay::carried::{Carried, Taken};
-use walpost::relay::session::{Drained, End, Failure, KnownTables, Left, Lent, Session, Start};
+use walpost::kafka::KafkaSink;
+use walpost::message::router::Router;
+use walpost::postgres::replication::stream::Stream;
+use walpost::relay::carried::{ResumeState, Taken};
+use walpost::relay::session::{Drained, End, Failure, KnownTables, Left, Session, SessionContext, Start};
 use walpost::relay::shutdown::Shutdown;
-use walpost::router::Router;
-use walpost::sink::KafkaSink;
-use walpost::source::stream::Stream;
-use walpost::telemetry::{State as Said, Telemetry};
+use walpost::status::{State as Said, Telemetry};
+use walpost::store::checkpoint::Replaces;
+use walpost::units::Lsn;
 
 use crate::control::{self, statement};
 use crate::kafka::client::Scripted;
@@ -130,7 +130,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
     let process = Process {
         sink: sink.expect("a sink over a script"),
         router: Router::new(&config).expect("the template is valid"),
-        carried: Carried::new(format!("process {number}")),
+        carried: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
         world,
@@ -164,13 +164,13 @@ struct Process {
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
     router: Router,
-    carried: Carried,
+    carried: ResumeState,
     shutdown: Shutdown,
     pause: Duration,
 }
 
 /// Why no session can begin now.
-enum NotNow {
+enum StartBlocked {
     Standby,
     /// A person must decide.
     Person(Said),
@@ -194,7 +194,7 @@ impl Process {
                 Ok(start) => {
                     let epoch = start.epoch;
                     self.telemetry.metrics.leader.set(1);
-                    let lent = Lent {
+                    let lent = SessionContext {
                         config: &self.config,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
@@ -209,12 +209,12 @@ impl Process {
                         Err(drained) => return Some(drained),
                     }
                 }
-                Err(NotNow::Standby) => STANDBY_EVERY,
-                Err(NotNow::Person(state)) => {
+                Err(StartBlocked::Standby) => STANDBY_EVERY,
+                Err(StartBlocked::Person(state)) => {
                     self.telemetry.set_state(state, "a person must decide", "decide");
                     BLOCKED_EVERY
                 }
-                Err(NotNow::Trouble) => self.next_pause(),
+                Err(StartBlocked::Trouble) => self.next_pause(),
             };
             if !self.rest(pause).await {
                 return None;
@@ -308,32 +308,32 @@ impl Process {
 
     /// Looks, judges, takes the slot, looks again, and only then changes the record: the steps of the real start, whose
     /// judgement and memory these are.
-    async fn start(&mut self) -> Result<Start<DuplexStream>, NotNow> {
+    async fn start(&mut self) -> Result<Start<DuplexStream>, StartBlocked> {
         self.stumble()?;
         let seeing = self.look().await?;
         let verdict = self.judge(&seeing);
         let from = self.accept(&verdict, &seeing)?;
         if seeing.slot.active {
-            return Err(NotNow::Standby);
+            return Err(StartBlocked::Standby);
         }
         let pause = self.world.lock().dice.delay(0..=30);
         self.world.pass(pause).await;
         if *self.world.server.borrow() != Server::Up {
-            return Err(NotNow::Trouble);
+            return Err(StartBlocked::Trouble);
         }
         if self.world.lock().postgres.holder.is_some() {
-            return Err(NotNow::Standby);
+            return Err(StartBlocked::Standby);
         }
         let socket = walsender::start(&self.world, self.number, from);
-        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(NotNow::Trouble))
+        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(StartBlocked::Trouble))
     }
 
-    async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<Start<DuplexStream>, NotNow> {
+    async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<Start<DuplexStream>, StartBlocked> {
         self.stumble()?;
         let again = self.look().await?;
         let verdict = self.judge(&again);
         if self.accept(&verdict, &again)? != from {
-            return Err(NotNow::Trouble);
+            return Err(StartBlocked::Trouble);
         }
         let same_history = matches!(verdict, Verdict::Resume { .. });
         let (epoch, confirmed) = match (&again.record, same_history) {
@@ -341,7 +341,7 @@ impl Process {
             _ => {
                 let replaces = Replaces::seen(again.record.as_ref());
                 let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
-                let begun = begun.flatten().ok_or(NotNow::Trouble)?;
+                let begun = begun.flatten().ok_or(StartBlocked::Trouble)?;
                 self.stumble()?;
                 (begun.epoch, begun.confirmed_lsn)
             }
@@ -351,10 +351,11 @@ impl Process {
         self.stumble()?;
         let holder = self.carried.holder().to_owned();
         let signing = holder.clone();
-        statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(NotNow::Trouble)?;
+        statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Trouble)?;
         self.stumble()?;
         let config = self.config.clone();
-        let queues = statement(&self.world, move |state| state.shelf.queues(&config)).await.ok_or(NotNow::Trouble)?;
+        let queues =
+            statement(&self.world, move |state| state.shelf.queues(&config)).await.ok_or(StartBlocked::Trouble)?;
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
@@ -382,18 +383,18 @@ impl Process {
     }
 
     /// Any step may fail, without having had an effect or after it.
-    fn stumble(&self) -> Result<(), NotNow> {
+    fn stumble(&self) -> Result<(), StartBlocked> {
         let mut state = self.world.lock();
         let odds = state.plan.odds.start_fails;
         if state.happens(odds) || *self.world.server.borrow() != Server::Up {
-            return Err(NotNow::Trouble);
+            return Err(StartBlocked::Trouble);
         }
         Ok(())
     }
 
-    async fn look(&self) -> Result<Seeing, NotNow> {
+    async fn look(&self) -> Result<Seeing, StartBlocked> {
         let number = self.number;
-        statement(&self.world, move |state| state.look(number)).await.ok_or(NotNow::Trouble)
+        statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Trouble)
     }
 
     fn judge(&mut self, seeing: &Seeing) -> Verdict {
@@ -409,7 +410,7 @@ impl Process {
         })
     }
 
-    fn accept(&self, verdict: &Verdict, seeing: &Seeing) -> Result<Lsn, NotNow> {
+    fn accept(&self, verdict: &Verdict, seeing: &Seeing) -> Result<Lsn, StartBlocked> {
         let mut state = self.world.lock();
         match verdict {
             Verdict::Resume { start_lsn } => Ok(*start_lsn),
@@ -419,15 +420,15 @@ impl Process {
                     state.violated(format!("relay {} sees a gap where there is none: {verdict:?}", self.number));
                 }
                 state.postgres.person = Some(Said::Gap);
-                Err(NotNow::Person(Said::Gap))
+                Err(StartBlocked::Person(Said::Gap))
             }
             Verdict::PublicationChanged { .. } => {
                 state.postgres.person = Some(Said::PublicationChanged);
-                Err(NotNow::Person(Said::PublicationChanged))
+                Err(StartBlocked::Person(Said::PublicationChanged))
             }
             Verdict::NotSetUp { .. } | Verdict::Lost { .. } | Verdict::Recovering { .. } | Verdict::Refused { .. } => {
                 state.violated(format!("{verdict:?} of {:?}", seeing.slot));
-                Err(NotNow::Trouble)
+                Err(StartBlocked::Trouble)
             }
         }
     }

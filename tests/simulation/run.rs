@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
-use walpost::planted::{Bug, plant};
+use walpost::injected_bug::{Bug, plant};
 use walpost::relay::session::Drained;
-use walpost::telemetry::State as Said;
+use walpost::status::State as Said;
 
 use crate::faults;
 use crate::kafka;

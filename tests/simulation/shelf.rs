@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use walpost::config::Config;
-use walpost::lsn::Lsn;
-use walpost::parking::{Aside, Queues, Standing, Unit, again};
-use walpost::postgres::parked::{Change, Outcome, Wish, Work};
-use walpost::router::Router;
+use walpost::message::router::Router;
+use walpost::store::parked::{Change, Outcome, Resolution, Work};
+use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Queues, again};
+use walpost::units::Lsn;
 
 use crate::log::{Kind, RowId};
 use crate::world::{Shared, State};
@@ -21,17 +21,17 @@ const COMMIT_BYTES: u64 = 300;
 /// The table, and what it was before.
 #[derive(Default)]
 pub struct Shelf {
-    messages: Vec<Shelved>,
+    messages: Vec<ParkedEntry>,
     made: i64,
     /// With the end of the log when it was changed.
-    past: Vec<(Lsn, Vec<Shelved>)>,
+    past: Vec<(Lsn, Vec<ParkedEntry>)>,
 }
 
 #[derive(Clone)]
-struct Shelved {
+struct ParkedEntry {
     id: i64,
     epoch: i64,
-    aside: Arc<Aside>,
+    aside: Arc<ParkedMessage>,
     wish: Decision,
 }
 
@@ -45,7 +45,7 @@ enum Decision {
     Discard,
 }
 
-impl Shelved {
+impl ParkedEntry {
     fn row(&self) -> Option<RowId> {
         self.aside.message_id.as_ref()?.parse().ok()
     }
@@ -55,7 +55,7 @@ impl Shelved {
     }
 }
 
-fn change<'a>(messages: impl Iterator<Item = &'a Shelved>) -> Change {
+fn change<'a>(messages: impl Iterator<Item = &'a ParkedEntry>) -> Change {
     messages.fold(Change::default(), |sum, message| Change {
         messages: sum.messages + 1,
         bytes: sum.bytes + message.aside.bytes(),
@@ -79,7 +79,7 @@ impl Shelf {
     }
 
     pub fn rows(&self) -> BTreeSet<RowId> {
-        self.messages.iter().filter_map(Shelved::row).collect()
+        self.messages.iter().filter_map(ParkedEntry::row).collect()
     }
 
     pub fn size(&self) -> Change {
@@ -91,12 +91,12 @@ impl Shelf {
         let mut router = Router::new(config).expect("the template is valid");
         for aside in self.messages.iter_mut().map(|message| &mut message.aside) {
             let unit = aside.row.as_ref().and_then(|row| again::unit(row, config, &mut router, |_| None));
-            if let Some(Unit { topic, key }) = unit {
+            if let Some(OrderingScope { topic, key }) = unit {
                 let aside = Arc::make_mut(aside);
                 (aside.topic, aside.key) = (Some(topic), Some(key));
             }
         }
-        let mut heads: Vec<(Unit, Option<walpost::parking::Position>)> = Vec::new();
+        let mut heads: Vec<(OrderingScope, Option<walpost::store::parking::Position>)> = Vec::new();
         for message in &self.messages {
             let Some(unit) = message.aside.unit() else { continue };
             let position = message.aside.position;
@@ -111,9 +111,9 @@ impl Shelf {
 
     /// What stands before the first message of its queue that waits for a person.
     pub fn work(&self) -> Vec<Work> {
-        let mut all: Vec<&Shelved> = self.messages.iter().collect();
+        let mut all: Vec<&ParkedEntry> = self.messages.iter().collect();
         all.sort_by_key(|message| message.place());
-        let mut blocked: Vec<Unit> = Vec::new();
+        let mut blocked: Vec<OrderingScope> = Vec::new();
         let mut found = Vec::new();
         for message in all {
             let unit = message.aside.unit();
@@ -127,7 +127,7 @@ impl Shelf {
     }
 }
 
-fn work(message: &Shelved) -> Work {
+fn work(message: &ParkedEntry) -> Work {
     let aside = (*message.aside).clone();
     Work {
         id: message.id,
@@ -140,14 +140,14 @@ fn work(message: &Shelved) -> Work {
         headers: aside.headers,
         row: aside.row,
         missing: None,
-        wish: if message.wish == Decision::Discard { Wish::Discard } else { Wish::Publish },
+        wish: if message.wish == Decision::Discard { Resolution::Discard } else { Resolution::Publish },
     }
 }
 
 impl State {
     /// Sets messages aside; those that are there already are left as they are.
     /// What is confirmed by now is left out. None: they are of another epoch or holder.
-    pub fn park(&mut self, asides: &[Arc<Aside>], epoch: i64, holder: &str) -> Option<(Change, Lsn)> {
+    pub fn park(&mut self, asides: &[Arc<ParkedMessage>], epoch: i64, holder: &str) -> Option<(Change, Lsn)> {
         let record = self.postgres.record.as_ref();
         let record = record.filter(|record| record.epoch == epoch && record.holder.as_deref() == Some(holder))?;
         let confirmed = record.confirmed_lsn;
@@ -155,7 +155,7 @@ impl State {
         shelf.change(self.log.end);
         let before = shelf.messages.len();
         for aside in asides {
-            let key = |aside: &Aside| (aside.position, aside.message_id.clone());
+            let key = |aside: &ParkedMessage| (aside.position, aside.message_id.clone());
             if aside.position.commit_lsn < confirmed {
                 continue;
             }
@@ -164,10 +164,10 @@ impl State {
             }
             shelf.made += 1;
             let wish = match aside.standing {
-                Standing::Parked { .. } => Decision::Parked,
-                Standing::Waiting => Decision::Waiting,
+                ParkedState::Parked { .. } => Decision::Parked,
+                ParkedState::Waiting => Decision::Waiting,
             };
-            shelf.messages.push(Shelved { id: shelf.made, epoch, aside: aside.clone(), wish });
+            shelf.messages.push(ParkedEntry { id: shelf.made, epoch, aside: aside.clone(), wish });
         }
         let added = change(shelf.messages[before..].iter());
         let rows: Vec<_> = shelf.messages[before..].iter().map(|message| (message.row(), message.wish)).collect();
@@ -184,7 +184,7 @@ impl State {
     }
 
     /// Writes down what has become of messages, and tells which queues are empty.
-    pub fn settle(&mut self, outcome: &Outcome) -> (Change, Vec<Unit>) {
+    pub fn settle(&mut self, outcome: &Outcome) -> (Change, Vec<OrderingScope>) {
         let shelf = &mut self.shelf;
         shelf.change(self.log.end);
         for message in &mut shelf.messages {
@@ -194,10 +194,11 @@ impl State {
         }
         let (gone, left) = shelf.messages.drain(..).partition(|message| outcome.done.contains(&message.id));
         shelf.messages = left;
-        let gone: Vec<Shelved> = gone;
-        let units: Vec<Option<Unit>> = self.shelf.messages.iter().map(|message| message.aside.unit()).collect();
+        let gone: Vec<ParkedEntry> = gone;
+        let units: Vec<Option<OrderingScope>> =
+            self.shelf.messages.iter().map(|message| message.aside.unit()).collect();
         let empty = outcome.units.iter().filter(|unit| !units.iter().flatten().any(|other| other == *unit));
-        let empty: Vec<Unit> = empty.cloned().collect();
+        let empty: Vec<OrderingScope> = empty.cloned().collect();
         self.shelf_changed();
         // Those that were out and came back stay in the table.
         for relay in &mut self.relays {
@@ -209,7 +210,7 @@ impl State {
             format!("parked no more: {rows:?}, failed {:?}, empty {empty:?}", outcome.failed)
         });
         // What is gone must have gone somewhere.
-        for row in gone.iter().filter_map(Shelved::row) {
+        for row in gone.iter().filter_map(ParkedEntry::row) {
             if self.log.rows[row].exists() && self.ledger.is_nowhere(&self.log, row) {
                 self.violated(format!("row {row} is not parked any more, and nowhere else"));
             }

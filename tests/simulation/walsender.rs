@@ -5,10 +5,10 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use walpost::lsn::Lsn;
-use walpost::source::pgoutput::encode::{self, Cell};
-use walpost::source::protocol::{MESSAGE_BYTES_MAX, take_message};
-use walpost::source::{Column, Relation};
+use walpost::pgoutput::parser::encode::{self, Cell};
+use walpost::pgoutput::{Column, Relation};
+use walpost::postgres::replication::protocol::{MESSAGE_BYTES_MAX, take_message};
+use walpost::units::Lsn;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! What the catalog says, as it is and to whom it is said; and the plan that follows from it.
 
+use walpost::catalog::setup_plan::{self, Present, StepKind, Wanted};
+use walpost::catalog::{self, TableLookup};
+use walpost::catalog::{server, slot};
 use walpost::config::Preset;
-use walpost::lsn::Lsn;
 use walpost::names::TableName;
-use walpost::postgres::catalog::{self, TableLookup};
-use walpost::postgres::checkpoint::{self, Recorded, Recorder};
-use walpost::postgres::schema::{self, Present, StepKind, Wanted};
-use walpost::postgres::{server, slot};
+use walpost::store::checkpoint::{self, Recorded, Recorder};
+use walpost::units::Lsn;
 
 use super::place::*;
 
@@ -40,7 +40,7 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
             sweeps: &[],
             by_day: false,
         };
-        let plan = schema::plan(
+        let plan = setup_plan::plan(
             &wanted,
             &Present {
                 version: place.version,
@@ -129,7 +129,7 @@ async fn a_publication_is_seen_as_it_is() {
     {
         let name = TableName::parse(text).unwrap();
         let found = catalog::table(&place.client, &name).await.unwrap();
-        let error = schema::usable(&name, &found).unwrap_err().to_string();
+        let error = setup_plan::usable(&name, &found).unwrap_err().to_string();
         assert!(error.contains(problem), "{error}");
     }
 }

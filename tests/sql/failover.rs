@@ -1,8 +1,9 @@
 //! `setup --failover`: a slot that an earlier version or another tool made is copied to standbys from then on.
 
+use walpost::catalog::slot;
 use walpost::commands::setup::{SetupError, SetupOptions};
-use walpost::postgres::{Connector, slot};
-use walpost::source::connection::Connection;
+use walpost::postgres::Connector;
+use walpost::postgres::replication::connection::Connection;
 
 use super::place::*;
 

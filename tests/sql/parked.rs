@@ -1,16 +1,16 @@
 //! `walpost.parked_messages`: queues by topic and key, worked off in order, up to the first message that waits for a person.
 
 use bytes::Bytes;
-use walpost::lsn::Lsn;
-use walpost::parking::reference::{self, Reference};
-use walpost::parking::{Aside, Position, Standing, Unit};
-use walpost::postgres::parked::{self, Lot, Outcome, Wish};
-use walpost::router::Header;
+use walpost::message::router::Header;
+use walpost::store::parked::{self, Outcome, ParkedStore, Resolution};
+use walpost::store::parking::reference::{self, Reference};
+use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position};
+use walpost::units::Lsn;
 
 use super::place::*;
 
-fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> Aside {
-    Aside {
+fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> ParkedMessage {
+    ParkedMessage {
         position: Position { commit_lsn: Lsn(commit_lsn), ordinal },
         message_id: Some(format!("{key}-{commit_lsn}-{ordinal}")),
         topic: Some("orders".into()),
@@ -19,20 +19,20 @@ fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> Asid
         headers: vec![Header { name: "h".into(), value: Some("\"ü\"".into()) }],
         row: None,
         standing: match parked {
-            true => Standing::Parked { reason: "too_large".into(), error: "a\0b".into() },
-            false => Standing::Waiting,
+            true => ParkedState::Parked { reason: "too_large".into(), error: "a\0b".into() },
+            false => ParkedState::Waiting,
         },
     }
 }
 
-fn unit(key: &'static str) -> Unit {
-    Unit { topic: "orders".into(), key: Bytes::from_static(key.as_bytes()) }
+fn unit(key: &'static str) -> OrderingScope {
+    OrderingScope { topic: "orders".into(), key: Bytes::from_static(key.as_bytes()) }
 }
 
-async fn lot(place: &Place) -> Lot {
+async fn lot(place: &Place) -> ParkedStore {
     place.set_up().await;
     let system_identifier = place.identity().await.system_identifier;
-    Lot { slot: place.slot.clone(), system_identifier, epoch: 7, holder: None }
+    ParkedStore { slot: place.slot.clone(), system_identifier, epoch: 7, holder: None }
 }
 
 #[tokio::test]
@@ -56,9 +56,9 @@ async fn what_is_parked_twice_is_there_once_and_queues_have_heads() {
     let at = |commit_lsn, ordinal| Position { commit_lsn: Lsn(commit_lsn), ordinal };
     assert!(queues.holds(&topic, Some(&key), at(100, 2)) && !queues.holds(&topic, Some(&key), at(100, 0)));
     // After a restore the positions of the old server mean nothing.
-    let elsewhere = Lot { system_identifier: "1".into(), ..lot.clone() };
+    let elsewhere = ParkedStore { system_identifier: "1".into(), ..lot.clone() };
     assert!(elsewhere.load(&place.client).await.unwrap().holds(&topic, Some(&key), at(1, 0)));
-    let others = Lot { slot: "other".into(), ..lot };
+    let others = ParkedStore { slot: "other".into(), ..lot };
     assert!(others.load(&place.client).await.unwrap().is_empty());
     place.clean_up().await;
 }
@@ -91,7 +91,7 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
     assert_eq!(parked::wish(&place.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
     let work = lot.work(&place.client).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
-    assert_eq!((work[0].wish, work[0].epoch, work[0].unit()), (Wish::Publish, 7, Some(unit("a"))));
+    assert_eq!((work[0].wish, work[0].epoch, work[0].unit()), (Resolution::Publish, 7, Some(unit("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
     assert_eq!(work[0].headers, asides[0].headers);
 
@@ -111,7 +111,7 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
     assert_eq!(all.len(), 4, "those that wait behind are no decision");
     let work = lot.work(&place.client).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
-    assert_eq!(work.iter().filter(|work| work.wish == Wish::Publish).count(), 1);
+    assert_eq!(work.iter().filter(|work| work.wish == Resolution::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
     let outcome = Outcome { done, failed: vec![], units: vec![unit("a"), unit("b")] };
     let (gone, mut empty) = lot.settle(&place.client, &outcome).await.unwrap();
@@ -178,13 +178,13 @@ async fn what_is_confirmed_or_of_another_epoch_or_holder_is_not_parked_any_more(
     let lot = lot(&place).await;
     place.begin().await;
     let record = place.record().await;
-    let lot = Lot { epoch: record.epoch, holder: Some("host 1".into()), ..lot };
+    let lot = ParkedStore { epoch: record.epoch, holder: Some("host 1".into()), ..lot };
     assert!(place.recorder(record.epoch, "host 1").sign_on(&place.client, None).await.unwrap());
     let at = |lsn: u64| [aside(lsn, 0, "a", true)];
     let confirmed = record.confirmed_lsn.0;
     assert_eq!(lot.park(&place.client, &at(confirmed)).await.unwrap().0.messages, 1);
     assert_eq!(lot.park(&place.client, &at(confirmed - 1)).await.unwrap().0.messages, 0);
-    let others = Lot { epoch: record.epoch + 1, ..lot.clone() };
+    let others = ParkedStore { epoch: record.epoch + 1, ..lot.clone() };
     let late = others.park(&place.client, &at(confirmed + 8)).await;
     assert!(matches!(late, Err(parked::ParkedError::Superseded(1))), "{late:?}");
     assert!(place.recorder(record.epoch, "host 2").sign_on(&place.client, None).await.unwrap());
@@ -198,7 +198,7 @@ async fn what_is_confirmed_or_of_another_epoch_or_holder_is_not_parked_any_more(
 async fn a_row_that_was_parked_as_it_is_moves_to_the_queue_that_is_told_for_it() {
     let place = Place::new("placed").await;
     let lot = lot(&place).await;
-    let row = |commit_lsn, topic: Option<&str>, row: &str| Aside {
+    let row = |commit_lsn, topic: Option<&str>, row: &str| ParkedMessage {
         topic: topic.map(Into::into),
         value: None,
         headers: Vec::new(),
@@ -215,7 +215,7 @@ async fn a_row_that_was_parked_as_it_is_moves_to_the_queue_that_is_told_for_it()
     };
     assert!(!holds().await);
     // Whoever has lost the slot changes nothing.
-    let lost = Lot { holder: Some("another".into()), ..lot.clone() };
+    let lost = ParkedStore { holder: Some("another".into()), ..lot.clone() };
     lost.place(&place.client, &mut 0, |_| Some(unit("a"))).await.unwrap();
     assert!(!holds().await);
     let (mut seen, mut asked) = (0, Vec::new());

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use tokio_postgres::{Client, Config, NoTls};
+use walpost::catalog::slot;
+use walpost::catalog::{self, Identity, TableFacts, TableLookup};
 use walpost::commands::doctor::{self, Check, Outcome};
 use walpost::commands::setup::{self, SetupError, SetupOptions};
 use walpost::commands::teardown::{self, TeardownError, TeardownOptions};
 use walpost::config::{Config as Settings, Secret, SecretSource};
-use walpost::lsn::Lsn;
 use walpost::names::TableName;
-use walpost::postgres::catalog::{self, Identity, TableFacts, TableLookup};
-use walpost::postgres::checkpoint::{self, Beginning, Recorder, Replaces, State};
-use walpost::postgres::slot;
+use walpost::store::checkpoint::{self, Beginning, Recorder, Replaces, State};
+use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
 
@@ -139,7 +139,7 @@ impl Place {
     pub async fn setup_with(&self, settings: &Settings, options: &SetupOptions) -> (Result<(), SetupError>, String) {
         let mut out = Vec::new();
         let watcher = connect(&self.config).await;
-        let result = setup::bring_about(&self.client, Some(&watcher), settings, options, &mut out).await;
+        let result = setup::apply(&self.client, Some(&watcher), settings, options, &mut out).await;
         (result, String::from_utf8(out).unwrap())
     }
 

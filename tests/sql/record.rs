@@ -3,10 +3,10 @@
 use super::place::*;
 use std::time::Instant;
 
-use walpost::lsn::Lsn;
-use walpost::postgres::catalog;
-use walpost::postgres::checkpoint::{self, Beginning, CheckpointError, Recorded, Replaces, State};
-use walpost::postgres::slot;
+use walpost::catalog;
+use walpost::catalog::slot;
+use walpost::store::checkpoint::{self, Beginning, CheckpointError, Recorded, Replaces, State};
+use walpost::units::Lsn;
 
 #[tokio::test]
 async fn the_schema_may_be_loaded_twice_and_every_preset_makes_its_table() {
@@ -274,7 +274,7 @@ async fn a_slot_that_is_taken_over_late_gets_a_horizon_before_its_unsent_rows() 
     }
     place.begin().await;
     let horizon = place.record().await.horizon.unwrap();
-    let at_risk = include_str!("../../sql/044_rows_at_risk.sql").replace("{table}", "outbox_messages");
+    let at_risk = walpost::statement!(catalog, rows_at_risk).replace("{table}", "outbox_messages");
     let row = place.client.query_one(at_risk.as_str(), &[&horizon.to_string()]).await.unwrap();
     assert_eq!(row.get::<_, i64>(0), 1);
     place.clean_up().await;

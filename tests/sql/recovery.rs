@@ -3,16 +3,17 @@
 use super::place::*;
 use std::sync::Arc;
 
-use walpost::lsn::Lsn;
-use walpost::postgres::checkpoint::{self, CheckpointError, State};
-use walpost::postgres::recovery::{self, AtRisk, Recovered, Selection};
-use walpost::postgres::{Connector, slot};
-use walpost::source::table::TableReader;
-use walpost::source::{Column, Relation};
+use walpost::catalog::slot;
+use walpost::pgoutput::{Column, Relation};
+use walpost::postgres::Connector;
+use walpost::store::checkpoint::{self, CheckpointError, State};
+use walpost::table::reader::TableReader;
+use walpost::table::recovery::{self, AtRisk, Recovered, Selection};
+use walpost::units::Lsn;
 
 fn recovered<'a>(
     record: &'a checkpoint::Checkpoint,
-    identity: &'a walpost::postgres::catalog::Identity,
+    identity: &'a walpost::catalog::Identity,
     at: Lsn,
 ) -> Recovered<'a> {
     Recovered {
@@ -102,7 +103,7 @@ async fn columns_are_told_as_the_stream_tells_them() {
         told,
         [("a", 20, true), ("b", 23, true), ("c", 20, false), ("d", 17, false), ("e", 25, false), ("f", 23, false)]
     );
-    let stored = columns.iter().filter(|c| c.generated == walpost::postgres::catalog::Generated::Stored).count();
+    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::Generated::Stored).count();
     assert_eq!(stored, 1);
 }
 

@@ -1,10 +1,10 @@
 //! `setup` in every situation: new, again, taken over, lost, moved, changed, adopted, printed, not permitted.
 
+use walpost::catalog;
+use walpost::catalog::slot;
 use walpost::commands::setup::{self, Piece, SetupError, SetupOptions};
 use walpost::config::Preset;
-use walpost::postgres::catalog;
-use walpost::postgres::checkpoint::{self, Recorded, State};
-use walpost::postgres::slot;
+use walpost::store::checkpoint::{self, Recorded, State};
 
 use super::place::*;
 

@@ -1,13 +1,13 @@
 //! Shards on a real server: each row passes the filter of one of them and of no other, and one division, the old or the new.
 
+use walpost::catalog::slot;
+use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::{SetupError, SetupOptions};
-use walpost::lsn::Lsn;
 use walpost::names::quote_ident;
-use walpost::postgres::catalog::{self, COLUMN_LISTS, ColumnFacts};
-use walpost::postgres::division::{self, Duty, ShardPlace, ShardState};
-use walpost::postgres::recovery;
-use walpost::postgres::shards::{Shard, ShardError, reopened};
-use walpost::postgres::slot;
+use walpost::store::division::{self, Duty, ShardPlace, ShardState};
+use walpost::store::shards::{Shard, ShardError, reopened};
+use walpost::table::recovery;
+use walpost::units::Lsn;
 
 use super::place::*;
 
@@ -178,7 +178,7 @@ async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_c
     assert!(matches!(place.setup_fails(divide(3)).await, SetupError::StillClosing { .. }));
     // What a relay does when all is sent.
     slot::drop(&place.client, &place.slot).await.unwrap();
-    walpost::postgres::checkpoint::end(&place.client, &place.slot).await.unwrap();
+    walpost::store::checkpoint::end(&place.client, &place.slot).await.unwrap();
     assert!(division::closed(&place.client, &place.slot).await.unwrap());
     let said = place.setup(divide(2)).await;
     assert!(said.contains("publication walpost: dropped") && said.contains("2 shards already"), "{said}");
@@ -248,7 +248,7 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
         return;
     }
     place.setup(create_table()).await;
-    walpost::postgres::steps::make_shards_table(&place.client).await.unwrap();
+    walpost::catalog::steps::make_shards_table(&place.client).await.unwrap();
     let left = format!("{}_1_0", place.slot);
     let shard = ShardPlace {
         slot: left.clone(),

@@ -3,7 +3,7 @@
 use super::place::*;
 use std::time::{Duration, Instant};
 
-use walpost::postgres::slot;
+use walpost::catalog::slot;
 
 #[tokio::test]
 async fn making_a_slot_gives_up_in_time_names_who_is_in_the_way_and_leaves_nothing() {

@@ -3,12 +3,13 @@
 use super::place::*;
 use std::time::Instant;
 
+use walpost::catalog::slot;
 use walpost::commands::setup::SetupOptions;
 use walpost::commands::teardown::TeardownError;
-use walpost::lsn::Lsn;
-use walpost::postgres::checkpoint;
-use walpost::postgres::{Connector, slot};
-use walpost::source::connection::Connection;
+use walpost::postgres::Connector;
+use walpost::postgres::replication::connection::Connection;
+use walpost::store::checkpoint;
+use walpost::units::Lsn;
 
 #[tokio::test]
 async fn teardown_refuses_a_slot_in_use_and_asks_before_it_drops() {

@@ -6,7 +6,7 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::Value;
-use walpost::telemetry::{Board, Target, Telemetry};
+use walpost::status::{ProcessStatus, Target, Telemetry};
 
 use crate::{File, files, none, root, words};
 
@@ -26,8 +26,8 @@ type Metrics = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 fn metrics() -> Metrics {
     let relay = Telemetry::of_shard("1.2.3", &[("librdkafka", "1")], Some(0));
     relay.metrics.expect_retries(Target::Postgres, ["session"]);
-    relay.metrics.expect_retries(Target::Kafka, walpost::sink::REBUILD_REASONS);
-    let text = Board::of(relay, "db:5432/shop").metrics_text().expect("metrics");
+    relay.metrics.expect_retries(Target::Kafka, walpost::kafka::REBUILD_REASONS);
+    let text = ProcessStatus::of(relay, "db:5432/shop").metrics_text().expect("metrics");
     let mut metrics = Metrics::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let (name, labels) = mentions(line).next().expect("a metric at the start of its line");
@@ -163,7 +163,7 @@ fn each_exit_code_has_a_section() {
     let runbook = File::read(RUNBOOK).text;
     let sections: Vec<&str> = headings(&runbook).filter_map(|heading| heading.strip_prefix("Exit code ")).collect();
     assert_eq!(sections, codes);
-    assert_eq!(codes.last(), Some(&walpost::cli::exit::DECISION.to_string()));
+    assert_eq!(codes.last(), Some(&walpost::commands::cli::exit::DECISION.to_string()));
 }
 
 fn headings(text: &str) -> impl Iterator<Item = &str> {

@@ -9,11 +9,11 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
-use walpost::lsn::Lsn;
+use walpost::postgres::replication::connection::Connection;
+use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
+use walpost::postgres::replication::stream::Stream;
 use walpost::postgres::{ConnectError, ErrorKind, Session, StreamError};
-use walpost::source::connection::Connection;
-use walpost::source::protocol::{Frame, StandbyStatusUpdate};
-use walpost::source::stream::Stream;
+use walpost::units::Lsn;
 
 mod server;
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use walpost::config::{self, Secret, SecretSource};
+use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::{ConnectError, Connector, Session};
-use walpost::source::connection::Connection;
 
 use super::WITHIN;
 

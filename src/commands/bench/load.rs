@@ -8,10 +8,10 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at};
 
 use super::BenchError;
-use crate::lsn::Lsn;
+use crate::catalog::CatalogError;
 use crate::names::{fill, quote_ident, statement_of};
-use crate::postgres::catalog::CatalogError;
 use crate::postgres::{Client, Connector, SqlError};
+use crate::units::Lsn;
 
 /// Rows of one statement of the backlog, so that progress is seen and a signal is heard.
 const ROWS_AT_ONCE: u32 = 20_000;
@@ -76,7 +76,7 @@ impl Load<'_> {
                 ("key_count", &numbers[3]),
                 ("text_bytes", &self.row.text_bytes().to_string()),
             ];
-            let statement = fill(include_str!("../../../sql/090_bench_backlog.sql"), &words);
+            let statement = fill(statement!(bench, backlog), &words);
             session.client.batch_execute(&statement).await.map_err(BenchError::Write)?;
             told(last.into());
             first = last + 1;
@@ -88,8 +88,7 @@ impl Load<'_> {
     /// catches up as fast as it can.
     pub async fn steady(&self, rate: u32, writers: u32, time: Duration) -> Result<Written, BenchError> {
         let writers = writers.clamp(1, rate.max(1));
-        let statement =
-            fill(include_str!("../../../sql/091_bench_row.sql"), &[("outbox_messages", &quote_ident(self.table))]);
+        let statement = fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
         let (statement, rows) = (Arc::<str>::from(statement), Arc::new(AtomicU64::new(0)));
         let mut sessions = Vec::new();
         for _ in 0..writers {
@@ -126,7 +125,7 @@ impl Load<'_> {
 async fn end_of_log(client: &Client) -> Result<Lsn, CatalogError> {
     let what = "the end of the log";
     let read = |source| CatalogError::Read { what, source };
-    let statement = statement_of(include_str!("../../../sql/095_bench_log.sql"));
+    let statement = statement_of(statement!(bench, log));
     let row = client.query_one(statement.as_str(), &[]).await.map_err(read)?;
     let text: String = row.try_get(0).map_err(read)?;
     text.parse().map_err(|source| CatalogError::Lsn { what, source })

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::telemetry::{Doing, FineLatencies, Metrics, human_bytes, human_count};
+use crate::status::{Activity, FineLatencies, Metrics, human_bytes, human_count};
 
 /// Above this share of the time the loop itself is the limit.
 const BUSY: f64 = 0.7;
@@ -65,9 +65,9 @@ impl Shares {
     /// Seconds so far.
     pub fn of(metrics: &Metrics) -> Shares {
         Shares {
-            work: metrics.seconds(Doing::Work),
-            postgres: metrics.seconds(Doing::WaitingForPostgres),
-            kafka: metrics.seconds(Doing::WaitingForKafka),
+            work: metrics.seconds(Activity::Work),
+            postgres: metrics.seconds(Activity::WaitingForPostgres),
+            kafka: metrics.seconds(Activity::WaitingForKafka),
         }
     }
 

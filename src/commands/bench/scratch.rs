@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::BenchError;
+use crate::catalog::CatalogError;
 use crate::commands::setup::{self, SetupOptions};
 use crate::commands::teardown::{self, TeardownOptions};
 use crate::config::{Config, OnPoison, Preset, TopicsCreate};
+use crate::kafka::admin_client::AdminClient;
 use crate::names::{quote_ident, statement_of};
-use crate::postgres::catalog::CatalogError;
 use crate::postgres::{Client, Connector};
-use crate::sink::desk::Desk;
 
 /// Of the scratch topic, where there are so many brokers.
 const REPLICATION: usize = 3;
@@ -34,7 +34,7 @@ impl Scratch {
     ) -> Result<(Scratch, Vec<String>), BenchError> {
         let asked = config.clone();
         let brokers = tokio::task::spawn_blocking(move || {
-            let desk = Desk::alone(&asked)?;
+            let desk = AdminClient::alone(&asked)?;
             desk.cluster().map_err(BenchError::NoBroker)
         });
         let brokers = brokers.await.expect("the look at the cluster does not panic")?.brokers;
@@ -42,9 +42,9 @@ impl Scratch {
         let session = connector.sql("walpost bench").await.map_err(Box::new)?;
         let client = &session.client;
         let read = |what| move |source| CatalogError::Read { what, source };
-        let left = statement_of(include_str!("../../../sql/092_bench_left.sql"));
+        let left = statement_of(statement!(bench, left));
         let left = client.query(left.as_str(), &[]).await.map_err(read("the slots"))?;
-        let there = statement_of(include_str!("../../../sql/093_bench_schema.sql"));
+        let there = statement_of(statement!(bench, schema));
         let there = client.query_one(there.as_str(), &[]).await.map_err(read("the schemas"))?;
 
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -100,13 +100,14 @@ impl Scratch {
         let dropped = client.batch_execute(&format!("DROP TABLE IF EXISTS {}", quote_ident(self.name()))).await;
         if !self.schema_was_there {
             // Where it is not there, or not ours to drop, nothing was made in it.
-            let statement = statement_of(include_str!("../../../sql/094_bench_schema_drop.sql"));
+            let statement = statement_of(statement!(bench, schema_drop));
             if let Err(error) = client.batch_execute(&statement).await {
                 tracing::debug!(%error, "schema walpost stays");
             }
         }
         let (config, topic) = (self.config.clone(), self.name().to_owned());
-        let deleted = tokio::task::spawn_blocking(move || Desk::alone(&config).map(|desk| desk.delete(&topic))).await;
+        let deleted =
+            tokio::task::spawn_blocking(move || AdminClient::alone(&config).map(|desk| desk.delete(&topic))).await;
         if let Ok(Ok(Err(error))) = deleted {
             tracing::error!("the scratch topic {} could not be deleted: {error}; delete it by hand", self.name());
         }

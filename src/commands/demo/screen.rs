@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use crate::sink::reader::Arrival;
+use crate::kafka::reader::Arrival;
 
 const PAYLOAD_WIDTH: usize = 40;
 

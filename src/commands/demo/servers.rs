@@ -11,8 +11,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::config::Secret;
-use crate::sink::reader;
-use crate::sink::stand_in::{StandIn, StandInError};
+use crate::kafka::reader;
+use crate::kafka::stand_in::{StandIn, StandInError};
 
 use super::child::{Child, Signal};
 use super::programs::{KafkaPrograms, PostgresPrograms};

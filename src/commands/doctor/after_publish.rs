@@ -3,15 +3,15 @@
 use super::Check;
 use crate::commands::prune;
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
 use crate::postgres::Session;
-use crate::postgres::sweep::{Broom, Sweep};
+use crate::table::cleanup::{Cleaner, CleanupMode};
 
 const NAME: &str = "after_publish";
 
 /// The check, where there is something to check.
 pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
-    let sweeps = Sweep::asked_for(config);
+    let sweeps = CleanupMode::asked_for(config);
     if sweeps.is_empty() {
         return None;
     }
@@ -27,11 +27,11 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
 }
 
 /// The table, or what is in the way.
-async fn one(session: &Session, config: &Config, sweeps: &[Sweep]) -> Result<String, String> {
+async fn one(session: &Session, config: &Config, sweeps: &[CleanupMode]) -> Result<String, String> {
     let outbox = prune::find(session, config).await.map_err(|error| error.text())?;
     let table = outbox.table.sql();
     for sweep in sweeps {
-        let broom = Broom::new(&outbox, *sweep).map_err(|error| error.to_string())?;
+        let broom = Cleaner::new(&outbox, *sweep).map_err(|error| error.to_string())?;
         if !broom.is_permitted(session).await.map_err(|error| error.text())? {
             return Err(format!("the role may not {} {table}", sweep.verb()));
         }

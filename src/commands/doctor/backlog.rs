@@ -1,8 +1,9 @@
 //! Rows that were there before the slot, and that no polling relay has published.
 
 use super::Check;
-use crate::postgres::catalog::TableFacts;
-use crate::postgres::{Client, backlog};
+use crate::catalog::TableFacts;
+use crate::postgres::Client;
+use crate::store::backlog;
 
 /// The check, where there are such rows.
 pub(super) async fn check(client: &Client, slot: &str, table: Option<&TableFacts>) -> Option<Check> {

@@ -1,11 +1,11 @@
 //! Certificates that should have been renewed by now.
 
 use super::Check;
+use crate::catalog::slot::age;
 use crate::commands::certificates::shown;
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::postgres::slot::age;
-use crate::telemetry::certificates::{Certificate, Pem, ShownTo};
+use crate::status::certificates::{Certificate, Pem, ShownTo};
 
 /// One check for each that ends soon, and one for all where none does. None where no certificate is shown.
 pub(super) fn checks(config: &Config) -> Vec<Check> {

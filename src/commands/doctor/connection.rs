@@ -1,11 +1,11 @@
 //! Do the SQL and the replication connection both reach Postgres itself, the same server, and encrypted?
 
 use super::Check;
-use crate::error_text::ErrorText as _;
-use crate::postgres::catalog::Identity;
-use crate::postgres::server::Link;
+use crate::catalog::Identity;
+use crate::catalog::server::Link;
+use crate::diagnosis::ErrorText as _;
+use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
-use crate::source::connection::{Connection, SystemIdentity};
 
 /// A replication connection, tried for real.
 pub type Replication = Result<Walsender, Box<ConnectError>>;
@@ -119,8 +119,8 @@ fn encryption(link: &Link, walsender: Option<bool>) -> Check {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::lsn::Lsn;
-    use crate::source::connection::SystemIdentity;
+    use crate::postgres::replication::connection::SystemIdentity;
+    use crate::units::Lsn;
 
     fn identity() -> Identity {
         Identity {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crate::commands::doctor::{Check, Findings};
 use crate::config::{Config, TopicsCreate};
-use crate::plural::counted;
-use crate::sink::admin_commands::AdminCommands;
-use crate::sink::desk::{ClusterFacts, Desk, Refused, TopicFacts};
-use crate::sink::placement;
-use crate::sink::rights::Access;
+use crate::kafka::admin_client::{AdminClient, ClusterFacts, Refused, TopicFacts};
+use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::placement;
+use crate::kafka::rights::Access;
+use crate::units::counted;
 
 mod access;
 
@@ -33,7 +33,7 @@ fn ask(config: &Config) -> Findings {
     // A look must not make a topic.
     let mut asked = config.clone();
     asked.topics.create = TopicsCreate::Never;
-    let desk = match Desk::alone(&asked) {
+    let desk = match AdminClient::alone(&asked) {
         Ok(desk) => desk,
         Err(refused) => {
             let why = "no record can be published";
@@ -104,7 +104,7 @@ trait Ask {
 
 struct Brokers<'a> {
     config: &'a Config,
-    desk: &'a Desk,
+    desk: &'a AdminClient,
 }
 
 impl Ask for Brokers<'_> {

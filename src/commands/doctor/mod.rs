@@ -11,17 +11,19 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use crate::catalog::publication_age::Unrecorded;
+use crate::catalog::server as server_facts;
+use crate::catalog::server::{Follower, Link, RoleFacts, ServerFacts};
+use crate::catalog::setup_plan::{self, Plan, Present, Wanted};
+use crate::catalog::slot as slot_facts;
+use crate::catalog::slot::{OpenTransaction, SlotFacts};
+use crate::catalog::{self, CatalogError, Identity, PublicationFacts, TableFacts, TableLookup};
 use crate::commands::shards;
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
-use crate::postgres::catalog::{self, CatalogError, Identity, PublicationFacts, TableFacts, TableLookup};
-use crate::postgres::checkpoint::{self, Checkpoint, CheckpointError};
-use crate::postgres::publication_age::Unrecorded;
-use crate::postgres::schema::{self, Plan, Present, Wanted};
-use crate::postgres::server::{self as server_facts, Follower, Link, RoleFacts, ServerFacts};
-use crate::postgres::slot::{self as slot_facts, OpenTransaction, SlotFacts};
 use crate::postgres::{Client, Connector};
+use crate::store::checkpoint::{self, Checkpoint, CheckpointError};
 
 mod after_publish;
 mod backlog;
@@ -345,7 +347,7 @@ impl Facts {
     ) -> Vec<Check> {
         let server = &self.server;
         let table = found(self.lookup.as_ref());
-        let mapped = table.map(|table| schema::mapped_columns(config, table));
+        let mapped = table.map(|table| setup_plan::mapped_columns(config, table));
         let columns = mapped.as_ref().and_then(|mapped| mapped.as_ref().ok());
         let mut checks = connection::checks(address, target, &self.link, &self.identity, replication);
         checks.extend(server::checks(&server::Seen {
@@ -359,7 +361,7 @@ impl Facts {
         checks.extend(table::checks(&self.name, self.lookup.as_ref(), mapped.as_ref(), &self.role, server.version));
         let is_sent = table
             .zip(columns)
-            .is_none_or(|(table, columns)| schema::not_sent(table, columns, server.version).is_empty());
+            .is_none_or(|(table, columns)| setup_plan::not_sent(table, columns, server.version).is_empty());
         let plan = self.name.as_ref().ok().map(|name| self.plan(config, name, columns.cloned()));
         checks.extend(publication::checks(&publication::Seen {
             name: &config.postgres.publication,
@@ -408,7 +410,7 @@ impl Facts {
             schema_version: None,
             current_schema: &self.current_schema,
         };
-        schema::plan(&wanted, &present)
+        setup_plan::plan(&wanted, &present)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Messages that were set aside, and wait for a person.
 
 use super::Check;
-use crate::postgres::{Client, parked};
+use crate::postgres::Client;
+use crate::store::parked;
 
 /// The check, where messages are parked. Where that cannot be read, other checks say why.
 pub(super) async fn check(client: &Client, slot: &str) -> Option<Check> {

@@ -3,8 +3,8 @@
 
 use super::Check;
 use crate::config::Partitioner;
-use crate::plural::counted;
-use crate::router::partition::hash;
+use crate::message::router::partition::hash;
+use crate::units::counted;
 
 const NAME: &str = "kafka.partitioner";
 /// Fewer keys lie right by chance.

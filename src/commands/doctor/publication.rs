@@ -1,12 +1,12 @@
 //! Does the publication carry every row and every mapped column of the outbox, and nothing that hurts others?
 
 use super::Check;
+use crate::catalog::setup_plan::altered_by_hand;
+use crate::catalog::setup_plan::{Plan, StepKind};
+use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
 use crate::names::quote_ident;
-use crate::plural::counted;
-use crate::postgres::catalog::{PublicationFacts, RelationKind, TableFacts};
-use crate::postgres::schema::altered_by_hand;
-use crate::postgres::schema::{Plan, StepKind};
-use crate::postgres::shards::reopened;
+use crate::store::shards::reopened;
+use crate::units::counted;
 
 /// What the checks look at.
 #[derive(Clone, Copy, Debug)]

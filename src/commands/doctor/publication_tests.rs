@@ -1,12 +1,12 @@
 use super::super::Outcome::{self, Fail, Ok, Skip, Warn};
 use super::*;
+use crate::catalog::setup_plan::{self, Present, Wanted};
+use crate::catalog::{PublishedTable, RelationName};
 use crate::config::Preset;
 use crate::names::TableName;
-use crate::postgres::catalog::{PublishedTable, RelationName};
-use crate::postgres::schema::{self, Present, Wanted};
 
 fn table() -> TableFacts {
-    TableFacts { oid: 16400, schema: "public".into(), ..schema::preset_table(Preset::Walpost) }
+    TableFacts { oid: 16400, schema: "public".into(), ..setup_plan::preset_table(Preset::Walpost) }
 }
 
 fn publication() -> PublicationFacts {
@@ -48,7 +48,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
     };
     let present =
         Present { version: 170_000, table, publication, slot: None, schema_version: None, current_schema: "public" };
-    let plan = schema::plan(&wanted, &present);
+    let plan = setup_plan::plan(&wanted, &present);
     let seen = Seen {
         name: "walpost",
         publication,

@@ -2,12 +2,12 @@
 
 use super::Check;
 use super::connection::Replication;
-use crate::error_text::ErrorText as _;
+use crate::catalog::provider::Provider;
+use crate::catalog::server::RoleFacts;
+use crate::diagnosis::ErrorText as _;
 use crate::names::quote_ident;
 use crate::postgres::ErrorKind;
-use crate::postgres::checkpoint::{Checkpoint, CheckpointError};
-use crate::postgres::provider::Provider;
-use crate::postgres::server::RoleFacts;
+use crate::store::checkpoint::{Checkpoint, CheckpointError};
 
 pub fn checks(
     role: &RoleFacts,
@@ -112,8 +112,8 @@ mod tests {
     use super::super::Outcome;
     use super::super::connection::Walsender;
     use super::*;
-    use crate::lsn::Lsn;
-    use crate::source::connection::SystemIdentity;
+    use crate::postgres::replication::connection::SystemIdentity;
+    use crate::units::Lsn;
 
     fn role() -> RoleFacts {
         RoleFacts {

@@ -1,8 +1,8 @@
 //! Is the server one that can be relayed from, has it room for us, and what will it do to a slot that falls behind?
 
 use super::{Check, size};
+use crate::catalog::server::ServerFacts;
 use crate::commands::setup::OLDEST_VERSION;
-use crate::postgres::server::ServerFacts;
 
 /// Beyond this, times in the record and in headers mislead.
 const SKEW_SECONDS: f64 = 5.0;
@@ -210,11 +210,11 @@ fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
         None => Check::ok(name, "idle_replication_slot_timeout = 0: never"),
         Some(seconds) if seconds >= IDLE_TIMEOUT_SECONDS => Check::ok(
             name,
-            format!("a slot that nobody reads for {} is given up", crate::postgres::slot::age(seconds as f64)),
+            format!("a slot that nobody reads for {} is given up", crate::catalog::slot::age(seconds as f64)),
         ),
         Some(seconds) => Check::warn(
             name,
-            format!("a slot that nobody reads for {} is given up", crate::postgres::slot::age(seconds as f64)),
+            format!("a slot that nobody reads for {} is given up", crate::catalog::slot::age(seconds as f64)),
             "a relay that is stopped for longer finds its slot invalidated",
             format!(
                 "{}, or longer than your longest maintenance window",
@@ -300,7 +300,7 @@ fn clock(seen: &Seen<'_>) -> Check {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::postgres::server::{Setting, SlotUse};
+    use crate::catalog::server::{Setting, SlotUse};
 
     fn server() -> ServerFacts {
         let settings = [

@@ -1,12 +1,12 @@
 //! Is the slot there, is it ours, is it whole, who holds it, and how much does it hold?
 
 use super::{Check, size};
+use crate::catalog::Identity;
+use crate::catalog::history::{self, Verdict, judge};
+use crate::catalog::server::ServerFacts;
+use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus, age};
 use crate::config::Config;
-use crate::postgres::catalog::Identity;
-use crate::postgres::checkpoint::{Checkpoint, State};
-use crate::postgres::history::{self, Verdict, judge};
-use crate::postgres::server::ServerFacts;
-use crate::postgres::slot::{OpenTransaction, SlotFacts, WalStatus, age};
+use crate::store::checkpoint::{Checkpoint, State};
 
 /// Retained WAL beyond this is worth a word, bound or no bound.
 const RETAINED_BYTES: u64 = 10 << 30;

@@ -1,7 +1,7 @@
 use super::super::Outcome::{self, Fail, Ok, Warn};
 use super::*;
-use crate::lsn::Lsn;
-use crate::postgres::server::Setting;
+use crate::catalog::server::Setting;
+use crate::units::Lsn;
 
 const HISTORY: &str = "7300000000000000001";
 

@@ -2,8 +2,8 @@
 //! the primary: of a standby's settings it sees what the standby's physical slot shows.
 
 use super::Check;
-use crate::postgres::server::{Follower, ServerFacts};
-use crate::postgres::slot::{FAILOVER_SLOTS, SlotFacts};
+use crate::catalog::server::{Follower, ServerFacts};
+use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
 /// What the checks look at.
 #[derive(Clone, Copy, Debug)]
@@ -133,7 +133,7 @@ fn label(standby: &Follower) -> String {
 mod tests {
     use super::super::Outcome::{self, Ok, Skip, Warn};
     use super::*;
-    use crate::postgres::server::Setting;
+    use crate::catalog::server::Setting;
 
     fn standby() -> Follower {
         Follower {

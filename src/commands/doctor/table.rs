@@ -1,12 +1,12 @@
 //! Is the outbox there, are its rows in the WAL, and do the settings find their columns?
 
 use super::Check;
-use crate::error_text::ErrorText as _;
+use crate::catalog::row_moves;
+use crate::catalog::server::RoleFacts;
+use crate::catalog::setup_plan::{self, ColumnsError};
+use crate::catalog::{TableFacts, TableLookup};
+use crate::diagnosis::ErrorText as _;
 use crate::names::{TableName, quote_ident};
-use crate::postgres::catalog::{TableFacts, TableLookup};
-use crate::postgres::row_moves;
-use crate::postgres::schema::{self, ColumnsError};
-use crate::postgres::server::RoleFacts;
 
 pub fn checks(
     name: &Result<TableName, String>,
@@ -22,7 +22,7 @@ pub fn checks(
         }
         (Ok(_), None) => return vec![Check::skip("table.exists", "the catalog was not read")],
     };
-    let table = match schema::usable(name, lookup) {
+    let table = match setup_plan::usable(name, lookup) {
         Ok(table) => table,
         Err(problem) => {
             let (saw, remedy) = problem.parts();
@@ -64,13 +64,13 @@ pub fn checks(
 
 fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Check> {
     let name = "table.generated";
-    let unpublished = schema::not_sent(table, mapped, version);
+    let unpublished = setup_plan::not_sent(table, mapped, version);
     (!unpublished.is_empty()).then(|| {
         Check::fail(
             name,
             format!("mapped, and generated: {}", unpublished.join(", ")),
             "Postgres does not send such columns (stored ones from 18 on), so the rows come without them",
-            schema::PLAIN_COLUMN,
+            setup_plan::PLAIN_COLUMN,
         )
     })
 }
@@ -92,8 +92,8 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
 mod tests {
     use super::super::Outcome;
     use super::*;
+    use crate::catalog::{Generated, Persistence};
     use crate::config::Preset;
-    use crate::postgres::catalog::{Generated, Persistence};
 
     fn role() -> RoleFacts {
         serde_json::from_str(
@@ -105,7 +105,7 @@ mod tests {
     }
 
     fn judged(change: impl FnOnce(&mut TableFacts), version: u32) -> Vec<Check> {
-        let mut table = schema::preset_table(Preset::Walpost);
+        let mut table = setup_plan::preset_table(Preset::Walpost);
         change(&mut table);
         let mapped = Ok(table.columns.iter().map(|column| column.name.clone()).collect());
         let name = TableName { schema: None, name: "outbox_messages".into() };

@@ -1,18 +1,18 @@
 //! Why nothing was healed, or not to the end, with the remedy in the text, and the exit code that belongs to it.
 
-use crate::cli::exit;
+use crate::catalog::CatalogError;
+use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::catalog::slot::{OpenTransaction, SlotError};
+use crate::commands::cli::exit;
 use crate::commands::setup::{by_kind, by_sqlstate};
+use crate::kafka::SettingsRefused;
 use crate::names::TableNameError;
-use crate::postgres::catalog::CatalogError;
-use crate::postgres::checkpoint::CheckpointError;
-use crate::postgres::parked::ParkedError;
-use crate::postgres::recovery::Untold;
-use crate::postgres::schema::{ColumnsError, TableProblem};
-use crate::postgres::slot::{OpenTransaction, SlotError};
-use crate::postgres::sweep::SweepError;
 use crate::postgres::{AddressError, ConnectError};
 use crate::relay::republish::PublishError;
-use crate::sink::SettingsRefused;
+use crate::store::checkpoint::CheckpointError;
+use crate::store::parked::ParkedError;
+use crate::table::cleanup::CleanupError;
+use crate::table::recovery::Untold;
 
 /// See the module.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Slot(#[from] SlotError),
     #[error("it could not be noted from which row on the outbox is walpost's; run this as the owner of schema walpost")]
-    FirstRow(#[from] SweepError),
+    FirstRow(#[from] CleanupError),
     #[error("this server is a standby (in recovery); connect to the primary")]
     Standby,
     #[error("{reason}; {remedy}")]

@@ -2,10 +2,10 @@
 
 use super::plan::{Found, Plan, Rows};
 use super::{RecoverError, RecoverOptions};
+use crate::catalog::fingerprint;
 use crate::config::Config;
 use crate::postgres::Client;
-use crate::postgres::fingerprint;
-use crate::postgres::recovery::{self, AtRisk, Storage};
+use crate::table::recovery::{self, AtRisk, Storage};
 
 pub(super) struct Further {
     pub config: Config,

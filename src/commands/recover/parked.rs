@@ -2,20 +2,20 @@
 
 use super::RecoverError;
 use super::plan::{Found, Plan};
+use crate::catalog::setup_plan::ColumnsError;
 use crate::config::Config;
+use crate::message::router::Router;
 use crate::names::TableName;
-use crate::parking::again;
+use crate::pgoutput::Relation;
 use crate::postgres::Client;
-use crate::postgres::checkpoint;
-use crate::postgres::parked::{self, Lot, ParkedError};
-use crate::postgres::schema::ColumnsError;
 use crate::relay::republish::Parked;
-use crate::router::Router;
-use crate::source::Relation;
+use crate::store::checkpoint;
+use crate::store::parked::{self, ParkedError, ParkedStore};
+use crate::store::parking::again;
 
 /// Where rows are parked that cannot be sent.
-pub(super) fn lot(config: &Config, found: &Found, plan: &Plan) -> Lot {
-    Lot {
+pub(super) fn lot(config: &Config, found: &Found, plan: &Plan) -> ParkedStore {
+    ParkedStore {
         slot: config.postgres.slot.clone(),
         system_identifier: found.identity.system_identifier.clone(),
         epoch: plan.record.epoch,
@@ -26,7 +26,7 @@ pub(super) fn lot(config: &Config, found: &Found, plan: &Plan) -> Lot {
 /// What is parked; None: nothing can be. Under `settings` rows that were parked as they are first get the place that these give them.
 pub(super) async fn load(
     client: &Client,
-    lot: &Lot,
+    lot: &ParkedStore,
     settings: Option<&Config>,
 ) -> Result<Option<Parked>, RecoverError> {
     let version = checkpoint::schema_version(client).await?;

@@ -8,24 +8,25 @@ use tokio::time::{Instant, sleep};
 
 use super::error::RecoverError;
 use super::{BACKFILL, RELEASE_WITHIN, RecoverOptions, reading};
+use crate::catalog::history::{Seen, Verdict, judge};
+use crate::catalog::neighbour;
+use crate::catalog::publication_age::Unrecorded;
+use crate::catalog::setup_plan::{self, Present, StepKind, Wanted};
+use crate::catalog::slot::{self, SlotFacts};
+use crate::catalog::{self, Identity, PublicationFacts, TableFacts};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
+use crate::message::outbox::{Field, Mapping};
 use crate::names::{TableName, quote_ident};
-use crate::outbox::{Field, Mapping};
-use crate::postgres::backlog::{self, Backlog};
-use crate::postgres::catalog::{self, Identity, PublicationFacts, TableFacts};
-use crate::postgres::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces};
-use crate::postgres::first_rows::{self, FirstRow};
-use crate::postgres::history::{Seen, Verdict, judge};
-use crate::postgres::neighbour;
-use crate::postgres::publication_age::Unrecorded;
-use crate::postgres::recovery::{self, AtRisk, MARK, Selection, StreamedColumn, Untold};
-use crate::postgres::schema::{self, Present, StepKind, Wanted};
-use crate::postgres::shards;
-use crate::postgres::slot::{self, SlotFacts};
-use crate::postgres::{Client, Connector, division};
-use crate::source::Relation;
-use crate::source::table::TableReader;
+use crate::pgoutput::Relation;
+use crate::postgres::{Client, Connector};
+use crate::store::backlog::{self, Backlog};
+use crate::store::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces};
+use crate::store::division;
+use crate::store::first_rows::{self, FirstRow};
+use crate::store::shards;
+use crate::table::reader::TableReader;
+use crate::table::recovery::{self, AtRisk, MARK, Selection, StreamedColumn, Untold};
 
 /// What was found.
 pub(super) struct Found {
@@ -93,7 +94,7 @@ impl Found {
         };
         let name = TableName::parse(&postgres.table)?;
         let lookup = catalog::table(client, &name).await?;
-        let table = schema::usable(&name, &lookup)?.clone();
+        let table = setup_plan::usable(&name, &lookup)?.clone();
         let publication = catalog::publication(client, version, &postgres.publication, Some(&table)).await?;
         let publication = publication.map(|found| found.knowing(&postgres.others));
         if let Some((reason, remedy)) =
@@ -154,7 +155,7 @@ impl Found {
 
     async fn note_first_row(&self, client: &Client, config: &Config, first: FirstRow) -> Result<(), RecoverError> {
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(schema::ColumnsError::from)?;
+            .map_err(setup_plan::ColumnsError::from)?;
         let outbox = division::outbox_of(client, &config.postgres.slot).await?;
         Ok(first_rows::note_first_row(client, &outbox, &self.table, &mapping, first).await?)
     }
@@ -269,7 +270,7 @@ impl Found {
     pub fn rows(&self, config: &Config, options: &RecoverOptions, at_risk: AtRisk) -> Result<Rows, RecoverError> {
         let publication = self.publication_in_order(config)?;
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(schema::ColumnsError::from)?;
+            .map_err(setup_plan::ColumnsError::from)?;
         let mark = mapping.mark().map(|mark| mark.value.as_str());
         if options.unmarked_only && mark.is_none() {
             return Err(RecoverError::NoMark);
@@ -324,7 +325,7 @@ impl Found {
     /// rows anew, so after one the age of a row says nothing: then any number will do, or else the time.
     fn order_by(&self, config: &Config, options: &RecoverOptions) -> Result<Option<String>, RecoverError> {
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(schema::ColumnsError::from)?;
+            .map_err(setup_plan::ColumnsError::from)?;
         let column = |field| {
             let name = mapping.column_name(field)?;
             self.columns.iter().find(|column| *column.name == **name)
@@ -337,7 +338,7 @@ impl Found {
 
     /// What commits after the new slot was made has to come through it.
     fn publication_in_order(&self, config: &Config) -> Result<&PublicationFacts, RecoverError> {
-        let columns = schema::mapped_columns(config, &self.table)?;
+        let columns = setup_plan::mapped_columns(config, &self.table)?;
         let name = &config.postgres.publication;
         let publication = self.publication.as_ref().filter(|found| found.covers() && found.inserts);
         let Some(publication) = publication else {
@@ -362,7 +363,7 @@ impl Found {
                 schema_version: Some(checkpoint::SCHEMA_VERSION),
                 current_schema: &self.current_schema,
             };
-            let plan = schema::plan(&wanted, &present);
+            let plan = setup_plan::plan(&wanted, &present);
             let undone = plan.steps.iter().filter(|step| step.kind == StepKind::Publication && !step.done);
             let script: Vec<String> = undone.map(|step| step.script().replace('\n', " ")).collect();
             let table = self.table.sql();

@@ -10,7 +10,7 @@ use crate::commands::confirm::names_slot;
 use crate::config::Config;
 use crate::postgres::Connector;
 use crate::relay::republish::{Parked, Preparer};
-use crate::source::table::TableReader;
+use crate::table::reader::TableReader;
 
 /// Reads the rows as they are now, and counts what they would become.
 pub(super) async fn preview(

@@ -9,9 +9,9 @@ use serde::Serialize;
 use super::RecoverOptions;
 use super::plan::{Found, Plan};
 use crate::config::{Config, OnPoison};
-use crate::plural::counted;
-use crate::postgres::recovery::AtRisk;
 use crate::relay::republish::Tally;
+use crate::table::recovery::AtRisk;
+use crate::units::counted;
 
 /// More topics than this are only counted where people read.
 const TOPICS_SHOWN: usize = 20;

@@ -3,10 +3,10 @@
 use super::further::Further;
 use super::plan::Found;
 use super::{RecoverError, Recovery, replication};
-use crate::lsn::Lsn;
+use crate::kafka::KafkaSink;
 use crate::relay::republish::{Asides, Preparer, publish};
-use crate::sink::KafkaSink;
-use crate::source::table::TableReader;
+use crate::table::reader::TableReader;
+use crate::units::Lsn;
 
 impl Recovery<'_> {
     /// Publishes the rows that are open, and then those of the other tables, in the same transaction and so up to the same point. `made`: the

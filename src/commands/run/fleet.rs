@@ -15,17 +15,17 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Prepared, RunError, telemetry_of};
 use crate::config::Config;
-use crate::postgres::division::{Division, ShardState};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{GaveUp, Outcome, RunOptions};
-use crate::telemetry::{Board, Traces};
+use crate::status::{ProcessStatus, Traces};
+use crate::store::division::{Division, ShardState};
 
 /// Runs `whole`, the relay of the slot in the settings, or those of its shards, until all is done.
 pub(super) async fn run(
     config: &Config,
     whole: Prepared,
     until_caught_up: bool,
-    board: &Board,
+    board: &ProcessStatus,
     shutdown: Shutdown,
 ) -> Result<(), RunError> {
     let telemetry = whole.telemetry.clone();
@@ -55,7 +55,7 @@ async fn shards(
     config: &Config,
     division: &Division,
     until_caught_up: bool,
-    board: &Board,
+    board: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<Traces>>,
 ) -> Result<bool, RunError> {

@@ -9,16 +9,17 @@ use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
 use super::RunError;
+use crate::catalog::setup_plan;
+use crate::catalog::{self, TableFacts};
 use crate::commands::prune::{self, PruneError};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
-use crate::postgres::catalog::{self, TableFacts};
-use crate::postgres::schema;
-use crate::postgres::sweep::{self, Broom, Outbox, Pass, Published, Sweep, Untold};
-use crate::postgres::{Connector, Session, days};
+use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
-use crate::telemetry::Board;
+use crate::status::ProcessStatus;
+use crate::table::cleanup::{self, Cleaner, CleanupMode, Outbox, Pass, Published, Untold};
+use crate::table::days;
 
 /// Shows up in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost sweeper";
@@ -38,14 +39,14 @@ const SAY_AGAIN_EVERY: Duration = Duration::from_secs(600);
 
 /// Begins to sweep each table, if its settings ask for it or it has a partition for each day. Ends with the process, or when `shutdown` asks
 /// for it.
-pub(super) fn start(config: &Config, board: &Arc<Board>, shutdown: &Shutdown) -> Result<(), RunError> {
+pub(super) fn start(config: &Config, board: &Arc<ProcessStatus>, shutdown: &Shutdown) -> Result<(), RunError> {
     config.tables().try_for_each(|config| start_one(config, board.clone(), shutdown.clone()))
 }
 
-fn start_one(config: &Config, board: Arc<Board>, mut shutdown: Shutdown) -> Result<(), RunError> {
-    let sweeps = Sweep::asked_for(config);
+fn start_one(config: &Config, board: Arc<ProcessStatus>, mut shutdown: Shutdown) -> Result<(), RunError> {
+    let sweeps = CleanupMode::asked_for(config);
     let connector = Connector::new(&config.postgres)?;
-    if sweeps.iter().any(|sweep| matches!(sweep, Sweep::Delete { .. })) {
+    if sweeps.iter().any(|sweep| matches!(sweep, CleanupMode::Delete { .. })) {
         board.swept.pruned(&config.postgres.table);
     }
     let sweeper = Sweeper {
@@ -73,8 +74,8 @@ fn start_one(config: &Config, board: Arc<Board>, mut shutdown: Shutdown) -> Resu
 struct Sweeper {
     config: Config,
     connector: Connector,
-    board: Arc<Board>,
-    sweeps: Vec<Sweep>,
+    board: Arc<ProcessStatus>,
+    sweeps: Vec<CleanupMode>,
     of_sweeps: Said,
     of_days: Said,
 }
@@ -96,8 +97,8 @@ impl Said {
 
 /// A sweep, and how far it has got.
 struct Job {
-    sweep: Sweep,
-    broom: Broom,
+    sweep: CleanupMode,
+    broom: Cleaner,
     from: i64,
     /// When it begins at the first row again.
     again_at: Instant,
@@ -143,7 +144,7 @@ impl Sweeper {
             None => postgres.slot.clone(),
             Some(_) => format!("{} {}", postgres.slot, postgres.table),
         };
-        while !sweep::take_turn(session, &turn).await? {
+        while !cleanup::take_turn(session, &turn).await? {
             sleep(RETRY_EVERY).await;
         }
         let mut days_at = Instant::now();
@@ -175,7 +176,7 @@ impl Sweeper {
     async fn day_table(&self, session: &Session) -> Result<Option<TableFacts>, PruneError> {
         let name = TableName::parse(&self.config.postgres.table)?;
         let lookup = catalog::table(session, &name).await?;
-        let table = schema::usable(&name, &lookup)?;
+        let table = setup_plan::usable(&name, &lookup)?;
         Ok(days::is_by_day(session, table).await?.then(|| table.clone()))
     }
 
@@ -203,13 +204,13 @@ impl Sweeper {
 
     fn jobs(&self, outbox: &Outbox, is_by_day: bool) -> Result<Vec<Job>, PruneError> {
         let mut sweeps = self.sweeps.clone();
-        if is_by_day && sweeps == [Sweep::DELETE_ALL] {
+        if is_by_day && sweeps == [CleanupMode::DELETE_ALL] {
             // Empty partitions are left.
-            sweeps.extend(self.config.prune.older_than.map(|older_than| Sweep::Delete { older_than }));
+            sweeps.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
         }
         let now = Instant::now();
-        let job = |sweep: &Sweep| {
-            let broom = Broom::new(outbox, *sweep)?;
+        let job = |sweep: &CleanupMode| {
+            let broom = Cleaner::new(outbox, *sweep)?;
             Ok(Job { sweep: *sweep, broom, from: i64::MIN, again_at: now, oldest_left: None, next_at: now })
         };
         sweeps.iter().map(job).collect()
@@ -228,8 +229,8 @@ impl Sweeper {
             if from_the_start {
                 job.from = i64::MIN;
             }
-            let prunes = !matches!(job.sweep, Sweep::Mark | Sweep::DELETE_ALL);
-            if let (true, Sweep::Delete { older_than }, Some(outbox)) = (prunes, job.sweep, by_day) {
+            let prunes = !matches!(job.sweep, CleanupMode::Mark | CleanupMode::DELETE_ALL);
+            if let (true, CleanupMode::Delete { older_than }, Some(outbox)) = (prunes, job.sweep, by_day) {
                 let days = days::drop_old(session, outbox, older_than, published).await?;
                 if !days.dropped.is_empty() {
                     tracing::info!("partitions dropped, every row in them being in Kafka: {}", days.dropped.join(", "));
@@ -244,8 +245,8 @@ impl Sweeper {
                 job.broom.step(session, published, &mut pass).await?;
                 let count = pass.swept - before;
                 match job.sweep {
-                    Sweep::Mark => self.board.swept.marked.inc_by(count),
-                    Sweep::Delete { .. } => self.board.swept.deleted.inc_by(count),
+                    CleanupMode::Mark => self.board.swept.marked.inc_by(count),
+                    CleanupMode::Delete { .. } => self.board.swept.deleted.inc_by(count),
                 }
                 if prunes && count > 0 {
                     sleep(PRUNE_PAUSE).await;
@@ -255,7 +256,7 @@ impl Sweeper {
                 let pause = (begun_at.elapsed() * 20).clamp(AGAIN_FROM_THE_START_EVERY, AGAIN_AT_THE_LATEST);
                 (job.again_at, job.oldest_left) = (Instant::now() + pause, pass.oldest_left_seconds);
             }
-            if job.sweep == Sweep::Mark {
+            if job.sweep == CleanupMode::Mark {
                 let oldest = [job.oldest_left, pass.oldest_left_seconds].into_iter().flatten().fold(0.0, f64::max);
                 self.board.swept.oldest_unmarked(&self.config.postgres.table, oldest);
             } else {

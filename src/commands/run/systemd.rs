@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep};
 
 use super::RunError;
 use crate::relay::shutdown::Shutdown;
-use crate::telemetry::Board;
+use crate::status::ProcessStatus;
 
 /// Until the loop has begun to turn: whoever waits for the start waits no longer than needed.
 const LOOK_EVERY_FIRST: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Begins to tell, if somebody listens. Ends with the process.
-pub(super) fn start(board: Arc<Board>, shutdown: Shutdown) -> Result<(), RunError> {
+pub(super) fn start(board: Arc<ProcessStatus>, shutdown: Shutdown) -> Result<(), RunError> {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }
@@ -33,7 +33,7 @@ pub(super) fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-async fn tell(board: &Board, mut shutdown: Shutdown) {
+async fn tell(board: &ProcessStatus, mut shutdown: Shutdown) {
     let mut told = Told::new(sd_notify::watchdog_enabled());
     loop {
         let (why_not_live, status) = (board.why_not_live(), board.status());

@@ -10,11 +10,11 @@ use serde_json::{Map, json};
 
 use super::RunError;
 use crate::config::{Config, TopicsCreate};
+use crate::kafka::reader::{self, Arrival};
+use crate::kafka::stand_in::StandIn;
+use crate::pgoutput::KeptText;
 use crate::relay::RunOptions;
-use crate::sink::reader::{self, Arrival};
-use crate::sink::stand_in::StandIn;
-use crate::source::KeptText;
-use crate::telemetry::Events;
+use crate::status::Events;
 
 /// Relays, then prints.
 pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write + Send)) -> Result<(), RunError> {

@@ -3,9 +3,10 @@
 use std::io::Write;
 
 use super::{Found, SetupError};
+use crate::catalog::slot::SlotFacts;
 use crate::config::Config;
-use crate::postgres::slot::SlotFacts;
-use crate::postgres::{Client, checkpoint};
+use crate::postgres::Client;
+use crate::store::checkpoint;
 
 /// Takes the record over; the next run stamps it with the cluster that it meets.
 pub(super) async fn adopt(

@@ -7,7 +7,7 @@
 //!  the relays send what the old slots have left, drop them, and go on with the new ones
 //! ```
 //!
-//! [`crate::postgres::division`] has the states of a shard.
+//! [`crate::store::division`] has the states of a shard.
 
 use std::io::Write;
 use std::time::Duration;
@@ -15,17 +15,20 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{Found, SetupError, SetupOptions, apply, run_step};
+use crate::catalog::history::Verdict;
+use crate::catalog::setup_plan::{self, StepKind};
+use crate::catalog::slot;
+use crate::catalog::steps::{self, Follow, Handover, StepError};
+use crate::catalog::{self, COLUMN_LISTS, TableFacts};
 use crate::config::Config;
+use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
-use crate::outbox::{Field, Mapping};
-use crate::postgres::catalog::{self, COLUMN_LISTS, TableFacts};
-use crate::postgres::division::{self, Division, ShardPlace, ShardState};
-use crate::postgres::first_rows;
-use crate::postgres::history::Verdict;
-use crate::postgres::schema::{self, StepKind};
-use crate::postgres::shards::{Shard, ShardError, closed_filter};
-use crate::postgres::steps::{self, Follow, Handover, StepError};
-use crate::postgres::{Client, checkpoint, parked, recovery, slot};
+use crate::postgres::Client;
+use crate::store::division::{self, Division, ShardPlace, ShardState};
+use crate::store::first_rows;
+use crate::store::shards::{Shard, ShardError, closed_filter};
+use crate::store::{checkpoint, parked};
+use crate::table::recovery;
 
 /// The table is locked for a moment; who writes to it for longer keeps the division waiting, never the other way round.
 const TRIES: u32 = 12;
@@ -179,7 +182,7 @@ async fn make_schema(
         return Err(SetupError::NoRowFilters { version: found.server.version_text });
     }
     found.make_table(client, config, options, &name, out).await?;
-    schema::usable(&name, &found.lookup)?;
+    setup_plan::usable(&name, &found.lookup)?;
     let plan = found.plan(config, options, &name)?;
     for step in plan.steps.iter().filter(|step| step.kind == StepKind::Schema) {
         run_step(client, step, None, out).await?;
@@ -203,9 +206,9 @@ impl Divided {
     async fn look(client: &Client, config: &Config) -> Result<Divided, SetupError> {
         let name = TableName::parse(&config.postgres.table)?;
         let lookup = catalog::table(client, &name).await?;
-        let facts = schema::usable(&name, &lookup)?.clone();
+        let facts = setup_plan::usable(&name, &lookup)?.clone();
         let mapping = Mapping::resolve(&facts.relation(), &config.columns, config.preset);
-        let mapping = mapping.map_err(schema::ColumnsError::from)?;
+        let mapping = mapping.map_err(setup_plan::ColumnsError::from)?;
         let key = mapping.column_name(Field::AggregateId);
         let key = key.and_then(|key| facts.columns.iter().find(|column| *column.name == **key));
         let key = key
@@ -215,7 +218,7 @@ impl Divided {
                 let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
                 (name.unwrap_or_default(), 0, "a member of JSON".to_owned())
             });
-        let (columns, version) = (schema::mapped_columns(config, &facts)?, catalog::server_version(client).await?);
+        let (columns, version) = (setup_plan::mapped_columns(config, &facts)?, catalog::server_version(client).await?);
         Ok(Divided { facts, columns, version, key, row_filter: config.route.row_filter.clone() })
     }
 

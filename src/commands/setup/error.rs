@@ -1,16 +1,16 @@
 //! Why setup did not come to its end, with the remedy in the text, and the exit code that belongs to it.
 
+use crate::catalog::CatalogError;
+use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::catalog::slot::SlotError;
+use crate::catalog::steps::StepError;
 use crate::names::TableNameError;
-use crate::postgres::catalog::CatalogError;
-use crate::postgres::checkpoint::CheckpointError;
 use crate::postgres::error::may_pass;
-use crate::postgres::parked::ParkedError;
-use crate::postgres::schema::{ColumnsError, TableProblem};
-use crate::postgres::shards::ShardError;
-use crate::postgres::slot::SlotError;
-use crate::postgres::steps::StepError;
-use crate::postgres::sweep::SweepError;
 use crate::postgres::{AddressError, ConnectError, ErrorKind};
+use crate::store::checkpoint::CheckpointError;
+use crate::store::parked::ParkedError;
+use crate::store::shards::ShardError;
+use crate::table::cleanup::CleanupError;
 
 /// Why setup did not come to its end.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum SetupError {
     #[error("the settings do not fit the table")]
     Columns(#[from] ColumnsError),
     #[error(transparent)]
-    Sweep(#[from] SweepError),
+    CleanupMode(#[from] CleanupError),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
@@ -106,7 +106,7 @@ impl SetupError {
             SetupError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
             SetupError::Slot(error) => by_sqlstate(error.sqlstate()),
             SetupError::Parked(error) => by_sqlstate(error.sqlstate()),
-            SetupError::Sweep(error) => by_sqlstate(error.sqlstate()),
+            SetupError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             SetupError::Step(error) => by_sqlstate(error.sqlstate()),
         }
     }

@@ -3,15 +3,15 @@
 use std::io::Write;
 
 use super::{SetupError, said};
+use crate::catalog::provider::set_and_reload;
+use crate::catalog::server::{self, Follower};
+use crate::catalog::slot::{self, FAILOVER_SLOTS, SlotFacts};
 use crate::commands::doctor::{Outcome, Report, standby};
 use crate::commands::shards;
 use crate::config::Config;
-use crate::postgres::provider::set_and_reload;
-use crate::postgres::server::{self, Follower};
-use crate::postgres::slot::{self, FAILOVER_SLOTS, SlotFacts};
+use crate::postgres::replication::connection::Connection;
+use crate::postgres::replication::protocol::mark_for_failover;
 use crate::postgres::{Client, Connector};
-use crate::source::connection::Connection;
-use crate::source::protocol::mark_for_failover;
 
 /// For the one slot, or for that of each shard.
 pub(super) async fn prepare(client: &Client, config: &Config, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {

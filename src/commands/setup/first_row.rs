@@ -4,14 +4,16 @@
 use std::io::Write;
 
 use super::{SetupError, SetupOptions};
+use crate::catalog::{self, TableLookup};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
+use crate::message::outbox::Mapping;
 use crate::names::TableName;
-use crate::outbox::Mapping;
-use crate::postgres::backlog::{self, Backlog};
-use crate::postgres::catalog::{self, TableLookup};
-use crate::postgres::first_rows::{self, FirstRow};
-use crate::postgres::{Client, checkpoint, days, division};
+use crate::postgres::Client;
+use crate::store::backlog::{self, Backlog};
+use crate::store::first_rows::{self, FirstRow};
+use crate::store::{checkpoint, division};
+use crate::table::days;
 
 /// What to note after setup, as it looks before it: the rows that come until then are too many, never too few.
 pub(super) async fn before(client: &Client, config: &Config, options: &SetupOptions) -> Result<FirstRow, SetupError> {

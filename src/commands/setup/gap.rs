@@ -3,12 +3,14 @@
 use std::io::Write;
 
 use super::{Found, SetupError, SetupOptions};
+use crate::catalog::history::Verdict;
+use crate::catalog::publication_age::{Unrecorded, Younger};
+use crate::catalog::slot::SlotFacts;
+use crate::catalog::{self, fingerprint, neighbour};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
-use crate::postgres::history::Verdict;
-use crate::postgres::publication_age::{Unrecorded, Younger};
-use crate::postgres::slot::SlotFacts;
-use crate::postgres::{Client, Connector, catalog, fingerprint, neighbour, recovery};
+use crate::diagnosis::ErrorText as _;
+use crate::postgres::{Client, Connector};
+use crate::table::recovery;
 
 /// What becomes of a gap.
 pub(super) enum Decision {

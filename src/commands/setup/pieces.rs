@@ -3,12 +3,12 @@
 use std::io::Write;
 
 use super::{SetupError, run_step, said};
+use crate::catalog::setup_plan::{self, Step, StepKind};
+use crate::catalog::{self, ColumnFacts, TableLookup};
 use crate::config::{Config, Preset};
+use crate::message::outbox::Mapping;
 use crate::names::{TableName, fill, quote_ident, quote_literal, statement_of};
-use crate::outbox::Mapping;
 use crate::postgres::Client;
-use crate::postgres::catalog::{self, ColumnFacts, TableLookup};
-use crate::postgres::schema::{self, Step, StepKind};
 
 /// One of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -70,8 +70,8 @@ pub(super) async fn install(
     let name = TableName::parse(&config.postgres.table)?;
     let TableLookup::Found(table) = catalog::table(client, &name).await? else { return Ok(()) };
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset);
-    let mapping = mapping.map_err(crate::postgres::schema::ColumnsError::from)?;
-    let payload = mapping.column(crate::outbox::Field::Payload).and_then(|index| table.columns.get(index));
+    let mapping = mapping.map_err(crate::catalog::setup_plan::ColumnsError::from)?;
+    let payload = mapping.column(crate::message::outbox::Field::Payload).and_then(|index| table.columns.get(index));
     let Some(payload) = payload else { return Ok(()) };
     let step = |piece: &Piece| step(*piece, config, &table.sql(), mapping.preset(), payload).map(|step| (*piece, step));
     // All or none.
@@ -88,9 +88,9 @@ pub(super) async fn install(
         }
         if piece == Piece::Record {
             let title = "rights on the table's sequences".to_owned();
-            let sql = schema::sequence_rights(&table.sql());
+            let sql = setup_plan::sequence_rights(&table.sql());
             let rights = Step { kind: StepKind::Piece, title, sql, transaction: false, done: false };
-            if crate::postgres::steps::run(client, &rights, None).await.is_err() {
+            if crate::catalog::steps::run(client, &rights, None).await.is_err() {
                 writeln!(
                     out,
                     "warning: this role may not grant rights on the sequences of {}; who calls walpost.record() needs USAGE on them: GRANT USAGE \
@@ -103,7 +103,7 @@ pub(super) async fn install(
             let revoke = statement_of(include_str!("../../../sql/124_emit_rights.sql"));
             let title = "rights to emit, taken back from everybody".to_owned();
             let rights = Step { kind: StepKind::Piece, title, sql: revoke, transaction: false, done: false };
-            match crate::postgres::steps::run(client, &rights, None).await {
+            match crate::catalog::steps::run(client, &rights, None).await {
                 Ok(()) => writeln!(
                     out,
                     "note: only who is granted it may publish so: GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text{}) TO \

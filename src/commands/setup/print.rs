@@ -3,10 +3,10 @@
 use std::io::Write;
 
 use super::{Found, OLDEST_VERSION, SetupError, SetupOptions};
+use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
 use crate::config::{Config, Preset};
 use crate::names::TableName;
-use crate::postgres::schema::{self, Plan, Present, Step, StepKind, Wanted};
-use crate::postgres::sweep::Sweep;
+use crate::table::cleanup::CleanupMode;
 
 /// Writes the plan as SQL.
 pub(super) fn print(
@@ -35,7 +35,7 @@ pub fn print_unseen(config: &Config, options: &SetupOptions, out: &mut (dyn Writ
         create_table: options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
         grants: options.grants.as_deref(),
         row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-        sweeps: &Sweep::asked_for(config),
+        sweeps: &CleanupMode::asked_for(config),
         by_day: options.by_day,
     };
     let present = Present {
@@ -47,7 +47,7 @@ pub fn print_unseen(config: &Config, options: &SetupOptions, out: &mut (dyn Writ
         current_schema: "public",
     };
     writeln!(out, "-- walpost setup, for an empty database of PostgreSQL 14 or later: no server was looked at")?;
-    write_plan(&schema::plan(&wanted, &present), out)
+    write_plan(&setup_plan::plan(&wanted, &present), out)
 }
 
 fn write_plan(plan: &Plan, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {

@@ -7,12 +7,12 @@ use tokio::time::timeout;
 
 use super::gap::Accepted;
 use super::{Found, SetupError};
+use crate::catalog::slot::{self, SlotError};
 use crate::config::Config;
-use crate::lsn::Lsn;
-use crate::postgres::backlog::Backlog;
-use crate::postgres::slot::{self, SlotError};
 use crate::postgres::{Client, Connector};
-use crate::source::table::TableReader;
+use crate::store::backlog::Backlog;
+use crate::table::reader::TableReader;
+use crate::units::Lsn;
 
 /// How long the slot may wait for open transactions before `setup` gives up; progress is said meanwhile.
 const SLOT_WITHIN: Duration = Duration::from_secs(600);

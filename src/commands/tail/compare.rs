@@ -9,14 +9,15 @@ use tokio::time::Instant;
 
 use super::TailError;
 use super::view::View;
+use crate::catalog::{self, setup_plan};
 use crate::config::Config;
-use crate::lsn::Lsn;
+use crate::message::outbox::Mapping;
 use crate::names::TableName;
-use crate::outbox::Mapping;
-use crate::plural::counted;
-use crate::postgres::marks::Marks;
-use crate::postgres::{Client, catalog, schema};
-use crate::telemetry::human_count;
+use crate::postgres::Client;
+use crate::status::human_count;
+use crate::table::marks::Marks;
+use crate::units::Lsn;
+use crate::units::counted;
 
 /// A polling relay comes by now and then, and marks a batch when all of it is published.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -63,7 +64,7 @@ impl Comparison {
     pub async fn begin(client: &Client, config: &Config) -> Result<Comparison, TailError> {
         let name = TableName::parse(&config.postgres.table)?;
         let lookup = catalog::table(client, &name).await?;
-        let table = schema::usable(&name, &lookup)?;
+        let table = setup_plan::usable(&name, &lookup)?;
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
         let lacking = |lacking| TailError::NoMark { table: table.sql(), lacking };
         let marks = Marks::of(table, &mapping).ok_or_else(|| lacking("the column published_at"))?;

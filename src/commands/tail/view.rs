@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value as Json, json};
 
 use crate::config::Config;
-use crate::lsn::Lsn;
-use crate::outbox::{Mapping, MappingError, Poison, row_json};
-use crate::router::{Record, Routed, Router, TemplateError, Token};
-use crate::source::{KeptText, Relation, Row};
+use crate::message::outbox::{Mapping, MappingError, Poison, row_json};
+use crate::message::router::{Record, Routed, Router, TemplateError, Token};
+use crate::pgoutput::{KeptText, Relation, Row};
+use crate::units::Lsn;
 
 /// Of a payload, where people read. JSON has all of it.
 const VALUE_CHARS: usize = 300;

@@ -1,8 +1,8 @@
 //! What `walpost top` shows, as lines for a terminal of any size. Pure.
 
-use crate::telemetry::client::{Answer, Silence};
-use crate::telemetry::{
-    Mood, Recent, Status, ago, consequence, glance, human_bytes, human_count, human_rate, in_words, mood,
+use crate::status::client::{Answer, Silence};
+use crate::status::{
+    Recent, Severity, Status, ago, consequence, glance, human_bytes, human_count, human_rate, in_words, mood,
 };
 
 /// What came of asking.
@@ -89,9 +89,9 @@ impl Page {
 
     fn relay(&mut self, status: &Status, from: &str) {
         let look = match mood(status.state) {
-            Mood::Good => Look::Good,
-            Mood::Busy => Look::Busy,
-            Mood::Bad => Look::Bad,
+            Severity::Good => Look::Good,
+            Severity::Busy => Look::Busy,
+            Severity::Bad => Look::Bad,
         };
         let slot = status.slot.name.as_deref().unwrap_or("no slot yet");
         self.add(Look::Plain, &format!("walpost, slot {slot}, at {from}"));
@@ -144,7 +144,7 @@ impl Page {
         self.add(Look::Plain, "");
         self.add(Look::Heading, "Shards");
         for shard in &status.shards {
-            let look = if mood(shard.state) == Mood::Bad { Look::Bad } else { Look::Plain };
+            let look = if mood(shard.state) == Severity::Bad { Look::Bad } else { Look::Plain };
             let lag = shard.lag_bytes.map(|bytes| format!("{} behind", human_bytes(bytes))).unwrap_or_default();
             let slot = shard.slot.name.as_deref().unwrap_or_default();
             self.add(look, &format!("  {slot:24} {:20} {lag}", in_words(shard.state)));
@@ -193,7 +193,7 @@ fn bars(values: &[Option<f64>], width: usize, most: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{EventStatus, History, State, TopicStatus};
+    use crate::status::{EventStatus, History, State, TopicStatus};
 
     fn answer() -> Heard {
         let mut status = Status::of(State::Stalled);

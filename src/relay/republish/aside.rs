@@ -5,11 +5,11 @@
 use super::PublishError;
 use super::prepare::Preparer;
 use crate::config::Config;
-use crate::lsn::Lsn;
-use crate::parking::{Aside, Limits, Position, Standing, Unit};
+use crate::message::router::Record;
 use crate::postgres::Client;
-use crate::postgres::parked::Lot;
-use crate::router::Record;
+use crate::store::parked::ParkedStore;
+use crate::store::parking::{Limits, OrderingScope, ParkedMessage, ParkedState, Position};
+use crate::units::Lsn;
 
 /// What is written with one statement at most.
 const ORDER_MESSAGES: usize = 500;
@@ -18,16 +18,16 @@ const ORDER_BYTES: u64 = 8 << 20;
 /// Where rows are parked.
 pub struct Asides<'a> {
     client: &'a Client,
-    lot: Lot,
+    lot: ParkedStore,
     limits: Limits,
     next: Position,
-    outgoing: Vec<Aside>,
+    outgoing: Vec<ParkedMessage>,
     outgoing_bytes: u64,
 }
 
 impl<'a> Asides<'a> {
     /// `consistent_point` is the new slot's. `client` must wait for its commits.
-    pub fn new(client: &'a Client, config: &Config, lot: Lot, consistent_point: Lsn) -> Asides<'a> {
+    pub fn new(client: &'a Client, config: &Config, lot: ParkedStore, consistent_point: Lsn) -> Asides<'a> {
         let commit_lsn = Lsn(consistent_point.0.saturating_sub(1));
         Asides {
             client,
@@ -45,19 +45,27 @@ impl<'a> Asides<'a> {
         preparer: &mut Preparer,
         config: &Config,
         record: Record,
-        standing: Standing,
+        standing: ParkedState,
     ) -> Result<(), PublishError> {
         let message_id = record.header(&config.headers.id);
         let message_id = message_id.map(|value| String::from_utf8_lossy(value).into_owned());
         let Record { topic, key, value, headers, .. } = record;
-        let aside =
-            Aside { position: self.next, message_id, topic: Some(topic), key, value, headers, row: None, standing };
+        let aside = ParkedMessage {
+            position: self.next,
+            message_id,
+            topic: Some(topic),
+            key,
+            value,
+            headers,
+            row: None,
+            standing,
+        };
         let aside = aside.by_reference(preparer.lookup.as_ref());
         self.put(preparer, aside)
     }
 
     /// Sets a row aside of which no record can be made; `aside` says all of it but its position.
-    pub(super) fn put(&mut self, preparer: &mut Preparer, mut aside: Aside) -> Result<(), PublishError> {
+    pub(super) fn put(&mut self, preparer: &mut Preparer, mut aside: ParkedMessage) -> Result<(), PublishError> {
         aside.position = self.next;
         let (messages, bytes) = (self.outgoing.len() as u64 + 1, self.outgoing_bytes + aside.bytes());
         let has_room =
@@ -66,7 +74,7 @@ impl<'a> Asides<'a> {
             let Limits { messages, bytes } = self.limits;
             return Err(PublishError::Full { messages, bytes });
         }
-        if let Standing::Parked { reason, error } = &aside.standing {
+        if let ParkedState::Parked { reason, error } = &aside.standing {
             tracing::error!(
                 reason,
                 topic = aside.topic.as_deref(),
@@ -102,6 +110,6 @@ impl<'a> Asides<'a> {
     }
 }
 
-pub(super) fn is_of(record: &Record, unit: &Unit) -> bool {
+pub(super) fn is_of(record: &Record, unit: &OrderingScope) -> bool {
     record.topic == unit.topic && record.key.as_ref() == Some(&unit.key)
 }

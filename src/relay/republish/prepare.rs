@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::catalog::setup_plan::ColumnsError;
 use crate::config::Config;
-use crate::outbox::{Field, Mapping, OutboxMessage, Poison};
-use crate::parking::reference::{Lookup, row_of_table_to_json, row_to_json};
-use crate::parking::{Aside, Position, Queues, Standing, Unit};
-use crate::postgres::schema::ColumnsError;
-use crate::router::{Origin, Record, Routed, Router};
-use crate::source::table::TableRow;
-use crate::source::{Relation, Row};
+use crate::message::outbox::{Field, Mapping, OutboxMessage, Poison};
+use crate::message::router::{Origin, Record, Routed, Router};
+use crate::pgoutput::{Relation, Row};
+use crate::store::parking::reference::{Lookup, row_of_table_to_json, row_to_json};
+use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position, Queues};
+use crate::table::reader::TableRow;
 
 /// Topics that are counted by name.
 const TOPICS_MAX: usize = 1_000;
@@ -92,7 +92,7 @@ pub enum Prepared {
     Wait(Record),
     /// Rows of its table wait as they are.
     WaitWhole {
-        unit: Unit,
+        unit: OrderingScope,
         message_id: Option<String>,
     },
     /// It is parked already, or the settings leave it out.
@@ -120,7 +120,7 @@ pub struct Preparer {
     pub to: Option<Arc<str>>,
     id_column: Option<usize>,
     /// Where several tables come through the slot, the queue of this one as a whole.
-    whole: Option<Unit>,
+    whole: Option<OrderingScope>,
     /// None: nothing can be parked.
     pub(super) parked: Option<Parked>,
     pub tally: Tally,
@@ -138,7 +138,7 @@ impl Preparer {
         router.bind(relation, &mapping)?;
         let id_column = Mapping::resolve(relation, &config.columns, config.preset)?.column(Field::Id);
         let lookup = Lookup::of(relation, &mapping);
-        let whole = (!config.postgres.others.is_empty()).then(|| Unit::table(relation.oid));
+        let whole = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
         let (to, tally) = (None, Tally::default());
         Ok(Preparer { router, mapping, lookup, origin, id_column, whole, parked, to, tally })
     }
@@ -149,7 +149,13 @@ impl Preparer {
     }
 
     /// A row as it is parked where it has no record.
-    pub(super) fn aside(&self, row: &Row, unit: Option<Unit>, message_id: Option<String>, standing: Standing) -> Aside {
+    pub(super) fn aside(
+        &self,
+        row: &Row,
+        unit: Option<OrderingScope>,
+        message_id: Option<String>,
+        standing: ParkedState,
+    ) -> ParkedMessage {
         let (lookup, id) = (self.lookup.as_ref(), message_id.as_deref());
         let columns = match self.whole {
             Some(_) => row_of_table_to_json(row, lookup, id),
@@ -157,7 +163,7 @@ impl Preparer {
         };
         let (topic, key) = unit.map(|unit| (unit.topic, unit.key)).unzip();
         let (position, headers) = (Position::default(), Vec::new());
-        Aside { position, message_id, topic, key, value: None, headers, row: Some(columns), standing }
+        ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(columns), standing }
     }
 
     /// What becomes of a row. One that is unsendable is not counted.
@@ -222,11 +228,11 @@ impl Preparer {
 
     fn must_wait(&self, record: &Record) -> bool {
         let Some(parked) = self.parked.as_ref() else { return false };
-        Unit::of(&record.topic, record.key.as_ref()).is_some_and(|unit| parked.queues.has(&unit))
+        OrderingScope::of(&record.topic, record.key.as_ref()).is_some_and(|unit| parked.queues.has(&unit))
     }
 
     /// From here on rows of this topic and key wait.
-    pub(super) fn hold(&mut self, unit: Option<Unit>) {
+    pub(super) fn hold(&mut self, unit: Option<OrderingScope>) {
         if let (Some(parked), Some(unit)) = (&mut self.parked, unit) {
             parked.queues.hold(unit, Position::default());
         }

@@ -24,7 +24,7 @@ impl<S: Wire> Session<'_, S> {
             waiting: self.lent.sink.waiting(),
             rows_wait: !self.tracker.is_idle()
                 && (self.pending.is_some() || self.tracker.in_flight().0 > 0)
-                && !planted!(NeverSaysStalled),
+                && !injected_bug!(NeverSaysStalled),
             since_delivery: now.saturating_duration_since(self.last_delivery),
             oldest,
             short: self.lent.sink.short().cloned(),
@@ -187,7 +187,7 @@ impl<S: Wire> Session<'_, S> {
 
 /// The last words: the confirmed position, once more, and the end of the copy, so that the slot stands exactly there when
 /// the process is gone.
-pub(super) async fn say_goodbye<S: Wire>(
+pub(super) async fn close_gracefully<S: Wire>(
     mut stream: Stream<S>,
     status: &StandbyStatusUpdate,
     mut control: Control,

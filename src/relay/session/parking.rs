@@ -5,12 +5,12 @@
 //! when the stream has passed that commit: a standby that is promoted then has the one or the other.
 
 use super::*;
-use crate::ack::ROW_OVERHEAD;
-use crate::outbox::{OutboxMessage, PoisonReason, Shown};
-use crate::parking::reference::{Lookup, row_of_table_to_json, row_to_json};
-use crate::parking::{Aside, Limits, Position, Queues, Standing, Unit, again, kept_bytes};
-use crate::postgres::parked::{Outcome, Wish, Work};
+use crate::message::outbox::{OutboxMessage, PoisonReason, Shown};
+use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::dead_letter;
+use crate::store::parked::{Outcome, Resolution, Work};
+use crate::store::parking::reference::{Lookup, row_of_table_to_json, row_to_json};
+use crate::store::parking::{Limits, OrderingScope, ParkedMessage, ParkedState, Position, Queues, again, kept_bytes};
 
 mod republish;
 
@@ -24,10 +24,10 @@ pub(super) struct Parking {
     queues: Option<Queues>,
     limits: Limits,
     /// To be ordered.
-    outgoing: VecDeque<(Ticket, Aside)>,
+    outgoing: VecDeque<(Ticket, ParkedMessage)>,
     outgoing_bytes: u64,
     /// Ordered and not committed.
-    under_way: Vec<(Ticket, Position, Option<Unit>)>,
+    under_way: Vec<(Ticket, Position, Option<OrderingScope>)>,
     under_way_bytes: u64,
     /// Committed: where the row stands, and what the stream must have passed before the row is confirmed.
     unpassed: VecDeque<(Lsn, Lsn)>,
@@ -46,9 +46,9 @@ enum WorkInHand {
     Looking,
     Publishing {
         /// Not offered yet, in order.
-        waiting: VecDeque<(i64, Option<Unit>, Record)>,
+        waiting: VecDeque<(i64, Option<OrderingScope>, Record)>,
         /// With the sink.
-        out: BTreeMap<Ticket, (i64, Option<Unit>)>,
+        out: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
         outcome: Outcome,
     },
     /// The outcome is being written.
@@ -90,7 +90,7 @@ impl Parking {
         self.queues.as_ref().is_some_and(Queues::has_tables)
     }
 
-    pub(super) fn holds(&self, unit: &Unit, position: Position) -> bool {
+    pub(super) fn holds(&self, unit: &OrderingScope, position: Position) -> bool {
         self.queues.as_ref().is_some_and(|queues| queues.holds(&unit.topic, Some(&unit.key), position))
     }
 
@@ -141,11 +141,11 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// Sets a message aside that has a ticket. There must be room.
-    fn park(&mut self, ticket: Ticket, aside: Aside) {
+    fn park(&mut self, ticket: Ticket, aside: ParkedMessage) {
         if let (Some(unit), Some(queues)) = (aside.unit(), &mut self.parking.queues) {
             queues.hold(unit, aside.position);
         }
-        if let Standing::Parked { reason, error } = &aside.standing {
+        if let ParkedState::Parked { reason, error } = &aside.standing {
             tracing::error!(
                 reason,
                 topic = aside.topic.as_deref(),
@@ -169,12 +169,13 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// A record with a ticket that is not with the sink any more.
-    fn park_record(&mut self, ticket: Ticket, record: Record, standing: Standing) {
+    fn park_record(&mut self, ticket: Ticket, record: Record, standing: ParkedState) {
         let position = self.tracker.position(ticket).unwrap_or_default();
         let message_id = record.header(&self.lent.config.headers.id);
         let message_id = message_id.map(|value| String::from_utf8_lossy(value).into_owned());
         let Record { topic, key, value, headers, .. } = record;
-        let aside = Aside { position, message_id, topic: Some(topic), key, value, headers, row: None, standing };
+        let aside =
+            ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, standing };
         let aside = aside.by_reference(self.lookup().as_ref());
         self.park(ticket, aside);
     }
@@ -187,7 +188,7 @@ impl<S: Wire> Session<'_, S> {
         }
         let ticket = self.tracker.row(ordinal, bytes);
         self.lent.sink.pass(ticket);
-        self.park_record(ticket, record, Standing::Waiting);
+        self.park_record(ticket, record, ParkedState::Waiting);
         true
     }
 
@@ -202,12 +203,12 @@ impl<S: Wire> Session<'_, S> {
     ) -> bool {
         let id = message.map(|message| message.message_id.clone());
         let columns = &self.lent.config.of_table(&row.relation.schema, &row.relation.name).columns;
-        let id = id.or_else(|| crate::outbox::row_id(row, columns));
+        let id = id.or_else(|| crate::message::outbox::row_id(row, columns));
         let message_id = id.map(|id| String::from_utf8_lossy(&id).into_owned());
         // Also one that is no message holds its key.
         let readable = self.table.as_ref().filter(|_| message.is_none()).map(|table| table.mapping.readable(row));
         let message = message.or(readable.as_ref());
-        let aside = Aside {
+        let aside = ParkedMessage {
             position,
             row: Some(self.row_json(row, message_id.as_deref())),
             message_id,
@@ -215,7 +216,7 @@ impl<S: Wire> Session<'_, S> {
             key: message.and_then(|message| message.aggregate_id.clone()),
             value: None,
             headers: Vec::new(),
-            standing: Standing::Parked { reason: poison.reason.as_str().to_owned(), error: poison.sentence.clone() },
+            standing: ParkedState::Parked { reason: poison.reason.as_str().to_owned(), error: poison.sentence.clone() },
         };
         self.park_new(aside, row)
     }
@@ -225,15 +226,23 @@ impl<S: Wire> Session<'_, S> {
     pub(super) fn park_whole(
         &mut self,
         row: &Row,
-        Unit { topic, key }: Unit,
+        OrderingScope { topic, key }: OrderingScope,
         message_id: Option<String>,
-        standing: Standing,
+        standing: ParkedState,
         position: Position,
     ) -> bool {
         let columns = Some(self.row_json(row, message_id.as_deref()));
         let (topic, key) = (Some(topic), Some(key));
-        let aside =
-            Aside { position, message_id, topic, key, value: None, headers: Vec::new(), row: columns, standing };
+        let aside = ParkedMessage {
+            position,
+            message_id,
+            topic,
+            key,
+            value: None,
+            headers: Vec::new(),
+            row: columns,
+            standing,
+        };
         self.park_new(aside, row)
     }
 
@@ -246,7 +255,7 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// Parks what has no ticket yet, if there is room.
-    fn park_new(&mut self, aside: Aside, row: &Row) -> bool {
+    fn park_new(&mut self, aside: ParkedMessage, row: &Row) -> bool {
         if !self.parking.has_room(1, aside.bytes()) {
             return false;
         }
@@ -264,11 +273,11 @@ impl<S: Wire> Session<'_, S> {
             return true;
         }
         let Some(record) = self.lent.sink.held(ticket) else { return true };
-        let Some(unit) = Unit::of(&record.topic, record.key.as_ref()) else {
+        let Some(unit) = OrderingScope::of(&record.topic, record.key.as_ref()) else {
             if !self.parking.has_room(1, value_bytes(record)) {
                 return false;
             }
-            let standing = Standing::Parked { reason: reason.to_owned(), error: sentence.to_owned() };
+            let standing = ParkedState::Parked { reason: reason.to_owned(), error: sentence.to_owned() };
             if let Some(record) = self.lent.sink.take(ticket) {
                 self.park_record(ticket, record, standing);
             }
@@ -279,9 +288,9 @@ impl<S: Wire> Session<'_, S> {
         for table in self.tables_republished_to(&unit) {
             self.forget_republishing(&table);
         }
-        let first = Standing::Parked { reason: reason.to_owned(), error: sentence.to_owned() };
+        let first = ParkedState::Parked { reason: reason.to_owned(), error: sentence.to_owned() };
         let standing =
-            |_: &Queues, other: Ticket, _: &Record| if other == ticket { first.clone() } else { Standing::Waiting };
+            |_: &Queues, other: Ticket, _: &Record| if other == ticket { first.clone() } else { ParkedState::Waiting };
         let behind = |other: Ticket, record: &Record| other >= ticket && is_of(record, &unit);
         if self.park_all(behind, standing) {
             return true;
@@ -323,10 +332,10 @@ impl<S: Wire> Session<'_, S> {
         self.park_all(
             |_, record| &*record.topic == topic,
             |queues, _, record| {
-                let unit = Unit::of(&record.topic, record.key.as_ref());
+                let unit = OrderingScope::of(&record.topic, record.key.as_ref());
                 match unit {
-                    Some(unit) if queues.has(&unit) => Standing::Waiting,
-                    _ => Standing::Parked { reason: "route".to_owned(), error: problem.to_owned() },
+                    Some(unit) if queues.has(&unit) => ParkedState::Waiting,
+                    _ => ParkedState::Parked { reason: "route".to_owned(), error: problem.to_owned() },
                 }
             },
         )
@@ -337,7 +346,7 @@ impl<S: Wire> Session<'_, S> {
     fn park_all(
         &mut self,
         wanted: impl Fn(Ticket, &Record) -> bool,
-        standing: impl Fn(&Queues, Ticket, &Record) -> Standing,
+        standing: impl Fn(&Queues, Ticket, &Record) -> ParkedState,
     ) -> bool {
         let held = self.lent.sink.all_held().filter(|(ticket, record)| wanted(*ticket, record));
         let pending = self.pending.as_ref().filter(|(ticket, record)| wanted(*ticket, record));
@@ -369,7 +378,7 @@ impl<S: Wire> Session<'_, S> {
         while !self.is_ahead_of_its_key() {
             let Some((ticket, aside)) = self.parking.outgoing.pop_front() else { break };
             bytes += aside.bytes();
-            if planted!(ConfirmsBeforeItIsParked) {
+            if injected_bug!(ConfirmsBeforeItIsParked) {
                 self.tracker.delivered(ticket);
             }
             self.parking.under_way.push((ticket, aside.position, aside.unit()));
@@ -390,7 +399,7 @@ impl<S: Wire> Session<'_, S> {
     /// the session cut between the two commits, somebody could ask for the later one to be published first.
     fn is_ahead_of_its_key(&mut self) -> bool {
         let Some((ticket, aside)) = self.parking.outgoing.front() else { return false };
-        if aside.standing == Standing::Waiting {
+        if aside.standing == ParkedState::Waiting {
             return false;
         }
         let Some(unit) = aside.unit() else { return false };
@@ -398,7 +407,7 @@ impl<S: Wire> Session<'_, S> {
             // Which topics and keys its rows have is not known.
             return !self.tracker.is_oldest(*ticket);
         }
-        let Unit { topic, key } = unit;
+        let OrderingScope { topic, key } = unit;
         let hash = self.lent.router.partition_hash(Some(&key), &[]);
         self.lent.sink.waits_before(*ticket, &topic, hash)
     }
@@ -441,7 +450,7 @@ impl<S: Wire> Session<'_, S> {
     }
 }
 
-fn is_of(record: &Record, unit: &Unit) -> bool {
+fn is_of(record: &Record, unit: &OrderingScope) -> bool {
     record.topic == unit.topic && record.key.as_ref() == Some(&unit.key)
 }
 

@@ -36,7 +36,7 @@ impl<S: Wire> Session<'_, S> {
             // Nothing more is read: this may be the last word before the process is replaced.
             || self.stop.is_some();
         if ahead > 0 && due {
-            if planted!(ConfirmsBeforeTheRecord) {
+            if injected_bug!(ConfirmsBeforeTheRecord) {
                 self.confirmed = watermark;
             }
             self.recording = Some((watermark, now));
@@ -147,7 +147,7 @@ pub fn slot_status(slot: &SlotFacts) -> SlotStatus {
 }
 
 /// The handle of a topic's metrics, looked up once.
-pub(super) fn topic_metrics<'m>(lent: &'m mut Lent<'_>, topic: TopicId) -> &'m TopicMetrics {
+pub(super) fn topic_metrics<'m>(lent: &'m mut SessionContext<'_>, topic: TopicId) -> &'m TopicMetrics {
     let index = topic.0 as usize;
     while lent.topics.len() <= index {
         let id = TopicId(u32::try_from(lent.topics.len()).unwrap_or(u32::MAX));

@@ -1,7 +1,7 @@
 //! The way in: frames off the stream, as long as the window has room, and what they tell beside the rows.
 
 use super::*;
-use crate::source::Ignored;
+use crate::pgoutput::Ignored;
 
 /// Frames handled before the loop looks at its other duties.
 const FRAMES_A_TURN: usize = 512;
@@ -44,20 +44,20 @@ impl<S: Wire> Session<'_, S> {
     /// what was parked can be confirmed.
     pub(super) fn may_stop_here(&self) -> bool {
         self.parking.is_passed(self.stream.received())
-            && (self.transaction.is_none() || planted!(StopsInATransaction))
-            && (!self.remembered.awaits(self.read_to) || planted!(StopsBeforeWhatItRemembers))
+            && (self.transaction.is_none() || injected_bug!(StopsInATransaction))
+            && (!self.remembered.awaits(self.read_to) || injected_bug!(StopsBeforeWhatItRemembers))
     }
 
     /// Whether one more record may be out.
     pub(super) fn window_is_open(&self) -> bool {
         let window = self.lent.config.window;
-        (self.tracker.window_messages() < window.messages || planted!(ReadsWithoutBound))
+        (self.tracker.window_messages() < window.messages || injected_bug!(ReadsWithoutBound))
             && self.tracker.window_bytes() < window.bytes
     }
 
     /// Whether the loop is to read what comes next, as soon as it comes. Where it is not, rows that come do not wake it either.
-    pub(super) fn listens(&mut self, pumped: &Pump) -> bool {
-        let reads = *pumped == Pump::Empty && self.gulp.until.is_none();
+    pub(super) fn listens(&mut self, pumped: &ReadOutcome) -> bool {
+        let reads = *pumped == ReadOutcome::Empty && self.gulp.until.is_none();
         self.stream.listen(reads);
         reads
     }
@@ -68,33 +68,33 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// What the loop does while it selects.
-    pub(super) fn doing(&self, pumped: &Pump) -> Doing {
+    pub(super) fn doing(&self, pumped: &ReadOutcome) -> Activity {
         match pumped {
-            Pump::More => Doing::Work,
-            Pump::Empty => Doing::WaitingForPostgres,
-            Pump::Closed if self.pending.is_some() || !self.window_is_open() => Doing::WaitingForKafka,
-            Pump::Closed => Doing::Paused,
+            ReadOutcome::More => Activity::Work,
+            ReadOutcome::Empty => Activity::WaitingForPostgres,
+            ReadOutcome::Closed if self.pending.is_some() || !self.window_is_open() => Activity::WaitingForKafka,
+            ReadOutcome::Closed => Activity::Paused,
         }
     }
 
     /// Takes frames from the stream's buffer, as long as reading is open.
-    pub(super) fn pump(&mut self, now: Instant) -> Result<Pump, Failure> {
+    pub(super) fn pump(&mut self, now: Instant) -> Result<ReadOutcome, Failure> {
         self.gulp.until = self.gulp.until.filter(|at| now < *at);
         self.quiet_until = self.quiet_until.filter(|at| now < *at);
         self.unsure_until = self.unsure_until.filter(|at| now < *at);
         for _ in 0..FRAMES_A_TURN {
             if !self.reading_is_open(now) {
-                return Ok(Pump::Closed);
+                return Ok(ReadOutcome::Closed);
             }
             match self.stream.next()? {
                 None => {
                     self.gulp.pumped(self.commit_time, now);
-                    return Ok(Pump::Empty);
+                    return Ok(ReadOutcome::Empty);
                 }
                 Some(Frame::XLogData { data, sent, .. }) => {
                     self.server_clock.heard(sent, now);
                     self.gulp.sent = Some(sent);
-                    self.insistence = Insistence::default();
+                    self.insistence = ShutdownDetector::default();
                     let event = self.decoder.decode(data)?;
                     if self.decoder.take_announced() {
                         // Rows may be missing before those that follow: then these must not come first.
@@ -117,7 +117,7 @@ impl<S: Wire> Session<'_, S> {
                 }
             }
         }
-        Ok(Pump::More)
+        Ok(ReadOutcome::More)
     }
 
     fn on_event(&mut self, event: SourceEvent, now: Instant) {
@@ -155,7 +155,7 @@ impl<S: Wire> Session<'_, S> {
 
 /// What stopped the reading of frames.
 #[derive(PartialEq, Eq)]
-pub(super) enum Pump {
+pub(super) enum ReadOutcome {
     /// The buffer has no whole frame: the socket must be read.
     Empty,
     /// Reading is closed for now.
@@ -165,7 +165,7 @@ pub(super) enum Pump {
 }
 
 /// Whether rows come so fast that it pays to let them gather.
-pub(super) struct Gulp {
+pub(super) struct ReadCoalescer {
     since: Instant,
     bytes: usize,
     /// The last read brought little, and what it brought has not been looked at.
@@ -175,9 +175,9 @@ pub(super) struct Gulp {
     pub(super) until: Option<Instant>,
 }
 
-impl Gulp {
-    pub(super) fn new(now: Instant) -> Gulp {
-        Gulp { since: now, bytes: 0, small: false, sent: None, until: None }
+impl ReadCoalescer {
+    pub(super) fn new(now: Instant) -> ReadCoalescer {
+        ReadCoalescer { since: now, bytes: 0, small: false, sent: None, until: None }
     }
 
     /// So many bytes came with one read.
@@ -207,12 +207,12 @@ impl Gulp {
 
 /// How urgently the server asks for replies: one that shuts down waits for us to have confirmed all, and asks without a pause.
 #[derive(Default)]
-pub(super) struct Insistence {
+pub(super) struct ShutdownDetector {
     /// Keepalives that asked for a reply without a row between them, and when the first of them came.
     asked: Option<(Instant, u32)>,
 }
 
-impl Insistence {
+impl ShutdownDetector {
     fn reply_requested(&mut self, now: Instant) {
         let recent = self.asked.filter(|(since, _)| now.saturating_duration_since(*since) < DRAINING_WITHIN);
         let (since, count) = recent.unwrap_or((now, 0));
@@ -233,7 +233,7 @@ mod tests {
         let now = Instant::now();
         let committed = SystemTime::UNIX_EPOCH;
         let pauses = |bytes: usize, late: Duration| {
-            let mut gulp = Gulp::new(now);
+            let mut gulp = ReadCoalescer::new(now);
             gulp.read(bytes, now);
             gulp.sent = Some(committed + late);
             gulp.pumped(Some(committed), now);
@@ -242,14 +242,14 @@ mod tests {
         assert!(pauses(400, BEHIND * 2));
         assert!(!pauses(400, BEHIND / 2) && !pauses(GULP_BYTES, BEHIND * 2));
         // Nothing was read since: an idle stream is read at once.
-        let mut gulp = Gulp { sent: Some(committed + BEHIND * 2), ..Gulp::new(now) };
+        let mut gulp = ReadCoalescer { sent: Some(committed + BEHIND * 2), ..ReadCoalescer::new(now) };
         gulp.pumped(Some(committed), now);
         assert_eq!(gulp.until, None);
     }
 
     #[test]
     fn only_a_server_that_asks_without_a_pause_is_shutting_down() {
-        let (mut patient, mut urgent) = (Insistence::default(), Insistence::default());
+        let (mut patient, mut urgent) = (ShutdownDetector::default(), ShutdownDetector::default());
         let mut now = Instant::now();
         for _ in 0..=DRAINING_KEEPALIVES {
             assert!(!urgent.is_of_a_shutdown());

@@ -1,10 +1,10 @@
 //! Rows on their way to the sink: found in the table's columns, routed, offered; or poison, and what becomes of it.
 
 use super::*;
-use crate::outbox::{OutboxMessage, is_ahead};
-use crate::parking::Position;
-use crate::sink::admin_commands::AdminCommands;
-use crate::source::Ignored;
+use crate::kafka::admin_commands::AdminCommands;
+use crate::message::outbox::{OutboxMessage, is_ahead};
+use crate::pgoutput::Ignored;
+use crate::store::parking::Position;
 
 /// An UPDATE of the row would change nothing: the log holds it as it was written.
 const POISON_REMEDY: &str = "the row is in the log as it was written, and changing it in the table changes nothing: change \

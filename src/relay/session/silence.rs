@@ -2,8 +2,8 @@
 //! hangs; one that answers and holds the log back waits for a standby. Neither may look like an idle stream.
 
 use super::*;
-use crate::postgres::provider::Provider;
-use crate::postgres::synchronous::SynchronousStandbys;
+use crate::catalog::provider::Provider;
+use crate::catalog::synchronous::SynchronousStandbys;
 use crate::relay::start::APPLICATION_NAME;
 
 /// In the middle of a large transaction that is not ours the server takes half of `wal_sender_timeout` to answer, 30 s unless

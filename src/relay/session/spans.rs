@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::ack::Ticket;
-use crate::router::Record;
-use crate::telemetry::{Telemetry, Trace, Traces};
+use crate::kafka::Ticket;
+use crate::message::router::Record;
+use crate::status::{Telemetry, Trace, Traces};
 
 const TRACEPARENT: &str = "traceparent";
 const TRACESTATE: &str = "tracestate";

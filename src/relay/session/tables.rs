@@ -2,13 +2,13 @@
 //! no reason to hold up the others: its rows are parked, whole and in their order, until somebody has mended it.
 
 use super::*;
-use crate::outbox::{PoisonReason, row_id};
-use crate::parking::{Position, Standing, Unit};
-use crate::postgres::catalog::TableFacts;
-use crate::postgres::recovery::MARK;
-use crate::postgres::row_moves;
-use crate::source::Value;
-use crate::source::logical::MESSAGES_OID;
+use crate::catalog::TableFacts;
+use crate::catalog::row_moves;
+use crate::message::outbox::{PoisonReason, row_id};
+use crate::pgoutput::Value;
+use crate::pgoutput::logical::MESSAGES_OID;
+use crate::store::parking::{OrderingScope, ParkedState, Position};
+use crate::table::recovery::MARK;
 
 /// Among so many relations rows may alternate at no cost.
 const OTHER_TABLES_MAX: usize = 64;
@@ -105,9 +105,9 @@ impl<S: Wire> Session<'_, S> {
     #[must_use]
     pub(super) fn find_table(&mut self, row: &Row, position: Position) -> bool {
         if self.parking.holds_tables() {
-            let unit = Unit::table(row.relation.oid);
+            let unit = OrderingScope::table(row.relation.oid);
             if self.parking.holds(&unit, position) {
-                self.park_of_table(row, unit, Standing::Waiting, position);
+                self.park_of_table(row, unit, ParkedState::Waiting, position);
                 return false;
             }
         }
@@ -117,8 +117,8 @@ impl<S: Wire> Session<'_, S> {
         if is_ours && policy == OnPoison::Park && !self.lent.config.further.is_empty() {
             self.lent.telemetry.metrics.failed(reason);
             let standing =
-                Standing::Parked { reason: reason.to_owned(), error: format!("{}; {}", stop.reason, stop.remedy) };
-            self.park_of_table(row, Unit::table(row.relation.oid), standing, position);
+                ParkedState::Parked { reason: reason.to_owned(), error: format!("{}; {}", stop.reason, stop.remedy) };
+            self.park_of_table(row, OrderingScope::table(row.relation.oid), standing, position);
         } else if !is_ours && policy == OnPoison::Skip {
             self.lent.telemetry.metrics.failed(reason);
             self.lent.telemetry.metrics.messages_skipped.inc();
@@ -151,7 +151,7 @@ impl<S: Wire> Session<'_, S> {
                 ),
             });
         }
-        let stop = |error: crate::outbox::MappingError| Stop {
+        let stop = |error: crate::message::outbox::MappingError| Stop {
             reason: format!(
                 "the columns of {name} cannot be read as an outbox: {error}; the first such row is of the transaction at {}",
                 self.transaction.as_ref().map_or(Lsn::INVALID, |transaction| transaction.commit_lsn)
@@ -193,7 +193,7 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// Sets a row aside as it is, in the queue of its table.
-    fn park_of_table(&mut self, row: &Row, unit: Unit, standing: Standing, position: Position) {
+    fn park_of_table(&mut self, row: &Row, unit: OrderingScope, standing: ParkedState, position: Position) {
         let columns = &self.lent.config.of_table(&row.relation.schema, &row.relation.name).columns;
         let message_id = row_id(row, columns).map(|id| String::from_utf8_lossy(&id).into_owned());
         if !self.park_whole(row, unit, message_id, standing, position) {

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::sink::TopicId;
-use crate::telemetry::{Metrics, TopicMetrics};
+use crate::kafka::TopicId;
+use crate::status::{Metrics, TopicMetrics};
 
 /// What has been added and not been told to the metrics yet. Told by [`Tally::end`].
 #[derive(Default)]

@@ -2,22 +2,24 @@
 
 use std::time::Duration;
 
-use crate::error_text::ErrorText as _;
-use crate::lsn::Lsn;
-use crate::postgres::catalog::CatalogError;
-use crate::postgres::checkpoint::CheckpointError;
+use crate::catalog::CatalogError;
+use crate::catalog::history::Verdict;
+use crate::catalog::synchronous;
+use crate::diagnosis::ErrorText as _;
+use crate::postgres::Connector;
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::division::Division;
 use crate::postgres::error::{ErrorKind, may_pass};
-use crate::postgres::history::Verdict;
-use crate::postgres::parked::ParkedError;
-use crate::postgres::{Connector, control, synchronous};
 use crate::relay::condition::COMMITS_WAIT;
-use crate::telemetry::State;
+use crate::relay::control;
+use crate::status::State;
+use crate::store::checkpoint::CheckpointError;
+use crate::store::division::Division;
+use crate::store::parked::ParkedError;
+use crate::units::Lsn;
 
 /// Why a session cannot begin now.
 #[derive(Debug)]
-pub enum NotNow {
+pub enum StartBlocked {
     /// Another relay does the work: it holds the slot, or all shards that there are.
     Standby { reason: String },
     /// Other slots have rows that come before those of this one.
@@ -35,15 +37,15 @@ pub enum NotNow {
 }
 
 /// From where to ask the server to stream, if at all.
-pub(super) fn accept(verdict: &Verdict) -> Result<Lsn, NotNow> {
+pub(super) fn accept(verdict: &Verdict) -> Result<Lsn, StartBlocked> {
     let person = |state, reason: &String, remedy: &String| {
-        Err(NotNow::Person { state, reason: reason.clone(), remedy: remedy.clone() })
+        Err(StartBlocked::Person { state, reason: reason.clone(), remedy: remedy.clone() })
     };
     match verdict {
         Verdict::Resume { start_lsn } => Ok(*start_lsn),
         Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => Ok(Lsn::INVALID),
         Verdict::NotSetUp { reason, remedy } | Verdict::Refused { reason, remedy } => {
-            Err(NotNow::Blocked { reason: reason.clone(), remedy: remedy.clone() })
+            Err(StartBlocked::Blocked { reason: reason.clone(), remedy: remedy.clone() })
         }
         Verdict::Lost { reason, remedy } => person(State::Lost, reason, remedy),
         Verdict::Recovering { reason, remedy } => person(State::Recovering, reason, remedy),
@@ -52,12 +54,12 @@ pub(super) fn accept(verdict: &Verdict) -> Result<Lsn, NotNow> {
     }
 }
 
-pub(super) fn blocked(reason: impl Into<String>, remedy: impl Into<String>) -> NotNow {
-    NotNow::Blocked { reason: reason.into(), remedy: remedy.into() }
+pub(super) fn blocked(reason: impl Into<String>, remedy: impl Into<String>) -> StartBlocked {
+    StartBlocked::Blocked { reason: reason.into(), remedy: remedy.into() }
 }
 
 /// A sentence whose second half, after the semicolon, says what to do.
-pub fn split_remedy(text: &str) -> NotNow {
+pub fn split_remedy(text: &str) -> StartBlocked {
     let (reason, remedy) = split(text);
     blocked(reason, remedy)
 }
@@ -67,19 +69,19 @@ pub(super) fn split(text: &str) -> (String, String) {
     (reason.to_owned(), format!("{remedy}; walpost looks again by itself"))
 }
 
-pub(super) fn connect(error: ConnectError) -> NotNow {
+pub(super) fn connect(error: ConnectError) -> StartBlocked {
     failed(error.sqlstate(), error.kind(), error.text(), error.remedy())
 }
 
 /// What the server would refuse each time waits for somebody; the rest for another attempt.
-fn failed(sqlstate: Option<&str>, kind: ErrorKind, text: String, remedy: String) -> NotNow {
+fn failed(sqlstate: Option<&str>, kind: ErrorKind, text: String, remedy: String) -> StartBlocked {
     if kind == ErrorKind::Other && !may_pass(sqlstate) {
         return blocked(text, "mend what the server names; walpost tries again by itself");
     }
-    NotNow::Trouble { kind, text, remedy }
+    StartBlocked::Trouble { kind, text, remedy }
 }
 
-pub(super) fn catalog_trouble(error: CatalogError) -> NotNow {
+pub(super) fn catalog_trouble(error: CatalogError) -> StartBlocked {
     let kind = error.sqlstate().map_or(ErrorKind::Unreachable, ErrorKind::of_sqlstate);
     let remedy = match kind {
         ErrorKind::NotPermitted => "run `walpost setup --grants ROLE` as the owner of the table",
@@ -88,22 +90,22 @@ pub(super) fn catalog_trouble(error: CatalogError) -> NotNow {
     failed(error.sqlstate(), kind, error.text(), remedy.to_owned())
 }
 
-pub(super) fn checkpoint_trouble(error: CheckpointError) -> NotNow {
+pub(super) fn checkpoint_trouble(error: CheckpointError) -> StartBlocked {
     trouble(error.sqlstate(), error.text())
 }
 
-pub(super) fn parked_trouble(error: ParkedError) -> NotNow {
+pub(super) fn parked_trouble(error: ParkedError) -> StartBlocked {
     trouble(error.sqlstate(), error.text())
 }
 
 /// A statement failed.
-pub(super) fn trouble(sqlstate: Option<&str>, text: String) -> NotNow {
+pub(super) fn trouble(sqlstate: Option<&str>, text: String) -> StartBlocked {
     let kind = sqlstate.map_or(ErrorKind::Other, ErrorKind::of_sqlstate);
     failed(sqlstate, kind, text, "nothing, if it passes: walpost tries again".to_owned())
 }
 
 /// The slot is ours, and a statement that takes over the record does not come to its end.
-pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> NotNow {
+pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> StartBlocked {
     let text = format!(
         "the record in walpost.checkpoint could not be taken over within {} s, so nothing is read",
         limit.as_secs()
@@ -119,12 +121,12 @@ pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> N
             "end the session that pg_blocking_pids() names for \"walpost control\"; walpost tries again by itself",
         ),
     };
-    NotNow::Trouble { kind: ErrorKind::Other, text: format!("{text}: {reason}"), remedy: remedy.to_owned() }
+    StartBlocked::Trouble { kind: ErrorKind::Other, text: format!("{text}: {reason}"), remedy: remedy.to_owned() }
 }
 
 /// Who holds the slot.
-pub fn held(slot: &str, holder: &str) -> NotNow {
-    NotNow::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
+pub fn held(slot: &str, holder: &str) -> StartBlocked {
+    StartBlocked::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
 }
 
 #[cfg(test)]
@@ -133,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_what_may_pass_is_worth_another_attempt() {
-        let waits_for_somebody = |sqlstate| matches!(trouble(sqlstate, String::new()), NotNow::Blocked { .. });
+        let waits_for_somebody = |sqlstate| matches!(trouble(sqlstate, String::new()), StartBlocked::Blocked { .. });
         for (sqlstate, expected) in [
             (Some("42P10"), true),
             (Some("22023"), true),

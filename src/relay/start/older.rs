@@ -1,8 +1,9 @@
 //! Rows that the slot will never send: from before it, or from before what is published.
 
 use super::*;
-use crate::postgres::publication_age::{Unrecorded, Younger};
-use crate::postgres::{backlog, fingerprint};
+use crate::catalog::fingerprint;
+use crate::catalog::publication_age::{Unrecorded, Younger};
+use crate::store::backlog;
 
 impl Starter {
     /// The stream ended at a change that is older than the publication.
@@ -16,7 +17,7 @@ impl Starter {
         client: &Session,
         slot: Unrecorded<'_>,
         record: Option<Checkpoint>,
-    ) -> Result<Option<Checkpoint>, NotNow> {
+    ) -> Result<Option<Checkpoint>, StartBlocked> {
         let Some(mut record) = record else {
             // The stream itself will tell what the catalogs do not.
             return slot.lacking(client, None).await.map_err(catalog_trouble);
@@ -31,7 +32,7 @@ impl Starter {
 }
 
 /// Where nothing is recorded, nobody could say either that a person has decided: so the relay goes on.
-pub(super) async fn warn(client: &Session, slot: Unrecorded<'_>) -> Result<(), NotNow> {
+pub(super) async fn warn(client: &Session, slot: Unrecorded<'_>) -> Result<(), StartBlocked> {
     if slot.lacking(client, None).await.map_err(catalog_trouble)?.is_some() {
         tracing::warn!(
             "the slot {:?} may be older than its publication, or than the outbox's entry in it: rows that committed before that are not sent; \
@@ -43,7 +44,7 @@ pub(super) async fn warn(client: &Session, slot: Unrecorded<'_>) -> Result<(), N
 }
 
 /// At the first start of a relay: rows that a polling relay has left are in no stream.
-pub(super) async fn warn_of_backlog(client: &Session, slot: &str, table: &TableFacts) -> Result<(), NotNow> {
+pub(super) async fn warn_of_backlog(client: &Session, slot: &str, table: &TableFacts) -> Result<(), StartBlocked> {
     if let Some(rows) = backlog::of_slot(client, slot, table).await.map_err(catalog_trouble)? {
         tracing::warn!("{rows}; {}", backlog::REMEDY);
     }

@@ -1,11 +1,12 @@
 //! Whether the publication carries what a relay is to read.
 
-use super::not_now::{NotNow, blocked, catalog_trouble};
+use super::not_now::{StartBlocked, blocked, catalog_trouble};
+use crate::catalog::setup_plan;
+use crate::catalog::{self, PublicationFacts, RelationKind, TableFacts};
 use crate::config::Config;
-use crate::error_text::ErrorText as _;
+use crate::diagnosis::ErrorText as _;
 use crate::names::{TableName, quote_ident};
-use crate::postgres::catalog::{self, PublicationFacts, RelationKind, TableFacts};
-use crate::postgres::{Session, schema};
+use crate::postgres::Session;
 use crate::relay::session::KnownTable;
 
 /// What of the publication would lose rows, and the statement that mends it.
@@ -43,7 +44,7 @@ pub(super) async fn of_several(
     version: u32,
     config: &Config,
     first: &TableFacts,
-) -> Result<Result<Vec<KnownTable>, (String, String)>, NotNow> {
+) -> Result<Result<Vec<KnownTable>, (String, String)>, StartBlocked> {
     let mut known: Vec<KnownTable> = Vec::new();
     for config in config.tables() {
         let postgres = &config.postgres;
@@ -53,7 +54,7 @@ pub(super) async fn of_several(
             Err(error) => return Err(blocked(error.text(), "mend the table's name in the settings")),
         };
         let lookup = catalog::table(client, &name).await.map_err(catalog_trouble)?;
-        let table = match schema::usable(&name, &lookup) {
+        let table = match setup_plan::usable(&name, &lookup) {
             Ok(table) => table,
             Err(problem) => return Ok(Err(problem.parts())),
         };
@@ -68,10 +69,10 @@ pub(super) async fn of_several(
             return Ok(Err((reason, "take one of the two away".to_owned())));
         }
         known.push(KnownTable::of(table));
-        if let Err(error) = schema::mapped_columns(config, table) {
+        if let Err(error) = setup_plan::mapped_columns(config, table) {
             tracing::warn!("rows of {sql} will be parked, because its columns cannot be read: {}", error.text());
         }
-        if let Some(problem) = schema::without_own_ids(config, table) {
+        if let Some(problem) = setup_plan::without_own_ids(config, table) {
             return Ok(Err(problem));
         }
         let publication = catalog::publication(client, version, &postgres.publication, Some(table));

@@ -1,9 +1,9 @@
 //! What is parked when a session begins.
 
 use super::*;
-use crate::parking::{Queues, again};
-use crate::postgres::parked::ParkedError;
-use crate::router::Router;
+use crate::message::router::Router;
+use crate::store::parked::ParkedError;
+use crate::store::parking::{Queues, again};
 
 impl Starter {
     /// What is parked, where there is a table for it and it may be used.
@@ -11,8 +11,8 @@ impl Starter {
         &mut self,
         control: &Session,
         tables: &KnownTables,
-        lot: Lot,
-    ) -> Result<(Option<Lot>, Option<Queues>), NotNow> {
+        lot: ParkedStore,
+    ) -> Result<(Option<ParkedStore>, Option<Queues>), StartBlocked> {
         let version = checkpoint::schema_version(control).await.map_err(checkpoint_trouble)?;
         let why = if version.is_some_and(|version| version >= parked::SINCE_VERSION) {
             match self.queues(control, tables, &lot).await {
@@ -34,7 +34,12 @@ impl Starter {
         Ok((None, None))
     }
 
-    async fn queues(&mut self, control: &Session, tables: &KnownTables, lot: &Lot) -> Result<Queues, ParkedError> {
+    async fn queues(
+        &mut self,
+        control: &Session,
+        tables: &KnownTables,
+        lot: &ParkedStore,
+    ) -> Result<Queues, ParkedError> {
         if let Ok(mut router) = Router::new(&self.config) {
             let unit = |row: &str| again::unit(row, &self.config, &mut router, |was| tables.called(was));
             lot.place(control, &mut self.placed, unit).await?;

@@ -1,11 +1,11 @@
 //! What a relay is to do with its slot where the outbox is divided, or another division takes over from the present one.
 
 use super::*;
-use crate::postgres::division::{self, Division, Duty};
+use crate::store::division::{self, Division, Duty};
 
 impl Starter {
     /// Some: this slot's last row is in the log already, and what is left of it has to be published up to that position.
-    pub(super) async fn duty(&mut self, client: &Session) -> Result<Option<Lsn>, NotNow> {
+    pub(super) async fn duty(&mut self, client: &Session) -> Result<Option<Lsn>, StartBlocked> {
         let division = division::read(client, &self.outbox).await.map_err(catalog_trouble)?;
         let slot = self.config.postgres.slot.as_str();
         self.is_divided = division.is_divided();
@@ -18,23 +18,23 @@ impl Starter {
                 );
                 let remedy = "nothing while the relays of those slots run: this one begins as soon as they are dropped; \
                               `walpost status` and `walpost parked list` say what holds them up";
-                Err(NotNow::Waits { reason, remedy: remedy.to_owned() })
+                Err(StartBlocked::Waits { reason, remedy: remedy.to_owned() })
             }
-            Duty::Gone => self.has_a_number(&division).and(Err(NotNow::Divided(division))),
+            Duty::Gone => self.has_a_number(&division).and(Err(StartBlocked::Divided(division))),
             Duty::Close => {
                 let at = division::closes_at(client, slot).await.map_err(catalog_trouble)?;
                 // None: another relay has closed it in this moment.
-                let at = at.ok_or(NotNow::Closed)?;
-                if self.is_done(client, at).await? { Err(NotNow::Closed) } else { Ok(Some(at)) }
+                let at = at.ok_or(StartBlocked::Closed)?;
+                if self.is_done(client, at).await? { Err(StartBlocked::Closed) } else { Ok(Some(at)) }
             }
         }
     }
 
     /// Whether there is a shard of the number that this relay was given.
-    fn has_a_number(&self, division: &Division) -> Result<(), NotNow> {
+    fn has_a_number(&self, division: &Division) -> Result<(), StartBlocked> {
         let count = division.in_state(division::ShardState::Open).count().max(1);
         match self.config.shard {
-            Some(shard) if shard as usize >= count => Err(NotNow::Standby {
+            Some(shard) if shard as usize >= count => Err(StartBlocked::Standby {
                 reason: format!(
                     "the outbox has {count} shards, counted from 0, and this relay is for shard {shard}: it waits for a division \
                      that has one"
@@ -46,7 +46,7 @@ impl Starter {
 
     /// Drops the slot and its record if everything up to `at` is confirmed and nothing is parked. In this order, so that whoever
     /// is cut off finds the rest to do.
-    async fn is_done(&self, client: &Session, at: Lsn) -> Result<bool, NotNow> {
+    async fn is_done(&self, client: &Session, at: Lsn) -> Result<bool, StartBlocked> {
         let slot = self.config.postgres.slot.as_str();
         let found = slot::facts(client, slot).await.map_err(catalog_trouble)?;
         let record = checkpoint::read(client, slot).await.map_err(checkpoint_trouble)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
-use walpost::sink::properties::Kind;
+use walpost::kafka::properties::Kind;
 
 use super::broker::Answer;
 use super::producer::{Message, Request};

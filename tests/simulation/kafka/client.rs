@@ -1,4 +1,4 @@
-//! What the relay's sink holds of the scripted Kafka: producers, and a librarian that answers one question after the other.
+//! What the relay's sink holds of the scripted Kafka: producers, and a metadata_worker that answers one question after the other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::lsn::Lsn;
-use walpost::router::{Record, Token};
-use walpost::sink::client::{Client, Produce};
-use walpost::sink::desk::{ClusterIdentity, Probed, TopicFacts, TopicProblem};
-use walpost::sink::librarian::{Answer, Ask};
-use walpost::sink::producer::Mailbox;
-use walpost::sink::properties::Kind;
-use walpost::sink::refusal::Cause;
+use walpost::kafka::admin_client::{ClusterIdentity, Probed, TopicFacts, TopicProblem};
+use walpost::kafka::client::{Client, Produce};
+use walpost::kafka::metadata_worker::{Answer, Ask};
+use walpost::kafka::producer::Mailbox;
+use walpost::kafka::properties::Kind;
+use walpost::kafka::refusal::Cause;
+use walpost::message::router::{Record, Token};
+use walpost::units::Lsn;
 
 use super::Event;
 use super::producer::{Message, Part};
@@ -32,7 +32,7 @@ pub struct Scripted {
 }
 
 /// The questions of a process.
-pub struct Librarian {
+pub struct MetadataWorker {
     mailbox: Arc<Mailbox>,
     questions: VecDeque<Ask>,
     /// Topics, with the counts that the relay was told.
@@ -41,9 +41,10 @@ pub struct Librarian {
 
 impl Scripted {
     pub fn new(world: &Shared, process: u32, mailbox: &Arc<Mailbox>) -> Scripted {
-        let librarian = Librarian { mailbox: mailbox.clone(), questions: VecDeque::new(), known: BTreeMap::new() };
+        let metadata_worker =
+            MetadataWorker { mailbox: mailbox.clone(), questions: VecDeque::new(), known: BTreeMap::new() };
         let mut state = world.lock();
-        state.kafka.librarians.push(librarian);
+        state.kafka.librarians.push(metadata_worker);
         state.kafka.tails.push(Tails::new(mailbox));
         drop(state);
         Scripted { world: world.clone(), process, mailbox: mailbox.clone() }
@@ -59,9 +60,9 @@ impl Client for Scripted {
 
     fn ask(&self, question: Ask) {
         let mut state = self.world.lock();
-        let librarian = &mut state.kafka.librarians[self.process as usize];
-        librarian.questions.push_back(question);
-        if librarian.questions.len() == 1 {
+        let metadata_worker = &mut state.kafka.librarians[self.process as usize];
+        metadata_worker.questions.push_back(question);
+        if metadata_worker.questions.len() == 1 {
             state.take_question(self.process as usize, Instant::now());
         }
         self.world.kafka_work.notify_one();
@@ -198,7 +199,7 @@ impl State {
         Some((row, token))
     }
 
-    /// The librarian takes its next question.
+    /// The metadata_worker takes its next question.
     fn take_question(&mut self, process: usize, now: Instant) {
         let quick = self.dice.delay(1..=60);
         let calm = self.brokers_answer(now);
@@ -244,8 +245,8 @@ impl State {
             }
         };
         self.note(|| format!("relay {process}: hears {answer:?}"));
-        let librarian = &mut self.kafka.librarians[process];
-        librarian.mailbox.put(|inbox| inbox.answers.push(answer));
+        let metadata_worker = &mut self.kafka.librarians[process];
+        metadata_worker.mailbox.put(|inbox| inbox.answers.push(answer));
         self.take_question(process, now);
     }
 
@@ -280,7 +281,7 @@ impl State {
         }
     }
 
-    /// The librarian has noticed new counts by itself.
+    /// The metadata_worker has noticed new counts by itself.
     pub fn refresh_counts(&mut self, process: usize) {
         let now = Instant::now();
         for (number, before) in self.kafka.librarians[process].known.clone() {
@@ -288,9 +289,9 @@ impl State {
             let facts = self.topic_facts(&name, self.brokers_answer(now), now).ok();
             let Some((_, facts)) = facts.filter(|(_, facts)| facts.partitions != before) else { continue };
             self.note(|| format!("relay {process}: hears that topic {number} has {} partitions", facts.partitions));
-            let librarian = &mut self.kafka.librarians[process];
-            librarian.known.insert(number, facts.partitions);
-            librarian.mailbox.put(|inbox| inbox.answers.push(Answer::Topic { name, facts: Ok(facts) }));
+            let metadata_worker = &mut self.kafka.librarians[process];
+            metadata_worker.known.insert(number, facts.partitions);
+            metadata_worker.mailbox.put(|inbox| inbox.answers.push(Answer::Topic { name, facts: Ok(facts) }));
         }
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
-use walpost::router::Record;
-use walpost::sink::producer::{FailedReport, Mailbox};
-use walpost::sink::properties::Kind;
+use walpost::kafka::producer::{FailedReport, Mailbox};
+use walpost::kafka::properties::Kind;
+use walpost::message::router::Record;
 
 use super::Event;
 use super::broker::{Answer, BATCH_BYTES};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::lsn::Lsn;
-use walpost::sink::producer::Mailbox;
-use walpost::sink::tail::{Cut, Tail, TailAnswer, TailError};
+use walpost::kafka::producer::Mailbox;
+use walpost::kafka::tail::{Cut, Tail, TailAnswer, TailError};
+use walpost::units::Lsn;
 
 use super::Event;
 use crate::log::RowId;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use crate::commands::doctor::{Check, Outcome};
 use crate::config::{Config, TopicsCreate};
-use crate::sink::admin_commands::AdminCommands;
-use crate::sink::desk::Refused;
-use crate::sink::rights::{Access, Rights};
+use crate::kafka::admin_client::Refused;
+use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::rights::{Access, Rights};
 
 const NAME: &str = "kafka.rights";
 /// Stands for a topic that is still to come. It is never created.

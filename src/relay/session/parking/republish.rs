@@ -2,7 +2,7 @@
 //! other rows.
 
 use super::*;
-use crate::router::Header;
+use crate::message::router::Header;
 
 /// Between two looks for parked messages that somebody wants published or discarded.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -86,17 +86,18 @@ impl<S: Wire> Session<'_, S> {
             self.room_again = true;
             return;
         }
-        if planted!(OpensAKeyEarly)
+        if injected_bug!(OpensAKeyEarly)
             && let Some(queues) = &mut self.parking.queues
         {
             found.iter().filter_map(Work::unit).for_each(|unit| queues.open(&unit));
         }
         // The queue of a whole table may grow as fast as it is emptied.
-        self.parking.first |=
-            found.iter().any(|work| work.wish == Wish::Publish && work.unit().is_some_and(|unit| unit.is_table()));
+        self.parking.first |= found
+            .iter()
+            .any(|work| work.wish == Resolution::Publish && work.unit().is_some_and(|unit| unit.is_table()));
         let mut outcome = Outcome::default();
         let mut waiting = VecDeque::new();
-        let mut blocked: Vec<Unit> = Vec::new();
+        let mut blocked: Vec<OrderingScope> = Vec::new();
         for work in found {
             let unit = work.unit();
             if unit.as_ref().is_some_and(|unit| blocked.contains(unit)) {
@@ -107,10 +108,10 @@ impl<S: Wire> Session<'_, S> {
             {
                 outcome.units.push(unit.clone());
             }
-            if work.wish == Wish::Publish && self.stop.is_some() {
+            if work.wish == Resolution::Publish && self.stop.is_some() {
                 continue;
             }
-            if work.wish == Wish::Discard {
+            if work.wish == Resolution::Discard {
                 tracing::warn!(
                     id = work.id,
                     message_id = work.message_id,
@@ -136,8 +137,9 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// A row that waits in the queue of its table must not overtake one of its topic and key that was parked before that.
-    fn in_its_turn(&self, unit: Option<&Unit>, record: Record) -> Result<Record, Overtaking> {
-        let of = Unit::of(&record.topic, record.key.as_ref()).filter(|_| unit.is_some_and(Unit::is_table));
+    fn in_its_turn(&self, unit: Option<&OrderingScope>, record: Record) -> Result<Record, Overtaking> {
+        let of =
+            OrderingScope::of(&record.topic, record.key.as_ref()).filter(|_| unit.is_some_and(OrderingScope::is_table));
         let Some(of) = of.filter(|of| self.parking.queues.as_ref().is_some_and(|queues| queues.has(of))) else {
             return Ok(record);
         };
@@ -221,7 +223,7 @@ impl<S: Wire> Session<'_, S> {
         true
     }
 
-    fn republishing_ended(&mut self, id: i64, reason: &str, sentence: &str, unit: Option<&Unit>) {
+    fn republishing_ended(&mut self, id: i64, reason: &str, sentence: &str, unit: Option<&OrderingScope>) {
         if let WorkInHand::Publishing { outcome, .. } = &mut self.parking.work {
             outcome.failed.push((id, reason.to_owned(), sentence.to_owned()));
         }
@@ -231,19 +233,19 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// Whole tables of which a row of this topic and key is out.
-    pub(super) fn tables_republished_to(&self, unit: &Unit) -> Vec<Unit> {
+    pub(super) fn tables_republished_to(&self, unit: &OrderingScope) -> Vec<OrderingScope> {
         let WorkInHand::Publishing { out, .. } = &self.parking.work else { return Vec::new() };
         let held = self.lent.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)));
         let of = held.filter(|(_, record)| is_of(record, unit)).filter_map(|(ticket, _)| out.get(&ticket)?.1.clone());
-        of.filter(Unit::is_table).collect()
+        of.filter(OrderingScope::is_table).collect()
     }
 
     /// What of a queue is not out yet stays in the table.
-    pub(super) fn forget_republishing(&mut self, unit: &Unit) {
+    pub(super) fn forget_republishing(&mut self, unit: &OrderingScope) {
         self.withdraw_republishing(|of| of == Some(unit));
     }
 
-    fn withdraw_republishing(&mut self, wanted: impl Fn(Option<&Unit>) -> bool) {
+    fn withdraw_republishing(&mut self, wanted: impl Fn(Option<&OrderingScope>) -> bool) {
         let WorkInHand::Publishing { waiting, out, .. } = &mut self.parking.work else { return };
         waiting.retain(|(_, of, _)| !wanted(of.as_ref()));
         if out.is_empty() {
@@ -262,12 +264,18 @@ impl<S: Wire> Session<'_, S> {
     }
 
     /// The outcome is written, and these queues have no message left in the table.
-    pub(in crate::relay::session) fn on_settled(&mut self, messages: u64, bytes: u64, empty: &[Unit], now: Instant) {
+    pub(in crate::relay::session) fn on_settled(
+        &mut self,
+        messages: u64,
+        bytes: u64,
+        empty: &[OrderingScope],
+        now: Instant,
+    ) {
         self.parking.work = WorkInHand::None;
         // There may be more.
         self.parking.look_at = if messages > 0 { now } else { now + LOOK_EVERY };
         let ordered = self.parking.under_way.iter().filter_map(|(_, _, unit)| unit.clone());
-        let ordered: Vec<Unit> =
+        let ordered: Vec<OrderingScope> =
             ordered.chain(self.parking.outgoing.iter().filter_map(|(_, aside)| aside.unit())).collect();
         let Some(queues) = &mut self.parking.queues else { return };
         queues.removed(messages, bytes);

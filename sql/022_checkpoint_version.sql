@@ -1,2 +1,0 @@
--- The version of schema walpost.
-SELECT max(version) FROM walpost.schema_version

@@ -1,2 +1,0 @@
--- Whether schema walpost is there.
-SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'walpost')

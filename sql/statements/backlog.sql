@@ -1,0 +1,20 @@
+-- name: read
+-- $1 slot, $2 the table's oid. No row: not known, or so long ago that the ids of transactions no longer compare.
+SELECT snapshot::text FROM walpost.backlogs
+WHERE slot_name = $1::text AND table_oid = $2::oid
+  AND pg_snapshot_xmax(pg_current_snapshot())::text::int8 - pg_snapshot_xmax(snapshot)::text::int8 < 2000000000
+
+-- name: note
+-- $1 slot, $2 the table's oid, $3 the snapshot.
+INSERT INTO walpost.backlogs (slot_name, table_oid, snapshot) VALUES ($1::text, $2::oid, $3::text::pg_snapshot)
+ON CONFLICT (slot_name, table_oid) DO NOTHING
+
+-- name: forget
+-- $1 slot.
+DELETE FROM walpost.backlogs WHERE slot_name = $1::text
+
+-- name: rows
+-- A condition on rows, part of other statements: committed in the snapshot, which is put in place of {snapshot}. It names every transaction
+-- that had not committed, also those within others. Ids wrap: what is older than 2^31 transactions has a negative age.
+(age(xmin) > age(pg_snapshot_xmax('{snapshot}'::pg_snapshot)::xid) OR age(xmin) < -100000000)
+AND xmin <> ALL (ARRAY(SELECT id::xid FROM pg_snapshot_xip('{snapshot}'::pg_snapshot) AS open (id)))

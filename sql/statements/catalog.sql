@@ -1,0 +1,167 @@
+-- name: table
+-- The table of that name, whatever kind of relation it is. $1 schema (null: the search path decides), $2 name.
+--
+-- moving_columns: those by which the table is partitioned and that an UPDATE may change, which then moves the row to another partition.
+-- Columns of a partition key belong to their table in pg_depend, also those within expressions. Nobody updates what a row is hashed by, nor a
+-- time or the bound of a range that every row has from the beginning.
+SELECT jsonb_build_object(
+    'oid', c.oid::int8,
+    'schema', n.nspname,
+    'name', c.relname,
+    'owner', pg_get_userbyid(c.relowner),
+    'kind', c.relkind,
+    'persistence', c.relpersistence,
+    'replica_identity', c.relreplident,
+    'row_security', c.relrowsecurity,
+    'estimated_rows', c.reltuples::int8,
+    'has_primary_key', EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary),
+    'ancestors', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+                   'oid', a.relid::oid::int8, 'schema', an.nspname, 'name', ac.relname)), '[]')
+        FROM pg_partition_ancestors(c.oid) AS a (relid)
+        JOIN pg_class ac ON ac.oid = a.relid JOIN pg_namespace an ON an.oid = ac.relnamespace
+        WHERE c.relispartition AND a.relid <> c.oid),
+    'unlogged_partitions', (
+        SELECT coalesce(jsonb_agg(t.relid::text), '[]')
+        FROM pg_partition_tree(c.oid) t JOIN pg_class pc ON pc.oid = t.relid
+        WHERE c.relkind = 'p' AND t.isleaf AND pc.relpersistence <> 'p'),
+    'children', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+                   'oid', i.inhrelid::int8, 'schema', cn.nspname, 'name', cc.relname)), '[]')
+        FROM pg_inherits i
+        JOIN pg_class cc ON cc.oid = i.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace
+        WHERE c.relkind = 'r' AND i.inhparent = c.oid),
+    'moving_columns', (
+        SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
+        FROM (SELECT relid FROM pg_partition_tree(c.oid)
+              UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
+        JOIN pg_partitioned_table p ON p.partrelid = part.relid
+        JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
+            AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0 AND d.deptype = 'i'
+        JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
+        WHERE p.partstrat <> 'h'
+          AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
+                   AND (a.attnotnull OR a.atthasdef))),
+    'columns', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+                   'name', a.attname,
+                   'type_oid', a.atttypid::int8,
+                   'value_type_oid', (
+                       WITH RECURSIVE base AS (
+                           SELECT t.oid, t.typbasetype FROM pg_type t WHERE t.oid = a.atttypid
+                           UNION ALL SELECT t.oid, t.typbasetype FROM base JOIN pg_type t ON t.oid = base.typbasetype)
+                       SELECT oid::int8 FROM base WHERE typbasetype = 0),
+                   'type', format_type(a.atttypid, a.atttypmod),
+                   'not_null', a.attnotnull,
+                   'identity', a.attidentity <> '',
+                   'generated', a.attgenerated,
+                   'key', EXISTS (SELECT FROM pg_index i
+                                  WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey)))
+                   ORDER BY a.attnum), '[]')
+        FROM pg_attribute a
+        WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped)
+)::text
+FROM pg_class c
+JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE c.relname = $2::text
+  AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
+  AND CASE WHEN $1::text IS NULL THEN pg_table_is_visible(c.oid) ELSE n.nspname = $1::text END
+
+-- name: table_elsewhere
+-- Tables of that name in any schema, also in other letter case: for a hint when the search path does not reach it, and for a name that was
+-- written without its quotes. $1 name.
+SELECT n.nspname, has_schema_privilege(n.oid, 'USAGE'), current_setting('search_path'), c.relname, pg_table_is_visible(c.oid)
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE lower(c.relname) = lower($1::text) AND c.relkind IN ('r', 'p')
+ORDER BY n.nspname, c.relname
+
+-- name: publication
+-- The publication, and whether and how it carries the table. $1 publication, $2 schema, $3 name and $4 oid of the table
+-- (0: there is none). The view's columns attnames and rowfilter exist on 15+, pubgencols on 18.
+WITH family AS MATERIALIZED (
+    -- The table, the partitions below it, the partitioned tables above it, and what inherits from it.
+    SELECT n.nspname, c.relname
+    FROM (SELECT $4::oid AS relid
+          UNION SELECT relid FROM pg_partition_tree($4::oid)
+          UNION SELECT relid FROM pg_partition_ancestors($4::oid) AS a (relid)
+          UNION SELECT inhrelid FROM pg_inherits WHERE inhparent = $4::oid) relatives
+    JOIN pg_class c ON c.oid = relatives.relid JOIN pg_namespace n ON n.oid = c.relnamespace
+    UNION SELECT $2::text, $3::text
+)
+SELECT jsonb_build_object(
+    'oid', p.oid::int8,
+    'name', p.pubname,
+    'owner', pg_get_userbyid(p.pubowner),
+    'owned', pg_has_role(p.pubowner, 'USAGE'),
+    'all_tables', p.puballtables,
+    'inserts', p.pubinsert,
+    'updates', p.pubupdate,
+    'deletes', p.pubdelete,
+    'truncates', p.pubtruncate,
+    'via_root', p.pubviaroot,
+    'in_itself', EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = $4::oid),
+    'in_ancestor', EXISTS (
+        SELECT FROM pg_publication_rel r JOIN pg_partition_ancestors($4::oid) AS a (relid) ON r.prrelid = a.relid
+        WHERE r.prpubid = p.oid AND r.prrelid <> $4::oid),
+    'in_schema', {in_schema},
+    'tables', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object('schema', n.nspname, 'name', c.relname)), '[]')
+        FROM (SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50) r
+        JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace),
+    'published', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+                   'schema', t.schemaname, 'name', t.tablename,
+                   'columns', to_jsonb(t) -> 'attnames', 'row_filter', to_jsonb(t) ->> 'rowfilter')
+                   ORDER BY t.schemaname <> $2::text OR t.tablename <> $3::text), '[]')
+        FROM pg_publication_tables t
+        WHERE t.pubname = p.pubname AND (t.schemaname, t.tablename) IN (SELECT nspname, relname FROM family)),
+    'strangers', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object('schema', t.schemaname, 'name', t.tablename)), '[]')
+        FROM (SELECT schemaname, tablename FROM pg_publication_tables
+              WHERE pubname = p.pubname AND (schemaname, tablename) NOT IN (SELECT nspname, relname FROM family)
+              ORDER BY schemaname = 'walpost', schemaname, tablename LIMIT 100) t)
+)::text
+FROM pg_publication p
+WHERE p.pubname = $1::text
+
+-- name: publication_in_schema
+-- Whether the publication carries the table's schema, which is possible on 15+.
+EXISTS (
+        SELECT FROM pg_publication_namespace s JOIN pg_namespace n ON n.oid = s.pnnspid
+        WHERE s.pnpubid = p.oid AND n.nspname = $2::text)
+
+-- name: identity
+-- Which history of LSNs this connection sees: IDENTIFY_SYSTEM's answer, through SQL.
+SELECT (SELECT system_identifier::text FROM pg_control_system()),
+       CASE WHEN pg_is_in_recovery() THEN NULL ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END,
+       CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END,
+       current_database()::text,
+       (SELECT oid FROM pg_database WHERE datname = current_database())
+
+-- name: rows_at_risk
+-- Rows that may not have been published: those whose xmin is at or after the horizon, compared by age because 32-bit ids wrap. {table} is
+-- the table. $1 horizon.
+--
+-- A row keeps its xmin when it is frozen, and its age is negative once 2^31 later transactions have begun. So old rows have ages far below
+-- zero; the newest can be slightly below it, where this session took its own id before they were written.
+SELECT count(*)::int8 FROM {table} WHERE age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
+
+-- name: estimated_rows
+-- The planner's estimate of the rows of a table and its partitions; null where nothing was ever analysed. $1 the table's
+-- oid.
+SELECT sum(c.reltuples) FILTER (WHERE c.reltuples >= 0)::float8
+FROM pg_class c
+WHERE c.relkind = 'r' AND c.oid IN (SELECT $1::oid UNION ALL SELECT relid FROM pg_partition_tree($1::oid))
+
+-- name: outbox_elsewhere
+-- The outbox of which a record speaks, if it is there still and published by another publication than ours. $1 the table's oid, $2 the oid of
+-- its publication, $3 the name of ours.
+SELECT c.oid::regclass::text, p.pubname::text
+FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid JOIN pg_class c ON c.oid = r.prrelid
+WHERE r.prrelid = $1::oid AND r.prpubid = $2::text::oid AND p.pubname <> $3::text
+
+-- name: schema_table
+-- Whether schema walpost has this table: some are made when they are needed. $1 its name. (to_regclass() would fail for a role that may not use the schema.)
+SELECT EXISTS (
+    SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = 'walpost' AND c.relname = $1::text AND has_schema_privilege(n.oid, 'USAGE'))

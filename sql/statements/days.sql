@@ -1,0 +1,40 @@
+-- name: missing
+-- Days from today on, by UTC, that have no partition yet. $1 the table's oid, $2 how many days. A session in UTC prints bounds so.
+SELECT to_char(day, 'YYYYMMDD'), day::text || '+00', (day + interval '1 day')::text || '+00'
+FROM generate_series(date_trunc('day', now() AT TIME ZONE 'UTC'),
+                     date_trunc('day', now() AT TIME ZONE 'UTC') + make_interval(days => $2::int4), interval '1 day') day
+WHERE NOT EXISTS (
+    SELECT FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
+    WHERE i.inhparent = $1::oid AND pg_get_expr(c.relpartbound, c.oid) LIKE 'FOR VALUES FROM (''' || day::text || '+00'') TO %')
+ORDER BY day
+
+-- name: make
+-- The partition of one day. Made beside the table and then attached, so that writers go on. Put in are outbox_messages, partition_name,
+-- day_begins and day_ends.
+CREATE TABLE partition_name (LIKE outbox_messages INCLUDING DEFAULTS INCLUDING CONSTRAINTS INCLUDING STORAGE);
+ALTER TABLE outbox_messages ATTACH PARTITION partition_name FOR VALUES FROM (day_begins) TO (day_ends);
+
+-- name: old
+-- Partitions whose days ended so long ago, the oldest first. $1 the table's oid, $2 seconds.
+SELECT name FROM (
+    SELECT c.oid::regclass::text AS name,
+           (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'TO \(''([^'']+)''\)$'))[1]::timestamptz AS ends
+    FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
+    WHERE i.inhparent = $1::oid
+) days
+WHERE ends <= now() - make_interval(secs => $2::float8)
+ORDER BY ends
+
+-- name: unpublished
+-- Whether a partition holds a row that is not in Kafka, or that nobody knows of. $1 horizon, $2 the first of walpost's rows. Put in are
+-- partition_name, row_id, row_message_id and among_them: what the publication passes. Ages are compared as in `rows_at_risk` of catalog.sql.
+SELECT EXISTS (
+    SELECT FROM partition_name
+    WHERE row_id < $2::int8
+       OR (among_them) IS NOT TRUE
+       OR age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
+       OR coalesce(row_message_id::text, row_id::text) IN (SELECT message_id FROM walpost.parked_messages))
+
+-- name: is_by_day
+-- Whether walpost keeps the partitions of the table. $1 its oid.
+SELECT coalesce(obj_description($1::oid, 'pg_class') LIKE 'walpost: a partition for each day%', false)

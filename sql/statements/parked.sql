@@ -1,0 +1,168 @@
+-- name: units
+-- The queues of a slot: each topic and key with the position at its head, which is null where that is of another server's
+-- log, so before all that comes. $1 slot, $2 system identifier.
+SELECT topic, key,
+       CASE WHEN bool_and(system_identifier = $2::text) THEN min(commit_lsn)::text END,
+       CASE WHEN bool_and(system_identifier = $2::text)
+            THEN (array_agg(ordinal ORDER BY commit_lsn, ordinal))[1] END
+FROM walpost.parked_messages
+WHERE slot_name = $1::text AND topic IS NOT NULL AND length(key) > 0
+GROUP BY topic, key
+
+-- name: size
+-- How much is parked. $1 slot.
+SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM walpost.parked_messages WHERE slot_name = $1::text
+
+-- name: insert
+-- Parks messages, in this order; one that is there already is left as it is. $1 slot, $2 system identifier, $3 epoch, then
+-- one array for each column; $16 who streams, NULL where they come from elsewhere than the log. A row of the log that is
+-- confirmed is left out: it is in Kafka, or was parked by another holder of the slot; and the statement of a connection that
+-- was given up may be carried out late, when its message was parked by another one, published and is gone. Nothing is parked
+-- for a relay that is not the record's holder any more: its successor has read what is parked. The lock makes the two take
+-- turns. Returns what was added, and how many are of another epoch or holder than the record, which are not parked either.
+WITH record AS MATERIALIZED (
+    SELECT c.confirmed_lsn FROM walpost.checkpoint c
+    WHERE c.slot_name = $1::text AND c.epoch = $3::int8 AND c.holder = $16::text
+    FOR SHARE
+), asked AS (
+    SELECT m.*, $16::text IS NULL OR m.commit_lsn::pg_lsn >= (SELECT confirmed_lsn FROM record) AS is_open
+    FROM unnest($4::text[], $5::int8[], $6::text[], $7::text[], $8::bytea[], $9::bytea[], $10::text[], $11::text[],
+                $12::int8[], $13::text[], $14::text[], $15::text[])
+         WITH ORDINALITY AS m (commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes, state, reason,
+                               error, place)
+), added AS (
+    INSERT INTO walpost.parked_messages (
+        slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes,
+        state, reason, error)
+    SELECT $1::text, $2::text, $3::int8, m.commit_lsn::pg_lsn, m.ordinal,
+           coalesce(m.message_id, md5(concat_ws('|', m.row, m.key::text, m.value::text, m.headers))), m.topic, m.key, m.value, m.headers::json, m.row::json,
+           m.value_bytes, m.state, m.reason, m.error
+    FROM asked m
+    WHERE m.is_open
+    ORDER BY m.place
+    ON CONFLICT DO NOTHING
+    RETURNING value_bytes
+)
+SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM asked WHERE is_open IS NULL) FROM added
+
+-- name: flushed
+-- Up to where the log is on disk: what was committed before this statement lies before it.
+SELECT pg_current_wal_flush_lsn()::text
+
+-- name: actionable
+-- What the relay may work on: all that stands before the first message of its queue that waits for a person. Oldest first.
+-- $1 slot, $2 system identifier, $3 how many, $4 bytes of values (the first one always).
+SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, value_bytes
+FROM (
+    SELECT p.*, sum(p.value_bytes) OVER (ORDER BY (p.system_identifier = $2::text), p.commit_lsn, p.ordinal, p.id) AS total
+    FROM (
+        SELECT q.*,
+               q.topic IS NOT NULL AND length(q.key) > 0
+               AND bool_or(q.state = 'parked') OVER (
+                   PARTITION BY q.topic, q.key
+                   ORDER BY (q.system_identifier = $2::text), q.commit_lsn, q.ordinal, q.id) AS blocked
+        FROM walpost.parked_messages q
+        WHERE q.slot_name = $1::text
+    ) p
+    WHERE p.state <> 'parked' AND NOT p.blocked
+    ORDER BY (p.system_identifier = $2::text), p.commit_lsn, p.ordinal, p.id
+    LIMIT $3::int8
+) found
+WHERE total - value_bytes < $4::int8
+ORDER BY (system_identifier = $2::text), commit_lsn, ordinal, id
+
+-- name: settle
+-- Ends what was published or discarded, and sets aside again what was refused once more. $1 slot, $2 the ids that are done,
+-- $3 the ids that failed, with $4 their reasons and $5 errors. Returns the number and bytes that are gone.
+WITH failed AS (
+    UPDATE walpost.parked_messages p
+    SET state = 'parked', reason = f.reason, error = f.error, attempts = p.attempts + 1, updated_at = clock_timestamp()
+    FROM unnest($3::int8[], $4::text[], $5::text[]) AS f (id, reason, error)
+    WHERE p.slot_name = $1::text AND p.id = f.id
+), done AS (
+    DELETE FROM walpost.parked_messages WHERE slot_name = $1::text AND id = ANY ($2::int8[])
+    RETURNING value_bytes
+)
+SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM done
+
+-- name: empty
+-- Which of these queues are empty. $1 slot, $2 topics, $3 keys.
+SELECT u.topic, u.key
+FROM unnest($2::text[], $3::bytea[]) AS u (topic, key)
+WHERE NOT EXISTS (
+    SELECT FROM walpost.parked_messages p
+    WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key)
+
+-- name: list
+-- What is parked, the messages that wait for a person first in each queue. $1 slots, $2 whether those behind are wanted,
+-- $3 how many.
+SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
+       to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+       extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
+       (SELECT count(*) FROM walpost.parked_messages b
+        WHERE b.slot_name = p.slot_name AND b.topic = p.topic AND md5(b.key) = md5(p.key) AND b.key = p.key
+          AND length(b.key) > 0 AND b.state = 'waiting')
+FROM walpost.parked_messages p
+WHERE p.slot_name = ANY ($1::text[]) AND ($2::bool OR p.state <> 'waiting')
+ORDER BY p.id
+LIMIT $3::int8
+
+-- name: show
+-- One parked message, whole. $1 slots, $2 id.
+SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
+       to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+       extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
+       p.value, p.headers::text, p.row::text, p.epoch, p.commit_lsn::text, p.ordinal
+FROM walpost.parked_messages p
+WHERE p.slot_name = ANY ($1::text[]) AND p.id = $2::int8
+
+-- name: wish
+-- Says what is to become of messages that wait for a person; the relay does it. $1 slots, $2 retry or discard, $3 the ids,
+-- $4 whether all are meant. Returns the ids that changed.
+UPDATE walpost.parked_messages
+SET state = $2::text, updated_at = clock_timestamp()
+WHERE slot_name = ANY ($1::text[]) AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked') AND state <> $2::text
+RETURNING id
+
+-- name: value
+-- A value that stayed in the outbox when its message was parked, as bytes. The relay puts names in place of value,
+-- outbox_messages, message_id and id_type; value is the column where that is a bytea, else the expression of `text`. $1 the id as
+-- text.
+SELECT value FROM outbox_messages WHERE message_id = $1::text::id_type
+
+-- name: text
+-- A text as the stream carries it: in UTF-8, or as it is where the database checks no encoding. The relay puts the column's
+-- name in place of payload.
+convert_to(payload::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)
+
+-- name: type_name
+-- The name of a type as SQL takes it, without a limit of length; null where there is none. $1 its oid.
+SELECT CASE WHEN EXISTS (SELECT FROM pg_type WHERE oid = $1::int8::oid) THEN format_type($1::int8::oid, -1) END
+
+-- name: rows
+-- Rows that were parked as they are, by their id; those of whole tables, whose names have a space, are left out. $1 slot, $2 the
+-- last id that was seen, $3 how many, $4 bytes (the first one always).
+SELECT id, topic, key, row::text
+FROM (
+    SELECT p.id, p.topic, p.key, p.row, p.value_bytes, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
+    FROM walpost.parked_messages p
+    WHERE p.slot_name = $1::text AND p.id > $2::int8 AND p.row IS NOT NULL AND coalesce(strpos(p.topic, ' '), 0) = 0
+    ORDER BY p.id
+    LIMIT $3::int8
+) found
+WHERE total - value_bytes < $4::int8
+ORDER BY id
+
+-- name: place
+-- Gives parked messages another topic and key. $1 slot, $2 who streams from it, NULL where nobody does, $3 the ids, $4 topics,
+-- $5 keys.
+UPDATE walpost.parked_messages p
+SET topic = n.topic, key = n.key, updated_at = clock_timestamp()
+FROM unnest($3::int8[], $4::text[], $5::bytea[]) AS n (id, topic, key)
+WHERE p.slot_name = $1::text AND p.id = n.id
+  AND ($2::text IS NULL OR EXISTS (
+      SELECT FROM walpost.checkpoint c WHERE c.slot_name = $1::text AND c.holder = $2::text))
+
+-- name: ids
+-- The messages that are parked, by their id. $1 slot.
+SELECT message_id FROM walpost.parked_messages WHERE slot_name = $1::text

@@ -1,0 +1,102 @@
+-- name: lock
+-- Excludes a second recovery of a slot, for the life of this session. $1 slot.
+SELECT pg_try_advisory_lock(hashtextextended('walpost recover ' || $1::text, 0))
+
+-- name: lock_holder
+-- Who holds that lock. $1 slot.
+SELECT jsonb_build_object(
+    'pid', l.pid, 'user', a.usename, 'application', a.application_name,
+    'address', coalesce(host(a.client_addr), CASE WHEN a.client_port = -1 THEN 'local socket' END),
+    'since', to_char(a.backend_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"'),
+    'wait_event', a.wait_event)::text
+FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid
+WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
+  AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+  AND (l.classid::int8 << 32) | l.objid::int8 = hashtextextended('walpost recover ' || $1::text, 0)
+
+-- name: begin
+-- From here on nothing may stream from the slot. The horizon stays: a recovery that breaks off starts over with it. $1 slot,
+-- $2 epoch and $3 confirmed LSN of the record as it was looked at, $4 who recovers.
+UPDATE walpost.checkpoint
+SET state = 'recovering', holder = $4::text, updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND epoch = $2::int8 AND confirmed_lsn = $3::text::pg_lsn
+
+-- name: finish
+-- The end of a recovery: everything that committed before the new slot's consistent point is in Kafka. Changes nothing
+-- where the slot is not the one that the recovery made, or is lost again. $1 slot, $2 epoch of the record, $3 the consistent
+-- point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka cluster id, $9 fingerprint.
+--
+-- Who has backfilled stays named until a relay signs on: only until then is there nothing more to backfill.
+--
+-- The horizon is the slot's catalog_xmin, as where a record is begun: every transaction with an older id had ended before
+-- the slot was made, so the rows that it left were seen.
+UPDATE walpost.checkpoint c
+SET system_identifier = $4::text,
+    timeline = $5::int8,
+    database_oid = $6::oid,
+    table_oid = $7::oid,
+    kafka_cluster_id = coalesce(c.kafka_cluster_id, $8::text),
+    fingerprint = $9::text,
+    epoch = greatest(extract(epoch FROM clock_timestamp())::int8, c.epoch + 1),
+    confirmed_lsn = s.confirmed_flush_lsn,
+    horizon = (CASE WHEN whole.id > latest.id THEN whole.id - 4294967296 ELSE whole.id END)::text::xid8,
+    pending_horizon = NULL,
+    pending_lsn = NULL,
+    state = 'signed_off',
+    holder = CASE WHEN c.holder LIKE 'walpost backfill%' THEN c.holder END,
+    updated_at = clock_timestamp()
+FROM pg_replication_slots s
+CROSS JOIN LATERAL (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8 AS id) latest
+CROSS JOIN LATERAL (SELECT latest.id / 4294967296 * 4294967296 + s.catalog_xmin::text::int8 AS id) whole
+WHERE c.slot_name = $1::text AND c.state = 'recovering' AND c.epoch = $2::int8
+  AND s.slot_name = c.slot_name AND s.confirmed_flush_lsn = $3::text::pg_lsn AND s.wal_status IS DISTINCT FROM 'lost'
+RETURNING c.epoch, c.confirmed_lsn::text, c.horizon::text
+
+-- name: give_up
+-- A person goes on without the recovery that broke off. $1 slot.
+UPDATE walpost.checkpoint
+SET state = 'signed_off', holder = NULL, updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND state = 'recovering'
+
+-- name: streamed_columns
+-- A table's columns as the stream tells them: a domain by what it is made of. $1 the table's oid.
+SELECT coalesce(jsonb_agg(jsonb_build_object(
+           'name', a.attname,
+           'type_oid', made_of.oid::int8,
+           'generated', a.attgenerated,
+           'sequence', made_of.oid IN (20, 21, 23) AND (
+               a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, d.adrelid) LIKE '%nextval(%', false)))
+           ORDER BY a.attnum), '[]')::text
+FROM pg_attribute a
+LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+CROSS JOIN LATERAL (
+    WITH RECURSIVE chain AS (
+        SELECT t.oid, t.typtype, t.typbasetype FROM pg_type t WHERE t.oid = a.atttypid
+        UNION ALL
+        SELECT t.oid, t.typtype, t.typbasetype FROM chain c JOIN pg_type t ON t.oid = c.typbasetype
+        WHERE c.typtype = 'd')
+    SELECT oid FROM chain WHERE typtype <> 'd') made_of
+WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
+
+-- name: rows_of_the_table
+-- Rows to be published from the table. The words columns, outbox_messages, conditions and ordering are put in; among the
+-- conditions the one of `rows_at_risk` of catalog.sql, which compares with the horizon.
+SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
+
+-- name: next_transaction
+-- The id that the next transaction gets, or a later one.
+SELECT pg_snapshot_xmax(pg_current_snapshot())::text
+
+-- name: storage
+-- Which file holds each of the tables that a read of this one reads. A table that is rewritten or truncated gets another
+-- file, in which a snapshot from before sees nothing. $1 the table's oid.
+WITH RECURSIVE family AS (
+    SELECT $1::oid AS oid
+    UNION
+    SELECT i.inhrelid FROM pg_inherits i JOIN family f ON f.oid = i.inhparent
+)
+SELECT oid, pg_relation_filenode(oid) FROM family
+
+-- name: unlock
+-- Gives the lock back before the session ends. $1 slot.
+SELECT pg_advisory_unlock(hashtextextended('walpost recover ' || $1::text, 0))

@@ -1,0 +1,112 @@
+-- name: server
+-- The server, its limits and who uses them. Settings that a version does not have are absent.
+SELECT jsonb_build_object(
+    'version', current_setting('server_version_num')::int,
+    'version_text', current_setting('server_version'),
+    'in_recovery', pg_is_in_recovery(),
+    'database', current_database(),
+    'database_oid', (SELECT oid::int8 FROM pg_database WHERE datname = current_database()),
+    'encoding', (SELECT pg_encoding_to_char(encoding) FROM pg_database WHERE datname = current_database()),
+    'clock', extract(epoch FROM clock_timestamp()),
+    'settings', (SELECT jsonb_object_agg(name, jsonb_build_object(
+                     'setting', setting, 'unit', unit, 'pending_restart', pending_restart))
+                 FROM pg_settings
+                 WHERE name IN ('wal_level', 'max_replication_slots', 'max_wal_senders', 'wal_sender_timeout',
+                                'max_slot_wal_keep_size', 'idle_replication_slot_timeout', 'synchronous_commit',
+                                'synchronized_standby_slots')),
+    'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = current_user),
+    -- By which a provider is known: roles, settings and functions that it adds.
+    'signs', (SELECT coalesce(jsonb_agg(sign), '[]')
+              FROM (SELECT rolname::text FROM pg_roles
+                    WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'alloydbsuperuser', 'azure_pg_admin',
+                                      'supabase_admin', 'neon_superuser')
+                    UNION ALL
+                    SELECT name FROM unnest(ARRAY['rds.logical_replication', 'cloudsql.logical_decoding',
+                                                  'alloydb.logical_decoding', 'cnpg.config_sha256']) AS setting (name)
+                    WHERE current_setting(name, true) <> ''
+                    UNION ALL
+                    SELECT 'aurora_version' WHERE EXISTS (SELECT FROM pg_proc WHERE proname = 'aurora_version')
+                   ) AS seen (sign)),
+    'senders_used', (SELECT count(*) FROM pg_stat_replication),
+    'slots', (SELECT coalesce(jsonb_agg(jsonb_build_object(
+                  'name', s.slot_name, 'type', s.slot_type, 'database', s.database, 'active', s.active,
+                  'retained_bytes', CASE WHEN pg_is_in_recovery() THEN NULL
+                                         ELSE pg_wal_lsn_diff(pg_current_wal_lsn(), s.restart_lsn) END)
+                  ORDER BY s.slot_name), '[]')
+              FROM pg_replication_slots s)
+)::text
+
+-- name: pending_setting
+-- What the configuration files say for a setting that waits for a restart. Needs pg_read_all_settings. $1 setting.
+SELECT setting FROM pg_file_settings WHERE name = $1::text AND error IS NULL ORDER BY seqno DESC LIMIT 1
+
+-- name: role
+-- What the connected role may do. $1 schema of the table, $2 oid of the table (0: there is none).
+SELECT jsonb_build_object(
+    'name', r.rolname,
+    'superuser', r.rolsuper,
+    'replication', r.rolreplication,
+    'bypass_row_security', r.rolsuper OR r.rolbypassrls,
+    'replication_member', EXISTS (
+        SELECT FROM pg_roles m
+        WHERE m.rolname IN ('rds_replication', 'rds_superuser')
+          AND pg_has_role(r.oid, m.oid, 'MEMBER')),
+    'create_in_database', has_database_privilege(r.oid, current_database(), 'CREATE'),
+    'table_schema_usage', (
+        SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = $1::text),
+    'table_select', (SELECT has_table_privilege(r.oid, c.oid, 'SELECT') FROM pg_class c WHERE c.oid = $2::oid),
+    'table_owner', (SELECT pg_has_role(r.oid, c.relowner, 'USAGE') FROM pg_class c WHERE c.oid = $2::oid),
+    'walpost_usage', (
+        SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = 'walpost'),
+    'checkpoint_missing', (
+        SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
+                FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)
+                WHERE NOT has_table_privilege(r.oid, c.oid, wanted.privilege))
+        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'walpost' AND c.relname = 'checkpoint'),
+    'parked_missing', (
+        SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
+                FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)
+                WHERE NOT has_table_privilege(r.oid, c.oid, wanted.privilege))
+        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'walpost' AND c.relname = 'parked_messages')
+)::text
+FROM pg_roles r
+WHERE r.rolname = current_user
+
+-- name: link
+-- How this session runs: its TLS version, or null; and whether it stays on the server's machine.
+SELECT CASE WHEN s.ssl THEN s.version END,
+       coalesce(inet_client_addr() <<= '127.0.0.0/8' OR host(inet_client_addr()) = '::1', true)
+FROM pg_stat_ssl s
+WHERE s.pid = pg_backend_pid()
+
+-- name: standbys
+-- Who follows this server's log physically, and the slots that wait for such a one. A standby that sends feedback shows in its
+-- slot the oldest transaction that it needs, and that of its own logical slots. Only pg_read_all_stats sees the states of others.
+SELECT coalesce(jsonb_agg(jsonb_build_object(
+    'slot', s.slot_name,
+    'application', r.application_name,
+    'address', host(r.client_addr),
+    'attached', r.pid IS NOT NULL,
+    'hidden', r.pid IS NOT NULL AND r.state IS NULL,
+    'replays', r.replay_lsn IS NOT NULL,
+    'feedback', s.xmin IS NOT NULL OR r.backend_xmin IS NOT NULL,
+    'has_logical_slots', s.catalog_xmin IS NOT NULL
+) ORDER BY s.slot_name, r.application_name), '[]')::text
+FROM pg_replication_slots s
+FULL JOIN pg_stat_replication r ON r.pid = s.active_pid
+WHERE s.slot_type = 'physical' OR s.slot_name IS NULL
+
+-- name: synchronous_standbys
+-- Whom commits wait for, by the setting; the standbys that are connected, as far as this role may see them; and whether a commit has waited
+-- for seconds. Where the setting is empty nothing is looked at.
+SELECT jsonb_build_object(
+    'names', current_setting('synchronous_standby_names'),
+    'standbys', (SELECT coalesce(jsonb_agg(DISTINCT application_name), '[]') FROM pg_stat_replication r
+                 WHERE current_setting('synchronous_standby_names') <> '' AND state = 'streaming' AND application_name <> ''
+                   AND NOT EXISTS (SELECT FROM pg_replication_slots s WHERE s.active_pid = r.pid AND s.slot_type = 'logical')),
+    'commits_wait', EXISTS (SELECT FROM pg_stat_activity
+                            WHERE current_setting('synchronous_standby_names') <> '' AND wait_event = 'SyncRep'
+                              AND query_start < clock_timestamp() - interval '5 s')
+)::text

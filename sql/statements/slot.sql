@@ -1,0 +1,45 @@
+-- name: slot
+-- The slot with whatever columns this version has, who holds it, and what it has spilled to disk. $1 slot.
+SELECT (to_jsonb(s) || jsonb_build_object(
+    'current_lsn', CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END,
+    'inactive_seconds', extract(epoch FROM clock_timestamp() - (to_jsonb(s) ->> 'inactive_since')::timestamptz),
+    'catalog_xmin_age', age(s.catalog_xmin),
+    'holder', (
+        SELECT jsonb_build_object(
+            'pid', a.pid, 'user', a.usename, 'application', a.application_name,
+            'address', coalesce(host(a.client_addr), CASE WHEN a.client_port = -1 THEN 'local socket' END),
+            'since', to_char(a.backend_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"'),
+            'wait_event', a.wait_event)
+        FROM pg_stat_activity a WHERE a.pid = s.active_pid),
+    'divisions', EXISTS (
+        SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = 'walpost' AND c.relname = 'shards' AND has_schema_privilege(n.oid, 'USAGE')),
+    'spill_bytes', (SELECT t.spill_bytes FROM pg_stat_replication_slots t WHERE t.slot_name = s.slot_name)
+))::text
+FROM pg_replication_slots s
+WHERE s.slot_name = $1::text
+
+-- name: open_transactions
+-- Who keeps a slot from being made, or its restart_lsn from moving: transactions with an id, oldest first. Their text
+-- is hidden from roles that are neither theirs nor members of pg_read_all_stats. $1 the most to list.
+SELECT pid, usename, application_name, datname, state, seconds, prepared
+FROM (SELECT a.pid, a.usename::text, a.application_name, a.datname::text, a.state,
+             extract(epoch FROM clock_timestamp() - a.xact_start)::float8 AS seconds, NULL AS prepared,
+             age(a.backend_xid) AS age
+      FROM pg_stat_activity a
+      WHERE a.backend_xid IS NOT NULL AND a.pid <> pg_backend_pid()
+      UNION ALL
+      SELECT NULL, x.owner::text, NULL, x.database::text, 'prepared',
+             extract(epoch FROM clock_timestamp() - x.prepared)::float8, x.gid, age(x.transaction)
+      FROM pg_prepared_xacts x) open
+ORDER BY age DESC
+LIMIT $1::int8
+
+-- name: drop
+-- $1 slot.
+SELECT pg_drop_replication_slot($1::text)
+
+-- name: waiting_rows
+-- Rows that the slot has to send, counted without taking them from it. $1 slot, $2 publication, as an identifier.
+SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8
+FROM pg_logical_slot_peek_binary_changes($1::text, NULL, NULL, 'proto_version', '1', 'publication_names', $2::text)

@@ -1,0 +1,44 @@
+//! Updates that move a row to another partition. In the log such an UPDATE is a DELETE and an INSERT, and the INSERT looks like that of a new
+//! row. It is told by [`MARK`], which no new row has, and which is therefore published where rows may move.
+
+use std::collections::BTreeSet;
+
+use super::TableFacts;
+use super::setup_plan::used_columns;
+use crate::config::Config;
+use crate::message::outbox::Mapping;
+use crate::names::quote_ident;
+use crate::table::recovery::MARK;
+
+/// Of a table's [`TableFacts::moving_columns`] those that may be updated: what an event consists of never is.
+pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
+    columns.iter().map(String::as_str).filter(|column| *column == MARK || !used.contains(column)).collect()
+}
+
+/// The same for rows of this mapping.
+pub fn moving_columns_of<'a>(columns: &'a [String], config: &Config, mapping: &Mapping) -> Vec<&'a str> {
+    if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(config, mapping)) }
+}
+
+/// Which updates would publish a row of this table once more, and what to do. None: none that are known of.
+pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<(String, String)> {
+    let used = mapped.iter().map(String::as_str).collect();
+    let moving = moving_columns(&table.moving_columns, &used).into_iter().filter(|column| *column != MARK);
+    let moving = moving.map(quote_ident).collect::<Vec<_>>().join(", ");
+    if moving.is_empty() {
+        return None;
+    }
+    let sql = table.sql();
+    let add = if table.columns.iter().any(|column| column.name == MARK) {
+        String::new()
+    } else {
+        format!("run ALTER TABLE {sql} ADD COLUMN {MARK} timestamptz, then `walpost setup`, and ")
+    };
+    Some((
+        format!(
+            "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the log, and the row is published \
+             again unless its {MARK} is set"
+        ),
+        format!("{add}set {MARK} in each UPDATE that changes {moving}; nothing, if no UPDATE does"),
+    ))
+}

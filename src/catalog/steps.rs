@@ -1,0 +1,158 @@
+//! Runs the steps of a plan, each in a transaction of its own. Where setup changes the publication itself, the record
+//! goes along in the same transaction: no row is lost by that, so it must not look like a change that somebody else
+//! made.
+
+use tokio_postgres::Client;
+use tokio_postgres::types::{ToSql, Type};
+
+use super::TableFacts;
+use super::setup_plan::{LOCK_TIMEOUT_S, Step, StepKind, filter_clause, table_entry};
+use crate::catalog;
+use crate::names::{fill, quote_ident, statement_of};
+
+/// A step failed, and nothing of it was done.
+#[derive(Debug, thiserror::Error)]
+#[error("could not make {title}{remedy}")]
+pub struct StepError {
+    pub title: String,
+    /// Begins with a colon, or is empty.
+    pub remedy: &'static str,
+    pub source: tokio_postgres::Error,
+}
+
+impl StepError {
+    /// Postgres' code for the failure, where it answered.
+    pub fn sqlstate(&self) -> Option<&str> {
+        self.source.code().map(|code| code.code())
+    }
+}
+
+/// The record whose fingerprint follows a change that setup makes itself.
+#[derive(Clone, Copy, Debug)]
+pub struct Follow<'a> {
+    pub slot: &'a str,
+    /// The record's fingerprint as it was; a record that has another one by now is left alone.
+    pub fingerprint: &'a str,
+    pub publication: &'a str,
+    pub table: &'a TableFacts,
+    /// The server's.
+    pub version: u32,
+    /// Nobody may read the slot meanwhile.
+    pub alone: bool,
+}
+
+/// Runs the statements of a step. The client must not be in a transaction.
+pub async fn run(client: &Client, step: &Step, follow: Option<Follow<'_>>) -> Result<(), StepError> {
+    let run = async {
+        client.batch_execute("BEGIN").await?;
+        client.batch_execute(&step.sql).await?;
+        if let Some(follow) = follow {
+            follow.run(client).await?;
+        }
+        client.batch_execute("COMMIT").await
+    };
+    let Err(source) = run.await else { return Ok(()) };
+    // The session may be gone with the error; what matters is the error.
+    let _ = client.batch_execute("ROLLBACK").await;
+    Err(failed(step.kind, &step.title, source))
+}
+
+/// The table of shards, and the rights of whoever keeps records. Of schema `walpost`, which must be there.
+pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
+    let failed = |source| failed(StepKind::Schema, "table walpost.shards", source);
+    client.batch_execute(&statement_of(include_str!("../../sql/004_shards.sql"))).await.map_err(failed)?;
+    let grant = fill(statement!(setup, record_keepers), &[("kept_table", "shards")]);
+    client.batch_execute(&grant).await.map_err(failed)
+}
+
+/// One transaction in which publications of a table pass other rows than before, while nobody writes to it. Where it fails, the
+/// client is left in the failed transaction.
+pub struct Handover<'a> {
+    pub client: &'a Client,
+    pub table: &'a TableFacts,
+    /// That are published.
+    pub columns: &'a [String],
+}
+
+impl Handover<'_> {
+    const TITLE: &'static str = "the change of the publications";
+
+    /// Waits for whoever writes to the table now, at most [`LOCK_TIMEOUT_S`]: 55P03.
+    pub async fn begin(&self) -> Result<(), StepError> {
+        let table = self.table.sql();
+        self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {table} IN SHARE MODE"))
+            .await
+    }
+
+    /// From here on the publication passes only rows that meet the condition; the record goes along.
+    pub async fn pass(&self, follow: Follow<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
+        let entry = table_entry(&self.table.sql(), Some(self.columns), follow.version);
+        let filter = row_filter.map(filter_clause).unwrap_or_default();
+        let name = quote_ident(follow.publication);
+        self.run(&format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}")).await?;
+        follow.run(self.client).await.map_err(|source| failed(StepKind::Publication, Self::TITLE, source))
+    }
+
+    pub async fn commit(&self) -> Result<(), StepError> {
+        self.run("COMMIT").await
+    }
+
+    async fn run(&self, sql: &str) -> Result<(), StepError> {
+        self.client.batch_execute(sql).await.map_err(|source| failed(StepKind::Publication, Self::TITLE, source))
+    }
+}
+
+/// Drops a publication.
+pub async fn drop_publication(client: &Client, name: &str) -> Result<(), tokio_postgres::Error> {
+    client.batch_execute(&format!("DROP PUBLICATION {}", quote_ident(name))).await
+}
+
+impl Follow<'_> {
+    async fn run(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
+        let statement = statement_of(statement!(setup, checkpoint_follow))
+            .replace("{fingerprint}", &catalog::fingerprint_expression(self.version));
+        let params: [(&(dyn ToSql + Sync), Type); 5] = [
+            (&self.publication, Type::TEXT),
+            (&self.table.schema, Type::TEXT),
+            (&self.table.name, Type::TEXT),
+            (&self.slot, Type::TEXT),
+            (&self.fingerprint, Type::TEXT),
+        ];
+        client.execute_typed(&statement, &params).await?;
+        if self.alone {
+            // Who begins from here on waits for the record, and finds it changed.
+            let check = fill(statement!(setup, slot_is_free), &[("walpost", self.slot)]);
+            client.batch_execute(&check).await?;
+        }
+        Ok(())
+    }
+}
+
+fn failed(kind: StepKind, title: &str, source: tokio_postgres::Error) -> StepError {
+    let remedy = remedy(kind, source.code().map(|code| code.code()));
+    StepError { title: title.to_owned(), remedy, source }
+}
+
+fn remedy(kind: StepKind, sqlstate: Option<&str>) -> &'static str {
+    match (kind, sqlstate) {
+        (StepKind::Publication, Some("42501")) => {
+            ": the role must own the table and the publication, and have CREATE on the database; run setup as the \
+            owner, or `walpost setup --print` and hand the SQL over"
+        }
+        (StepKind::Table | StepKind::Schema, Some("42501")) => {
+            ": the role must have CREATE on the database or schema; run setup as the owner, or `walpost setup \
+            --print` and hand the SQL over"
+        }
+        (StepKind::Grants, Some("42501")) => {
+            ": only the owners of the table and of schema walpost can grant rights on them"
+        }
+        (StepKind::Publication, Some("55006")) => {
+            ": a relay that does not know of it has begun to read the slot meanwhile; stop it, and run this again"
+        }
+        (StepKind::Publication, Some("55P03")) => {
+            ": the table was in use for longer than setup waits, because writers queue behind it meanwhile; end long \
+            transactions on it, or try again"
+        }
+        _ => "",
+    }
+}

@@ -1,0 +1,4 @@
+//! A row becomes an [`outbox::OutboxMessage`], and that a [`router::Record`]. No I/O, and no input causes a panic.
+
+pub mod outbox;
+pub mod router;

@@ -1,0 +1,202 @@
+//! What a column can mean, and the names by which a column with that meaning is known.
+
+use crate::config::{Columns, Preset};
+use crate::pgoutput::Column;
+
+/// What a column means to walpost. Each is a setting `columns.<name>`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Field {
+    Id,
+    MessageId,
+    AggregateType,
+    AggregateId,
+    EventType,
+    Topic,
+    Payload,
+    Headers,
+    CreatedAt,
+    AvailableAt,
+    SchemaId,
+    Partition,
+}
+
+impl Field {
+    pub const ALL: [Field; 12] = [
+        Field::Id,
+        Field::MessageId,
+        Field::AggregateType,
+        Field::AggregateId,
+        Field::EventType,
+        Field::Topic,
+        Field::Payload,
+        Field::Headers,
+        Field::CreatedAt,
+        Field::AvailableAt,
+        Field::SchemaId,
+        Field::Partition,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Field::Id => "id",
+            Field::MessageId => "message_id",
+            Field::AggregateType => "aggregate_type",
+            Field::AggregateId => "aggregate_id",
+            Field::EventType => "event_type",
+            Field::Topic => "topic",
+            Field::Payload => "payload",
+            Field::Headers => "headers",
+            Field::CreatedAt => "created_at",
+            Field::AvailableAt => "available_at",
+            Field::SchemaId => "schema_id",
+            Field::Partition => "partition",
+        }
+    }
+
+    pub fn by_name(name: &str) -> Option<Field> {
+        Field::ALL.into_iter().find(|field| field.name() == name)
+    }
+
+    pub(super) fn configured(self, columns: &Columns) -> &[String] {
+        match self {
+            Field::Id => &columns.id,
+            Field::MessageId => &columns.message_id,
+            Field::AggregateType => &columns.aggregate_type,
+            Field::AggregateId => &columns.aggregate_id,
+            Field::EventType => &columns.event_type,
+            Field::Topic => &columns.topic,
+            Field::Payload => &columns.payload,
+            Field::Headers => &columns.headers,
+            Field::CreatedAt => &columns.created_at,
+            Field::AvailableAt => &columns.available_at,
+            Field::SchemaId => &columns.schema_id,
+            Field::Partition => &columns.partition,
+        }
+    }
+
+    /// The names that a preset's table has for it.
+    pub(super) fn preset_names(self, preset: Preset) -> &'static [&'static str] {
+        match (preset, self) {
+            // Framed values are for those who ask for them.
+            (_, Field::SchemaId | Field::Partition) => &[],
+            (Preset::Debezium, Field::Id) => &[],
+            (Preset::Debezium, Field::MessageId) => &["id"],
+            (Preset::Debezium, Field::AggregateType) => &["aggregatetype"],
+            (Preset::Debezium, Field::AggregateId) => &["aggregateid"],
+            (Preset::Debezium, Field::EventType) => &["type"],
+            (Preset::Debezium, Field::CreatedAt) => &["created_at", "timestamp"],
+            (Preset::Laravel, Field::Topic | Field::Headers | Field::AvailableAt) => &[],
+            (Preset::LaravelTopic, Field::EventType | Field::Headers) => &[],
+            (_, Field::Id) => &["id"],
+            (_, Field::MessageId) => &["message_id"],
+            (_, Field::AggregateType) => &["aggregate_type"],
+            (_, Field::AggregateId) => &["aggregate_id"],
+            (_, Field::EventType) => &["event_type"],
+            (_, Field::Topic) => &["topic"],
+            (_, Field::Payload) => &["payload"],
+            (_, Field::Headers) => &["headers"],
+            (_, Field::CreatedAt) => &["created_at"],
+            (_, Field::AvailableAt) => &["available_at"],
+        }
+    }
+
+    /// Names that other tables have for it, as [`plain`] writes them. They count where no preset's name is there.
+    pub(super) fn other_names(self) -> &'static [&'static str] {
+        match self {
+            Field::Id => &["id"],
+            Field::MessageId => &[
+                "messageid",
+                "eventid",
+                "idempotentkey",
+                "idempotencykey",
+                "uuid",
+                "guid",
+                "messageuuid",
+                "eventuuid",
+                "eventidentifier",
+            ],
+            Field::AggregateType => {
+                &["aggregatetype", "aggregatename", "entitytype", "resourcetype", "resourceclass", "eventgroup"]
+            }
+            Field::AggregateId => &[
+                "aggregateid",
+                "aggregateidentifier",
+                "aggregaterootid",
+                "aggregateuuid",
+                "key",
+                "messagekey",
+                "eventkey",
+                "recordkey",
+                "kafkakey",
+                "partitionkey",
+                "entityid",
+                "resourceid",
+            ],
+            Field::EventType => &[
+                "eventtype",
+                "type",
+                "messagetype",
+                "eventname",
+                "messagename",
+                "eventtypename",
+                "payloadtype",
+                "eventkind",
+            ],
+            Field::Payload => &[
+                "payload",
+                "body",
+                "value",
+                "data",
+                "content",
+                "message",
+                "payloadjson",
+                "eventpayload",
+                "eventdata",
+                "eventbody",
+                "messagebody",
+                "messagepayload",
+                "serializedevent",
+            ],
+            Field::Headers => &["headers", "metadata", "meta", "eventheaders", "messageheaders", "eventmetadata"],
+            Field::CreatedAt => &["createdat", "created", "createdon", "occurredat", "occurredon", "timestamp"],
+            // A name that stands in the table alone would lead rows away from the topic of the template.
+            Field::Topic => &[],
+            Field::AvailableAt | Field::SchemaId => &[],
+            Field::Partition => &["partition", "kafkapartition"],
+        }
+    }
+
+    /// Whether a column of this type can have it, where only its name speaks for it.
+    pub(super) fn fits(self, column: &Column) -> bool {
+        match self {
+            Field::Partition => INTEGERS.contains(&column.type_oid),
+            Field::CreatedAt => TIMES.contains(&column.type_oid),
+            _ => column.type_oid != LARGE_OBJECT,
+        }
+    }
+}
+
+/// As `pg_type` numbers them in every Postgres.
+pub(super) const INTEGERS: [u32; 3] = [20, 21, 23];
+pub(super) const TIMES: [u32; 2] = [1114, 1184];
+pub(super) const LARGE_OBJECT: u32 = 26;
+
+/// Names of columns that hold a topic, as [`plain`] writes them. They count where nothing else names one.
+pub(crate) const TOPIC_NAMES: [&str; 11] = [
+    "topic",
+    "topicname",
+    "kafkatopic",
+    "destinationtopic",
+    "targettopic",
+    "destination",
+    "destinationname",
+    "destinationaddress",
+    "queuename",
+    "queue",
+    "exchange",
+];
+
+/// `aggregateId`, `Aggregate_ID` and `aggregate-id` are one name.
+pub(crate) fn plain(name: &str) -> String {
+    name.to_lowercase().replace(['_', '-', ' '], "")
+}

@@ -1,0 +1,410 @@
+//! Which column is which field. Resolved once per Relation message; then a row costs no look-up by name.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::expression::{Expression, ExpressionError, Source};
+use super::field::{LARGE_OBJECT, TOPIC_NAMES, plain};
+use super::found::Found;
+use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
+use super::{Field, Mark, OutboxMessage, Poison, PoisonReason};
+use crate::config::{Columns, Config, Preset};
+use crate::pgoutput::logical::MESSAGES_OID;
+use crate::pgoutput::{Relation, Row};
+
+/// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
+/// that a table which has grown away from them is still read whole.
+fn recognise(relation: &Relation) -> Preset {
+    let has = |name: &str| relation.columns.iter().any(|column| column.name == name);
+    if has("aggregateid") || has("aggregatetype") {
+        Preset::Debezium
+    } else if has("topic") && has("available_at") && !has("event_type") && !has("headers") {
+        Preset::LaravelTopic
+    } else if has("attempts") && !has("topic") && !has("headers") && !has("available_at") {
+        Preset::Laravel
+    } else {
+        Preset::Walpost
+    }
+}
+
+/// Which column of one relation is which field.
+#[derive(Clone, Debug)]
+pub struct Mapping {
+    preset: Preset,
+    found: [Option<Found>; Field::ALL.len()],
+    /// Fields whose column only its name tells, and no setting or preset.
+    by_name: Vec<Field>,
+    /// Settings that name a column which these rows lack.
+    lacking: Vec<String>,
+    rows: Rows,
+    preset_is_set: bool,
+    mark: Option<Mark>,
+    /// The values of the headers are, and not their JSON as a whole.
+    headers_are_base64: bool,
+}
+
+/// What is known of a relation's age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rows {
+    /// The table as it is: a setting that names no column of it is wrong.
+    OfTheTable,
+    /// The log may hold rows that are older than a column.
+    OfTheLog,
+}
+
+impl Mapping {
+    /// Finds the columns of `relation`: by `columns` where it names some, else by the preset, else by the preset that
+    /// the columns themselves tell, else by other names of which only one is there.
+    ///
+    /// Whether `aggregate_type` may be absent depends on the topic template: [`crate::message::router::Router::bind`] checks it.
+    pub fn resolve(relation: &Relation, columns: &Columns, preset: Option<Preset>) -> Result<Mapping, MappingError> {
+        Mapping::resolve_rows(relation, columns, preset, Rows::OfTheTable)
+    }
+
+    fn resolve_rows(
+        relation: &Relation,
+        columns: &Columns,
+        preset: Option<Preset>,
+        rows: Rows,
+    ) -> Result<Mapping, MappingError> {
+        let mut mapping = Mapping {
+            preset: preset.unwrap_or_else(|| recognise(relation)),
+            found: [const { None }; Field::ALL.len()],
+            by_name: Vec::new(),
+            lacking: Vec::new(),
+            rows,
+            preset_is_set: preset.is_some(),
+            mark: None,
+            headers_are_base64: false,
+        };
+        for field in Field::ALL {
+            let names = field.preset_names(mapping.preset).iter();
+            let mut found = None;
+            for name in field.configured(columns) {
+                let named = Found::named(relation, name).map_err(|error| MappingError::Expression {
+                    setting: format!("columns.{}", field.name()),
+                    text: name.clone(),
+                    error,
+                })?;
+                found = found.or(named);
+            }
+            if field.configured(columns).is_empty() {
+                found = names.filter_map(|name| position(relation, name)).next().map(|at| Found::column(relation, at));
+            }
+            mapping.found[field as usize] = found;
+        }
+        if let Some(headers) = mapping.found(Field::Headers).and_then(Found::before_base64) {
+            mapping.found[Field::Headers as usize] = Some(headers);
+            mapping.headers_are_base64 = true;
+        }
+        mapping.look_into_envelope(columns);
+        if rows == Rows::OfTheTable {
+            let wrong = |problem| MappingError::Mark { table: table_name(relation), problem };
+            mapping.mark = Mark::find(relation, &columns.published_at).map_err(wrong)?;
+        }
+        let mut unclear = if preset.is_none() { mapping.find_by_name(relation, columns) } else { Vec::new() };
+        let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
+        if payload.is_some_and(|column| column.type_oid == LARGE_OBJECT) {
+            // It cannot be relayed at all, which is to be said first.
+            unclear.clear();
+        }
+        let mut missing = Vec::new();
+        for field in Field::ALL {
+            if mapping.found(field).is_some() {
+                continue;
+            }
+            let configured = field.configured(columns);
+            let required = match field {
+                Field::AggregateId => !columns.key_may_lack || !configured.is_empty(),
+                Field::Payload => true,
+                Field::MessageId => {
+                    configured.is_empty() && mapping.found(Field::Id).is_none() && columns.id.is_empty()
+                }
+                _ => false,
+            };
+            let candidates = unclear.iter().find(|(of, _)| *of == field).map(|(_, names)| names.clone());
+            // A key that is NULL is what `on_null_key` says; without a payload there would be nothing to send.
+            if rows == Rows::OfTheLog && !configured.is_empty() && field != Field::Payload {
+                mapping.lacking.extend_from_slice(configured);
+            } else if required || !configured.is_empty() || candidates.is_some() {
+                missing.push((field, candidates.unwrap_or_default()));
+            }
+        }
+        if missing.is_empty() {
+            return Ok(mapping);
+        }
+        Err(mapping.error(relation, columns, missing))
+    }
+
+    /// Where the payload is a member of a larger JSON, the message's id, topic and headers may stand beside it.
+    fn look_into_envelope(&mut self, columns: &Columns) {
+        let Some(payload) = self.found(Field::Payload).cloned() else { return };
+        for (field, names) in [
+            (Field::MessageId, Field::MessageId.other_names()),
+            (Field::Topic, &TOPIC_NAMES),
+            (Field::Headers, Field::Headers.other_names()),
+        ] {
+            if field.configured(columns).is_empty()
+                && let Some(found) = payload.beside(names)
+            {
+                self.found[field as usize] = Some(found);
+                self.by_name.push(field);
+            }
+        }
+    }
+
+    /// Finds what no setting and no preset names by other names that are usual for it. Returns the fields for which there are several.
+    fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
+        let is_there = |mapping: &Mapping, field| mapping.found(field).is_some();
+        // Then some relay has read it so far, and goes on with what it knows.
+        let was_readable = is_there(self, Field::AggregateId) && is_there(self, Field::Payload);
+        let has_topic = is_there(self, Field::Topic);
+        let mut unclear = Vec::new();
+        for field in Field::ALL {
+            let is_idle = match field {
+                // The row's own id is unique, whatever else is called an id.
+                Field::MessageId => is_there(self, Field::Id),
+                // Without a topic the number may be that of one of Postgres' partitions. And where a relay has read the table so far, its
+                // keys would move: there a setting has to say so.
+                Field::Partition => !has_topic || was_readable,
+                _ => false,
+            };
+            if is_idle || is_there(self, field) || !field.configured(columns).is_empty() {
+                continue;
+            }
+            let used: Vec<usize> = self.found.iter().flatten().filter_map(Found::plain).collect();
+            let names = field.other_names().iter();
+            let of_name = |name: &&str| {
+                let mut columns = relation.columns.iter().enumerate();
+                columns.find(|(at, column)| plain(&column.name) == **name && field.fits(column) && !used.contains(at))
+            };
+            let places: Vec<usize> = names.filter_map(of_name).map(|(at, _)| at).collect();
+            match places.as_slice() {
+                [] => {}
+                [first, others @ ..] if others.is_empty() || field == Field::CreatedAt => {
+                    self.found[field as usize] = Some(Found::column(relation, *first));
+                    self.by_name.push(field);
+                }
+                _ if was_readable => {}
+                all => {
+                    let names = all.iter().filter_map(|at| relation.columns.get(*at)).map(|column| column.name.clone());
+                    unclear.push((field, names.collect()));
+                }
+            }
+        }
+        unclear
+    }
+
+    fn error(&self, relation: &Relation, columns: &Columns, missing: Vec<(Field, Vec<String>)>) -> MappingError {
+        // A column that already serves is no help for another field.
+        let used: Vec<usize> = self.found.iter().flatten().filter_map(Found::plain).collect();
+        let free = relation.columns.iter().enumerate().filter(|(at, _)| !used.contains(at)).map(|(_, column)| column);
+        let free: Vec<&str> = free.map(|column| column.name.as_str()).collect();
+        let missing = missing.into_iter().map(|(field, candidates)| {
+            let looked_for: Vec<String> = match (field, field.configured(columns)) {
+                (Field::MessageId, []) => vec!["message_id".to_owned(), "id".to_owned()],
+                (_, []) => field.preset_names(self.preset).iter().map(|name| (*name).to_owned()).collect(),
+                (_, names) => names.to_vec(),
+            };
+            let nearest = looked_for.iter().find_map(|name| nearest_name(name, free.iter().copied()));
+            MissingColumn { field, nearest: nearest.map(str::to_owned), looked_for, candidates }
+        });
+        let (missing, payload) = (missing.collect(), self.found(Field::Payload).map(|found| found.name().to_string()));
+        let free = free.into_iter().map(str::to_owned).collect();
+        MappingError::Missing { table: table_name(relation), missing, existing: column_names(relation), free, payload }
+    }
+
+    /// The same for rows of the log. Logical messages have members of their own names, whatever the table's columns are called.
+    pub fn of_stream(relation: &Relation, config: &Config) -> Result<Mapping, MappingError> {
+        match relation.oid {
+            MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
+            _ => {
+                let config = config.of_table(&relation.schema, &relation.name);
+                let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, Rows::OfTheLog)?;
+                for column in config.headers.columns.values() {
+                    if matches!(mapping.place(relation, column), Ok(None)) {
+                        mapping.lacking.push(column.clone());
+                    }
+                }
+                if !config.postgres.others.is_empty() && mapping.found(Field::MessageId).is_some() {
+                    // A NULL `message_id` is no reason to take a number that a row of another table may have, too.
+                    mapping.found[Field::Id as usize] = None;
+                }
+                Ok(mapping)
+            }
+        }
+    }
+
+    /// The preset that was asked for, or the one that the columns told.
+    pub fn preset(&self) -> Preset {
+        self.preset
+    }
+
+    /// Columns that the settings name and these rows of the log lack, because they are older: there they count as NULL.
+    pub fn lacking(&self) -> &[String] {
+        &self.lacking
+    }
+
+    /// What a text of the settings names: a field, a column, or a part of one.
+    pub(crate) fn place(&self, relation: &Relation, text: &str) -> Result<Option<Found>, ExpressionError> {
+        let of_field = |name: &str| Field::by_name(name).and_then(|field| self.found(field));
+        if let Some(found) = of_field(text) {
+            return Ok(Some(found.clone()));
+        }
+        if position(relation, text).is_none()
+            && let Expression { source: Source::Column { name, path, .. }, filters } = Expression::parse(text)?
+            && let Some(found) = of_field(&name).filter(|_| path.is_empty())
+        {
+            return Ok(Some(found.filtered(relation, &filters)));
+        }
+        Found::named(relation, text)
+    }
+
+    /// Whether the rows may be older than the settings.
+    pub(crate) fn is_of_the_log(&self) -> bool {
+        self.rows == Rows::OfTheLog
+    }
+
+    /// How a row says that a polling relay has published it; None: it does not.
+    pub fn mark(&self) -> Option<&Mark> {
+        self.mark.as_ref()
+    }
+
+    /// `columns.headers` ends in `|base64`.
+    pub(crate) fn headers_are_base64(&self) -> bool {
+        self.headers_are_base64
+    }
+
+    /// Whether only a column's name says that it is this field.
+    pub(crate) fn is_by_name(&self, field: Field) -> bool {
+        self.by_name.contains(&field)
+    }
+
+    /// Where a field's column stands in the relation; None where the table has none, or the field is a part of one.
+    pub fn column(&self, field: Field) -> Option<usize> {
+        self.found(field).and_then(Found::plain)
+    }
+
+    /// What a field's column is called; None as for [`Mapping::column`].
+    pub fn column_name(&self, field: Field) -> Option<&Arc<str>> {
+        self.found(field).filter(|found| found.plain().is_some()).map(Found::name)
+    }
+
+    /// Where a field is read; None where the rows have no such thing.
+    pub fn found(&self, field: Field) -> Option<&Found> {
+        self.found.get(field as usize)?.as_ref()
+    }
+
+    /// A field in SQL, for whoever reads the table.
+    pub fn sql(&self, field: Field) -> Option<String> {
+        self.found(field)?.sql()
+    }
+
+    /// The row by the meaning of its columns.
+    pub fn message(&self, row: &Row) -> Result<OutboxMessage, Poison> {
+        let Some(message_id) = self.message_id(row)? else {
+            return Err(match row.relation.oid {
+                MESSAGES_OID => not_an_event(),
+                _ => self.no_message_id(),
+            });
+        };
+        Ok(OutboxMessage {
+            message_id,
+            aggregate_type: self.text(row, Field::AggregateType)?,
+            aggregate_id: self.bytes(row, Field::AggregateId)?,
+            event_type: self.text(row, Field::EventType)?,
+            topic: self.text(row, Field::Topic)?.filter(|topic| !topic.is_empty()),
+            payload: self.bytes(row, Field::Payload)?,
+            headers: self.bytes(row, Field::Headers)?,
+            created_at: self.text(row, Field::CreatedAt)?,
+            available_at: self.text(row, Field::AvailableAt)?,
+            schema_id: self.text(row, Field::SchemaId)?,
+            partition: self.text(row, Field::Partition)?,
+        })
+    }
+
+    /// What can be read of any row but its payload: enough to tell the topic and key of one that is no message.
+    pub fn readable(&self, row: &Row) -> OutboxMessage {
+        let text = |field| self.text(row, field).ok().flatten();
+        OutboxMessage {
+            message_id: self.message_id(row).ok().flatten().unwrap_or_default(),
+            aggregate_type: text(Field::AggregateType),
+            aggregate_id: self.bytes(row, Field::AggregateId).ok().flatten(),
+            event_type: text(Field::EventType),
+            topic: text(Field::Topic).filter(|topic| !topic.is_empty()),
+            payload: None,
+            headers: self.bytes(row, Field::Headers).ok().flatten(),
+            created_at: text(Field::CreatedAt),
+            available_at: text(Field::AvailableAt),
+            schema_id: text(Field::SchemaId),
+            partition: text(Field::Partition),
+        }
+    }
+
+    fn message_id(&self, row: &Row) -> Result<Option<Bytes>, Poison> {
+        match self.text(row, Field::MessageId)? {
+            None => self.text(row, Field::Id),
+            id => Ok(id),
+        }
+    }
+
+    fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
+        let Some(found) = self.found(field) else { return Ok(None) };
+        found.text(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
+    }
+
+    /// The bytes of a `bytea`, which the server prints as hex; anything else as it is printed.
+    fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
+        let Some(found) = self.found(field) else { return Ok(None) };
+        found.bytes(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
+    }
+
+    fn no_message_id(&self) -> Poison {
+        let names = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
+        let names: Vec<String> = names.map(|found| format!("\"{}\"", found.name())).collect();
+        let (columns, verb) = match names.as_slice() {
+            [one] => (format!("column {one}"), "is"),
+            all => (format!("columns {}", all.join(" and ")), "are"),
+        };
+        Poison::new(
+            PoisonReason::NoMessageId,
+            format!(
+                "{columns} {verb} NULL, so the message has no id by which a repeat could be recognised; give the \
+                 column a default, such as gen_random_uuid()"
+            ),
+        )
+    }
+}
+
+/// The one column that is called like a topic, where nothing else says which topic a row goes to.
+pub(crate) fn topic_column(relation: &Relation, mapping: &Mapping) -> Option<usize> {
+    if mapping.preset_is_set || mapping.found(Field::Topic).is_some() {
+        return None;
+    }
+    let mut columns = relation.columns.iter().enumerate();
+    let (index, _) = columns.find(|(_, column)| TOPIC_NAMES.contains(&plain(&column.name).as_str()))?;
+    columns.all(|(_, column)| !TOPIC_NAMES.contains(&plain(&column.name).as_str())).then_some(index)
+}
+
+fn position(relation: &Relation, name: &str) -> Option<usize> {
+    relation.columns.iter().position(|column| column.name == name)
+}
+
+/// What a row is poisoned by where this field cannot be read.
+fn poison_of(field: Field) -> PoisonReason {
+    match field {
+        Field::Id | Field::MessageId => PoisonReason::NoMessageId,
+        Field::AggregateId | Field::Partition => PoisonReason::BadKey,
+        Field::AggregateType | Field::Topic => PoisonReason::BadTopic,
+        Field::Payload | Field::SchemaId => PoisonReason::BadPayload,
+        Field::EventType | Field::Headers | Field::CreatedAt | Field::AvailableAt => PoisonReason::BadHeaders,
+    }
+}
+
+fn not_an_event() -> Poison {
+    Poison::new(
+        PoisonReason::NoMessageId,
+        "a logical message must be a JSON object with message_id, aggregate_id, aggregate_type and payload in it, as walpost.emit() writes it",
+    )
+}

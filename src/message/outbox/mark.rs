@@ -1,0 +1,112 @@
+//! How a row of the table says that a polling relay has published it: `columns.published_at`, a column or a condition such as
+//! `status = 'SENT'`. It is read and written by SQL alone.
+
+use super::field::{INTEGERS, TIMES};
+use crate::names::{quote_ident, quote_literal};
+use crate::pgoutput::{Column, Relation};
+
+const BOOL: u32 = 16;
+const DATE: u32 = 1082;
+
+/// The mark of one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// The column that is written.
+    pub column: String,
+    /// In SQL: NULL where a row is not marked.
+    pub value: String,
+    /// In SQL, behind SET.
+    pub assignment: String,
+}
+
+impl Mark {
+    /// Where no setting says anything else: `published_at`, if the table has it.
+    pub(super) fn find(relation: &Relation, texts: &[String]) -> Result<Option<Mark>, String> {
+        let column = |name: &str| {
+            let same = |column: &&Column| column.name == name;
+            let folded = name.to_lowercase();
+            relation.columns.iter().find(same).or_else(|| relation.columns.iter().find(|column| column.name == folded))
+        };
+        if texts.is_empty() {
+            return Ok(column("published_at").map(of_column).transpose().unwrap_or_default());
+        }
+        for text in texts {
+            if let Some(found) = column(text.trim_matches('"')) {
+                return of_column(found).map(Some);
+            }
+            if let Some((name, value)) = text.split_once('=')
+                && let Some(found) = column(name.trim().trim_matches('"'))
+            {
+                let (name, value) = (quote_ident(&found.name), literal(value.trim())?);
+                let condition = format!("{name} = {value}");
+                return Ok(Some(Mark {
+                    column: found.name.clone(),
+                    value: format!("(CASE WHEN {condition} THEN true END)"),
+                    assignment: condition,
+                }));
+            }
+        }
+        Err(format!("{:?} is no column of the table, and no condition such as status = 'SENT'", texts.join(", ")))
+    }
+}
+
+fn of_column(column: &Column) -> Result<Mark, String> {
+    let name = quote_ident(&column.name);
+    let (value, assignment) = match column.type_oid {
+        BOOL => (format!("(CASE WHEN {name} THEN true END)"), format!("{name} = true")),
+        oid if TIMES.contains(&oid) || oid == DATE => (name.clone(), format!("{name} = now()")),
+        // `published_at` in milliseconds, or `published` as 0 and 1.
+        oid if INTEGERS.contains(&oid) && column.name.to_lowercase().ends_with("at") => {
+            (name.clone(), format!("{name} = (extract(epoch FROM now()) * 1000)::int8"))
+        }
+        oid if INTEGERS.contains(&oid) => (format!("nullif({name}, 0)"), format!("{name} = 1")),
+        _ => {
+            return Err(format!(
+                "{name} is no time, number or boolean: say which value marks a row, as in {name} = 'SENT'"
+            ));
+        }
+    };
+    Ok(Mark { column: column.name.clone(), value, assignment })
+}
+
+/// A text in quotes, a number, true or false: nothing else reaches a statement.
+fn literal(value: &str) -> Result<String, String> {
+    if let Some(text) = value.strip_prefix('\'').and_then(|text| text.strip_suffix('\'')) {
+        return Ok(quote_literal(&text.replace("''", "'")));
+    }
+    let is_plain = value.parse::<i64>().is_ok() || matches!(value.to_lowercase().as_str(), "true" | "false");
+    if is_plain {
+        Ok(value.to_owned())
+    } else {
+        Err(format!("{value} is no text in single quotes, no number, true or false"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_is_a_column_or_a_condition() {
+        let mut relation = crate::message::outbox::tests::relation(&["published_at", "sent", "status", "processed_at"]);
+        for (column, type_oid) in relation.columns.iter_mut().zip([1184, 16, 25, 20]) {
+            column.type_oid = type_oid;
+        }
+        let find = |text: &str| Mark::find(&relation, &[text.to_owned()]);
+        let default = Mark::find(&relation, &[]).unwrap().unwrap();
+        assert_eq!((&*default.value, &*default.assignment), ("published_at", "published_at = now()"));
+        for (text, value, assignment) in [
+            ("sent", "(CASE WHEN sent THEN true END)", "sent = true"),
+            ("status = 'it''s'", "(CASE WHEN status = 'it''s' THEN true END)", "status = 'it''s'"),
+            ("Status=2", "(CASE WHEN status = 2 THEN true END)", "status = 2"),
+            ("processed_at", "processed_at", "processed_at = (extract(epoch FROM now()) * 1000)::int8"),
+        ] {
+            let mark = find(text).unwrap().unwrap();
+            assert_eq!((&*mark.value, &*mark.assignment), (value, assignment), "{text}");
+        }
+        for text in ["status", "absent", "status = now()", "status = 'a' OR true"] {
+            assert!(find(text).is_err(), "{text}");
+        }
+        assert_eq!(Mark::find(&crate::message::outbox::tests::relation(&["id"]), &[]), Ok(None));
+    }
+}

@@ -1,0 +1,450 @@
+//! An [`OutboxMessage`] becomes a [`Record`]: topic, key, value, headers and the hash that chooses the partition.
+//! Pure: no I/O, and no input makes it panic.
+//!
+//! ```text
+//!  binding    the settings for one relation's columns
+//!  template   route.topic, taken apart once             topic     which names Kafka allows
+//!  headers    the row's JSON object → Kafka headers     token     where a record stands in the stream
+//!  own_headers  what walpost writes on every record     event_time  times as CloudEvents wants them
+//!  partition  the hashes of Java, librdkafka, Sarama    intern    one copy of each name, bounded
+//! ```
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
+use crate::message::outbox::{
+    Field, Found, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Shown, column_names, nearest_name,
+    table_name, topic_column,
+};
+use crate::names::TableName;
+use crate::pgoutput::logical::MESSAGES_OID;
+use crate::pgoutput::{Relation, Row};
+
+#[cfg(test)]
+mod fuzz_tests;
+mod binding;
+mod event_time;
+mod headers;
+pub(crate) mod intern;
+mod own_headers;
+pub mod partition;
+#[cfg(test)]
+mod recorded_tests;
+mod template;
+#[cfg(test)]
+mod tests;
+mod token;
+mod topic;
+
+use binding::{Binding, Source, bound, topic_name};
+use intern::Names;
+use own_headers::OwnHeaders;
+use template::{Part, Template};
+
+pub use template::TemplateError;
+pub use token::{ParseTokenError, Token};
+pub use topic::{BadTopicName, check as check_topic_name};
+
+/// What goes to Kafka.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub topic: Arc<str>,
+    pub key: Option<Bytes>,
+    pub value: Option<Bytes>,
+    /// In the order in which they are written; a name may repeat.
+    pub headers: Vec<Header>,
+    /// The partition is `partition_hash % partitions`, once the topic's count is known.
+    pub partition_hash: u32,
+}
+
+impl Record {
+    /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
+    pub fn describe(&self) -> String {
+        use crate::message::outbox::Shown;
+        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| Shown(key).to_string());
+        let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
+        let headers: Vec<String> = headers.take(3).map(|(name, value)| format!("{name} {}", Shown(value))).collect();
+        let bytes = self.value.as_ref().map_or(0, Bytes::len);
+        format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
+    }
+
+    /// The first header of this name that has a value.
+    pub fn header(&self, name: &str) -> Option<&Bytes> {
+        self.headers.iter().find(|header| &*header.name == name)?.value.as_ref()
+    }
+
+    /// The whole record as a JSON object on one line, as [`crate::message::outbox::row_json`].
+    pub fn to_json(&self) -> String {
+        let headers = self.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
+        let fixed =
+            [("topic", Some(self.topic.as_bytes())), ("key", self.key.as_deref()), ("value", self.value.as_deref())];
+        crate::message::outbox::object_json(fixed.into_iter().chain(headers))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Header {
+    pub name: Arc<str>,
+    pub value: Option<Bytes>,
+}
+
+/// Why a row is published from the table: the value of the header `headers.origin`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Origin {
+    /// `walpost recover`: the slot was lost, and the log with it.
+    Recover,
+    /// `walpost backfill`: a polling relay has left it unpublished.
+    Backfill,
+    /// `walpost replay`: somebody wants it once more.
+    Replay,
+}
+
+impl Origin {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Origin::Recover => "recover",
+            Origin::Backfill => "backfill",
+            Origin::Replay => "replay",
+        }
+    }
+}
+
+/// As `pg_type` numbers them in every Postgres.
+const JSON_OID: u32 = 114;
+const JSONB_OID: u32 = 3802;
+
+/// Where a row was read, which its record tells: one from the log has a place in the stream, one from the table has none.
+#[derive(Clone, Copy, Debug)]
+enum ReadFrom {
+    Log(Token),
+    Table(Origin),
+}
+
+/// What becomes of a message that is no poison.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Routed {
+    Publish(Record),
+    /// Not published, because the settings say so; counted by its reason.
+    Skip(SkipReason),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SkipReason {
+    /// `on_null_payload = "skip"`.
+    NullPayload,
+}
+
+impl SkipReason {
+    /// The label of the metric.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            SkipReason::NullPayload => "null_payload",
+        }
+    }
+}
+
+/// Makes records. One for the life of the relay; each Relation is bound before its first row is routed.
+#[derive(Debug)]
+pub struct Router {
+    template: Template,
+    /// Nobody has set it: then a column that is called like a topic may stand in for it.
+    template_is_default: bool,
+    partitioner: Partitioner,
+    on_null_payload: OnNullPayload,
+    on_null_key: OnNullKey,
+    own: OwnHeaders,
+    /// By the relation's OID.
+    bindings: HashMap<u32, Binding>,
+    topics: Names,
+    header_names: Names,
+    /// Where a topic's name is put together; kept for its capacity.
+    scratch: Vec<u8>,
+    /// Of the further tables.
+    further: Vec<(TableName, Router)>,
+}
+
+impl Router {
+    /// Takes the topic template apart.
+    pub fn new(config: &Config) -> Result<Router, TemplateError> {
+        let of_table = |own: &Config| {
+            // The loader has parsed it before.
+            let name = TableName::parse(&own.postgres.table).ok()?;
+            Some(Router::new(own).map(|router| (name, router)))
+        };
+        Ok(Router {
+            template: Template::parse(&config.route.topic)?,
+            template_is_default: config.route.topic == Config::default().route.topic,
+            partitioner: config.route.partitioner,
+            on_null_payload: config.on_null_payload,
+            on_null_key: config.on_null_key,
+            own: OwnHeaders::new(&config.headers),
+            bindings: HashMap::new(),
+            topics: Names::default(),
+            header_names: Names::default(),
+            scratch: Vec::new(),
+            further: config.further.iter().filter_map(of_table).collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// The one for rows of this relation.
+    fn of(&mut self, relation: &Relation) -> &mut Router {
+        let index = self.further.iter().position(|(name, _)| name.is(&relation.schema, &relation.name));
+        match index {
+            Some(index) => &mut self.further[index].1,
+            None => self,
+        }
+    }
+
+    /// Finds the columns that the topic template and `headers.columns` name. Once per Relation message, and again
+    /// when a relation is told anew; rows of other relations are not touched by it.
+    pub fn bind(&mut self, relation: &Relation, mapping: &Mapping) -> Result<(), MappingError> {
+        self.of(relation).bind_own(relation, mapping)
+    }
+
+    fn bind_own(&mut self, relation: &Relation, mapping: &Mapping) -> Result<(), MappingError> {
+        let nearest = |name: &str| {
+            let columns = relation.columns.iter().map(|column| column.name.as_str());
+            nearest_name(name, columns).map(str::to_owned)
+        };
+        // Of a field that some tables have, not of a name that nobody knows.
+        let may_lack = |name: &str| {
+            let field = name.split('|').next().and_then(Field::by_name);
+            field.is_some() && mapping.found(Field::Topic).is_some() || mapping.is_of_the_log()
+        };
+        let place = |setting: &str, text: &str| {
+            let expression =
+                |error| MappingError::Expression { setting: setting.to_owned(), text: text.to_owned(), error };
+            mapping.place(relation, text).map_err(expression)
+        };
+        let source = |part: &Part| match part {
+            Part::Literal(text) => Ok(Source::Literal(text.clone())),
+            Part::Column(name) => match place("route.topic", name)? {
+                Some(found) => Ok(match found.plain() {
+                    Some(index) => Source::Column(index, found.name().clone()),
+                    None => Source::Part(found),
+                }),
+                None if may_lack(name) => Ok(Source::Absent(name.clone())),
+                None => Err(MappingError::Template {
+                    template: self.template.to_string(),
+                    table: table_name(relation),
+                    column: name.clone(),
+                    nearest: nearest(name),
+                    existing: column_names(relation),
+                }),
+            },
+        };
+        let by_name = if self.template_is_default && mapping.found(Field::AggregateType).is_none() {
+            topic_column(relation, mapping)
+        } else {
+            None
+        };
+        let topic = match by_name {
+            Some(column) => vec![Source::Column(column, relation.columns[column].name.as_str().into())],
+            None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
+        };
+        let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
+            Some(found) => Ok(Some(found)),
+            // A logical message has no further columns: the header is null.
+            None if relation.oid == MESSAGES_OID || mapping.is_of_the_log() => Ok(None),
+            None => Err(MappingError::Header {
+                header: header.to_string(),
+                table: table_name(relation),
+                column: name.clone(),
+                nearest: nearest(name),
+                existing: column_names(relation),
+            }),
+        });
+        let name_of =
+            |field: Field| mapping.found(field).map_or_else(|| field.name().into(), |found| found.name().clone());
+        let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
+        let binding = Binding {
+            topic,
+            columns: columns.collect::<Result<_, _>>()?,
+            key_column: name_of(Field::AggregateId),
+            payload_column: name_of(Field::Payload),
+            headers_column: name_of(Field::Headers),
+            headers_are_base64: mapping.headers_are_base64(),
+            headers_are_by_name: mapping.is_by_name(Field::Headers),
+            payload_is_json: payload.is_some_and(|column| matches!(column.type_oid, JSON_OID | JSONB_OID)),
+        };
+        self.bindings.insert(relation.oid, binding);
+        Ok(())
+    }
+
+    /// Which columns of the relation the mapping, the topic and the headers read, by their places.
+    pub fn columns_read(&mut self, relation: &Relation, mapping: &Mapping) -> Result<BTreeSet<usize>, MappingError> {
+        self.bind(relation, mapping)?;
+        let mut read: BTreeSet<usize> = BTreeSet::new();
+        let mut note = |found: &Found| match found.index() {
+            Some(index) => _ = read.insert(index),
+            None => read.extend(0..relation.columns.len()),
+        };
+        Field::ALL.into_iter().filter_map(|field| mapping.found(field)).for_each(&mut note);
+        if let Some(binding) = self.of(relation).bindings.get(&relation.oid) {
+            binding.columns.iter().flatten().for_each(&mut note);
+            for source in &binding.topic {
+                match source {
+                    Source::Column(index, _) => note(&Found::column(relation, *index)),
+                    Source::Part(found) => note(found),
+                    Source::Literal(_) | Source::Absent(_) => {}
+                }
+            }
+        }
+        Ok(read)
+    }
+
+    /// The record of a message. `row` is the row that the message was made of.
+    ///
+    /// # Panics
+    ///
+    /// When the row's relation was never bound: that is a fault of the caller, not of the row, and going on would
+    /// set aside a row that is sound.
+    pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<Routed, Poison> {
+        self.of(&row.relation).record(message, row, ReadFrom::Log(token))
+    }
+
+    /// The record of a message that was read from the table: the same, but with its origin for a token, because the table
+    /// knows no order of commits.
+    ///
+    /// # Panics
+    ///
+    /// As [`Router::route`].
+    pub fn route_from_table(&mut self, message: &OutboxMessage, row: &Row, origin: Origin) -> Result<Routed, Poison> {
+        self.of(&row.relation).record(message, row, ReadFrom::Table(origin))
+    }
+
+    fn record(&mut self, message: &OutboxMessage, row: &Row, read: ReadFrom) -> Result<Routed, Poison> {
+        if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
+            return Ok(Routed::Skip(SkipReason::NullPayload));
+        }
+        let binding = bound(&self.bindings, row);
+        if message.aggregate_id.as_ref().is_none_or(Bytes::is_empty) && self.on_null_key == OnNullKey::Error {
+            return Err(null_key(&binding.key_column, message.aggregate_id.is_some()));
+        }
+        if message.payload.is_none() && self.on_null_payload == OnNullPayload::Error {
+            return Err(null_payload(&binding.payload_column));
+        }
+        let topic = topic_name(binding, &self.template, &mut self.topics, &mut self.scratch, message, row)?;
+        let headers = self.own.write(binding, &mut self.header_names, message, row, read)?;
+        let partition_hash = match &message.partition {
+            None => self.partition_hash(message.aggregate_id.as_ref(), &message.message_id),
+            // The partition is the hash modulo the number of partitions, so a number below that is its own.
+            Some(number) => partition_number(number)?,
+        };
+        Ok(Routed::Publish(Record {
+            topic,
+            key: message.aggregate_id.clone(),
+            value: framed(message)?,
+            headers,
+            partition_hash,
+        }))
+    }
+
+    /// The hash that chooses the partition of a key; without one, of the message's id.
+    pub fn partition_hash(&self, key: Option<&Bytes>, message_id: &[u8]) -> u32 {
+        match key {
+            Some(key) if !key.is_empty() => partition::hash(self.partitioner, key),
+            // There is no earlier producer whose placement could be kept, so the partitioner's setting has no say.
+            _ => partition::murmur2(message_id),
+        }
+    }
+
+    /// What is known of a message that has no record: for the dead letters. The topic is empty where none can be told; the
+    /// value is the payload, else the whole row.
+    pub fn as_it_is(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
+        self.of(&row.relation).bare(row, message, ReadFrom::Log(token))
+    }
+
+    /// The same of a row of the table.
+    pub fn as_it_is_in_the_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
+        self.of(&row.relation).bare(row, message, ReadFrom::Table(origin))
+    }
+
+    fn bare(&mut self, row: &Row, message: Option<&OutboxMessage>, read: ReadFrom) -> Record {
+        let topic = message.and_then(|message| self.topic(message, row).ok()).unwrap_or_else(|| "".into());
+        let id = message.map(|message| message.message_id.clone());
+        let mut headers = Vec::new();
+        if let (Some(name), Some(id)) = (&self.own.id, &id) {
+            headers.push(Header { name: name.clone(), value: Some(id.clone()) });
+        }
+        let (name, value) = match read {
+            ReadFrom::Log(token) => (&self.own.token, token.to_bytes()),
+            ReadFrom::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
+        };
+        if let Some(name) = name {
+            headers.push(Header { name: name.clone(), value: Some(value) });
+        }
+        let key = message.and_then(|message| message.aggregate_id.clone());
+        let partition_hash = self.partition_hash(key.as_ref(), id.as_deref().unwrap_or_default());
+        let payload = message.and_then(|message| message.payload.clone());
+        let value = payload.unwrap_or_else(|| Bytes::from(row.to_json()));
+        Record { topic, key, value: Some(value), headers, partition_hash }
+    }
+
+    /// The topic alone, for what is told about a message that has no record.
+    ///
+    /// # Panics
+    ///
+    /// As [`Router::route`].
+    pub fn topic(&mut self, message: &OutboxMessage, row: &Row) -> Result<Arc<str>, Poison> {
+        let router = self.of(&row.relation);
+        let binding = bound(&router.bindings, row);
+        topic_name(binding, &router.template, &mut router.topics, &mut router.scratch, message, row)
+    }
+}
+
+/// The payload, with the frame of a schema registry where the row names a schema: a zero byte and the schema's number, four bytes with the
+/// highest first (Confluent's wire format).
+fn framed(message: &OutboxMessage) -> Result<Option<Bytes>, Poison> {
+    let (Some(payload), Some(schema_id)) = (&message.payload, &message.schema_id) else {
+        return Ok(message.payload.clone());
+    };
+    let number = std::str::from_utf8(schema_id).ok().and_then(|text| text.parse::<u32>().ok());
+    let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
+        return Err(Poison::new(
+            PoisonReason::BadPayload,
+            format!("the schema's id is {}, which is no number from 0 to {}", Shown(schema_id), i32::MAX),
+        ));
+    };
+    let mut value = BytesMut::with_capacity(5 + payload.len());
+    value.put_u8(0);
+    value.put_u32(number);
+    value.put_slice(payload);
+    Ok(Some(value.freeze()))
+}
+
+/// A partition that the row itself names.
+fn partition_number(text: &[u8]) -> Result<u32, Poison> {
+    let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<u32>().ok());
+    number.ok_or_else(|| {
+        let sentence = format!(
+            "the row's partition is {}, which is no number from 0 on; columns.partition names its column",
+            Shown(text)
+        );
+        Poison::new(PoisonReason::BadKey, sentence)
+    })
+}
+
+fn null_key(column: &str, empty: bool) -> Poison {
+    let what = if empty { "empty" } else { "NULL" };
+    Poison::new(
+        PoisonReason::NullKey,
+        format!(
+            "column \"{column}\" is {what}, and a record without a key has no place in any order; write a key, or \
+             allow it with on_null_key = \"allow\""
+        ),
+    )
+}
+
+fn null_payload(column: &str) -> Poison {
+    Poison::new(
+        PoisonReason::NullPayload,
+        format!(
+            "column \"{column}\" is NULL; say what that means with on_null_payload = \"tombstone\" (a record without \
+             a value) or \"skip\""
+        ),
+    )
+}

@@ -1,0 +1,106 @@
+//! The headers that walpost writes itself, before those of the row.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::intern::Names;
+use super::{Binding, Header, ReadFrom, event_time, headers};
+use crate::config::Headers;
+use crate::message::outbox::{OutboxMessage, Poison, PoisonReason};
+use crate::pgoutput::Row;
+
+const CONTENT_TYPE: &str = "content-type";
+
+/// The headers that walpost writes; None: switched off.
+#[derive(Debug)]
+pub(super) struct OwnHeaders {
+    pub(super) id: Option<Arc<str>>,
+    event_type: Option<Arc<str>>,
+    pub(super) token: Option<Arc<str>>,
+    created_at: Option<Arc<str>>,
+    pub(super) origin: Option<Arc<str>>,
+    /// The same on every record.
+    fixed: Vec<Header>,
+    /// Only on a payload that is JSON.
+    content_type: Option<Header>,
+    cloudevents: bool,
+    /// Header name, column name.
+    pub(super) columns: Vec<(Arc<str>, String)>,
+    /// All of the above: no row may use them.
+    reserved: Vec<Arc<str>>,
+}
+
+impl OwnHeaders {
+    pub(super) fn new(headers: &Headers) -> Self {
+        let named = |name: &str| (!name.is_empty()).then(|| Arc::<str>::from(name));
+        let id = named(&headers.id);
+        let event_type = named(&headers.event_type);
+        let token = named(&headers.token);
+        let created_at = named(&headers.created_at);
+        let origin = named(&headers.origin);
+        let columns: Vec<(Arc<str>, String)> =
+            headers.columns.iter().map(|(header, column)| (header.as_str().into(), column.clone())).collect();
+        let header = |name: &str, value: &str| Header { name: name.into(), value: Some(Bytes::from(value.to_owned())) };
+        let mut fixed: Vec<Header> = headers.fixed.iter().map(|(name, value)| header(name, value)).collect();
+        let mut content_type = None;
+        if headers.cloudevents {
+            let wanted = [("ce_specversion", "1.0"), ("ce_source", "/walpost")];
+            let missing = wanted.into_iter().filter(|(name, _)| !headers.fixed.contains_key(*name));
+            fixed.extend(missing.map(|(name, value)| header(name, value)));
+            content_type =
+                (!headers.fixed.contains_key(CONTENT_TYPE)).then(|| header(CONTENT_TYPE, "application/json"));
+        }
+        let reserved = [&id, &event_type, &token, &created_at, &origin].into_iter().flatten().cloned();
+        let reserved = reserved.chain(columns.iter().map(|(header, _)| Arc::clone(header)));
+        let reserved =
+            reserved.chain(fixed.iter().chain(&content_type).map(|header| Arc::clone(&header.name))).collect();
+        let cloudevents = headers.cloudevents;
+        OwnHeaders { id, event_type, token, created_at, origin, fixed, content_type, cloudevents, columns, reserved }
+    }
+
+    pub(super) fn write(
+        &self,
+        binding: &Binding,
+        names: &mut Names,
+        message: &OutboxMessage,
+        row: &Row,
+        read: ReadFrom,
+    ) -> Result<Vec<Header>, Poison> {
+        // One more than walpost's own usual three: `traceparent`.
+        let mut headers = Vec::with_capacity(4 + self.columns.len() + self.fixed.len());
+        let mut push = |name: &Option<Arc<str>>, value: Option<Bytes>| {
+            if let (Some(name), Some(value)) = (name, value) {
+                headers.push(Header { name: Arc::clone(name), value: Some(value) });
+            }
+        };
+        push(&self.id, Some(message.message_id.clone()));
+        // CloudEvents wants a type on each event.
+        let untyped = || message.aggregate_type.clone().filter(|_| self.cloudevents);
+        push(&self.event_type, message.event_type.clone().or_else(untyped));
+        match read {
+            ReadFrom::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
+            ReadFrom::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
+        }
+        match &message.created_at {
+            Some(time) if self.cloudevents => push(&self.created_at, event_time::rfc3339(time)),
+            time => push(&self.created_at, time.clone()),
+        }
+        headers.extend_from_slice(&self.fixed);
+        headers.extend(self.content_type.clone().filter(|_| binding.payload_is_json));
+        for ((name, _), found) in self.columns.iter().zip(&binding.columns) {
+            let value = found.as_ref().map_or(Ok(None), |found| found.text(row));
+            let value = value.map_err(|sentence| Poison::new(PoisonReason::BadHeaders, sentence))?;
+            headers.push(Header { name: Arc::clone(name), value });
+        }
+        if let Some(json) = &message.headers {
+            let own = headers.len();
+            let column = headers::Column { name: &binding.headers_column, is_base64: binding.headers_are_base64 };
+            match headers::append(json, column, &self.reserved, names, &mut headers) {
+                Err(_) if binding.headers_are_by_name => headers.truncate(own),
+                read => read?,
+            }
+        }
+        Ok(headers)
+    }
+}

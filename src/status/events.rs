@@ -1,0 +1,222 @@
+//! What has happened lately, for who looks only now: changes of state, rebuilds of the producer, warnings and errors. States are
+//! told by the relay, the rest is taken from the log as it is written: so nobody has to tell a thing twice.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::{self, Write as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use tracing::callsite::Identifier;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::Context;
+
+use super::metrics::{OTHER, TOPICS_MAX};
+use super::recent::EventStatus;
+
+/// More are forgotten, the oldest first.
+const EVENTS_MAX: usize = 20;
+
+/// A line may quote an error of any length.
+const TEXT_BYTES_MAX: usize = 1000;
+
+/// The module whose mere information counts: it makes the producer anew.
+const TOLD: &str = "walpost::kafka::sink::healing";
+
+/// The last events, shared by those who fill it and the status that shows it. A layer of the log: it sees the lines that `log.level`
+/// lets through.
+#[derive(Clone, Default)]
+pub struct Events {
+    kept: Arc<Mutex<Kept>>,
+}
+
+#[derive(Default)]
+struct Kept {
+    /// The newest last.
+    events: VecDeque<Kind>,
+    /// Errors that name a topic, by its name.
+    failed: BTreeMap<String, u64>,
+}
+
+/// All events that one line of the code has logged, or one change of state.
+struct Kind {
+    /// None: a state.
+    callsite: Option<Identifier>,
+    at: SystemTime,
+    level: &'static str,
+    text: String,
+    times: u64,
+}
+
+impl Events {
+    /// A relay is in another state, or for another reason.
+    pub(super) fn state(&self, level: Level, text: String) {
+        self.lock().add(None, level, text);
+    }
+
+    /// The newest first.
+    pub(super) fn newest(&self) -> Vec<EventStatus> {
+        let status = |kind: &Kind| EventStatus::new(kind.at, kind.level, kind.text.clone(), kind.times);
+        self.lock().events.iter().rev().map(status).collect()
+    }
+
+    /// Messages that could not be sent as they are, by their topic.
+    pub(super) fn failed(&self) -> BTreeMap<String, u64> {
+        self.lock().failed.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// librdkafka's own lines are left out: what they come to, the state says.
+fn is_told(metadata: &Metadata<'_>) -> bool {
+    let is_worth_it = *metadata.level() <= Level::WARN || metadata.target() == TOLD;
+    is_worth_it && metadata.target().starts_with("walpost")
+}
+
+impl<S: Subscriber> Layer<S> for Events {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if !is_told(event.metadata()) {
+            return;
+        }
+        let mut line = Line::default();
+        event.record(&mut line);
+        if line.is_state {
+            return;
+        }
+        let level = *event.metadata().level();
+        let mut kept = self.lock();
+        if let Some(topic) = line.topic.as_deref().filter(|_| level == Level::ERROR) {
+            kept.fail(topic);
+        }
+        kept.add(Some(event.metadata().callsite()), level, line.text());
+    }
+}
+
+impl Kept {
+    /// What one line of the code says again takes the place of what it said before.
+    fn add(&mut self, callsite: Option<Identifier>, level: Level, text: String) {
+        let same = self.events.iter().position(|kind| callsite.is_some() && kind.callsite == callsite);
+        let times = 1 + same.and_then(|index| self.events.remove(index)).map_or(0, |kind| kind.times);
+        let level = match level {
+            Level::ERROR => "error",
+            Level::WARN => "warning",
+            _ => "info",
+        };
+        self.events.push_back(Kind { callsite, at: SystemTime::now(), level, text, times });
+        while self.events.len() > EVENTS_MAX {
+            self.events.pop_front();
+        }
+    }
+
+    fn fail(&mut self, topic: &str) {
+        let name = if self.failed.len() < TOPICS_MAX || self.failed.contains_key(topic) { topic } else { OTHER };
+        *self.failed.entry(name.to_owned()).or_default() += 1;
+    }
+}
+
+/// What is taken of a line: never a payload, which stands in fields of its own.
+#[derive(Default)]
+struct Line {
+    message: String,
+    error: Option<String>,
+    topic: Option<String>,
+    is_state: bool,
+}
+
+impl Line {
+    fn text(mut self) -> String {
+        if let Some(error) = self.error.filter(|error| !self.message.contains(error.as_str())) {
+            // Writing to a String cannot fail.
+            let _ = write!(self.message, ": {error}");
+        }
+        if self.message.len() > TEXT_BYTES_MAX {
+            let end = (0..=TEXT_BYTES_MAX).rev().find(|&end| self.message.is_char_boundary(end));
+            self.message.truncate(end.unwrap_or_default());
+            self.message.push('…');
+        }
+        self.message
+    }
+}
+
+impl Visit for Line {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => value.clone_into(&mut self.message),
+            "error" => self.error = Some(value.to_owned()),
+            "topic" => self.topic = Some(value.to_owned()),
+            "state" => self.is_state = true,
+            _ => {}
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            "error" => self.error = Some(format!("{value:?}")),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+    use crate::status::{ProcessStatus, State, Telemetry};
+
+    fn seen(log: impl FnOnce(&Telemetry)) -> Events {
+        let events = Events::default();
+        let telemetry = Telemetry::new("1.2.3", &[]);
+        let _board = ProcessStatus::with_events(telemetry.clone(), "", events.clone());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(events.clone()), || log(&telemetry));
+        events
+    }
+
+    fn texts(events: &Events) -> Vec<String> {
+        events.newest().into_iter().map(|event| event.text).collect()
+    }
+
+    #[test]
+    fn states_and_warnings_are_kept_the_newest_first_and_other_information_is_not() {
+        let events = seen(|telemetry| {
+            telemetry.set_state(State::Streaming, "up to date", "");
+            tracing::info!("nothing of note");
+            tracing::warn!(target: "librdkafka", "a broker said something");
+            tracing::warn!(error = "refused", "the control connection is lost");
+            telemetry.set_state(State::Stalled, "no broker answers", "start one");
+        });
+        assert_eq!(
+            texts(&events),
+            ["stalled: no broker answers", "the control connection is lost: refused", "streaming: up to date"]
+        );
+        assert_eq!(events.newest()[0].level, "warning");
+    }
+
+    #[test]
+    fn what_repeats_takes_one_place() {
+        let events = seen(|_| {
+            tracing::warn!("once");
+            for number in 0..1000 {
+                tracing::error!(topic = "orders", row = "a secret payload", "parked message {number}");
+            }
+        });
+        let newest = events.newest();
+        assert_eq!((newest.len(), newest[0].times, newest[0].text.as_str()), (2, 1000, "parked message 999"));
+        assert_eq!(events.failed(), BTreeMap::from([("orders".to_owned(), 1000)]));
+    }
+
+    #[test]
+    fn the_oldest_are_forgotten() {
+        let events = seen(|telemetry| {
+            for number in 0..100 {
+                telemetry.set_state(State::Starting, format!("try {number}"), "");
+            }
+        });
+        assert_eq!((events.newest().len(), texts(&events)[0].as_str()), (EVENTS_MAX, "starting: try 99"));
+    }
+}

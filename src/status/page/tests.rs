@@ -1,0 +1,46 @@
+use super::*;
+use crate::status::{EndStatus, ShardStatus, State, TopicStatus};
+
+#[test]
+fn shows_state_reason_remedy_and_numbers() {
+    let mut status = Status::of(State::Stalled);
+    status.reason = Some("no broker answers".into());
+    status.remedy = Some("start a broker".into());
+    status.slot.name = Some("orders".into());
+    status.lag_bytes = Some(3 << 20);
+    let page = render(&status);
+    for part in ["Stalled", "not ready", "no broker answers", "start a broker", "orders", "3.0 MiB"] {
+        assert!(page.contains(part), "{part} in {page}");
+    }
+    assert!(!page.contains("{{"), "{page}");
+}
+
+#[test]
+fn loads_nothing_from_elsewhere() {
+    let page = render(&Status::of(State::Streaming));
+    for outside in ["http://", "https://", "src=", "@import", "url("] {
+        assert!(!page.contains(outside), "{outside}");
+    }
+}
+
+/// Every text that comes from elsewhere, on every part of the page.
+#[test]
+fn a_text_is_shown_and_not_run() {
+    let evil = "<img src=x onerror=\"y\"> & 'more' {{script}}";
+    let mut status = Status::of(State::Starting);
+    (status.reason, status.remedy) = (Some(evil.into()), Some(evil.into()));
+    status.slot.name = Some(evil.into());
+    status.kafka = EndStatus::failed(evil);
+    let mut shard = ShardStatus::of(status.clone());
+    shard.state = State::Lost;
+    status.shards = vec![shard];
+    let topic = TopicStatus { name: evil.into(), ..TopicStatus::default() };
+    let event = EventStatus { at: evil.into(), level: evil.into(), text: evil.into(), ..EventStatus::default() };
+    status.recent = Some(Recent { topics: vec![topic], events: vec![event], ..Recent::default() });
+    let page = render(&status);
+    assert!(!page.contains("<img") && !page.contains("onerror=\""), "{page}");
+    assert!(
+        page.matches("&lt;img src=x onerror=&quot;y&quot;&gt; &amp; &#39;more&#39; {{script}}").count() > 10,
+        "{page}"
+    );
+}

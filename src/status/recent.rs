@@ -1,0 +1,268 @@
+//! What happened in the last minutes, kept here so that whoever looks only now sees it: how far the relay was behind, how much it
+//! published, how fast the log grows that the server keeps. Pure: samples in, rates and series out.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::describe::utc;
+use super::health::Status;
+
+/// How often a sample is taken.
+pub const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+
+/// Ten minutes, and the sample that they begin with.
+const SAMPLES_MAX: usize = 121;
+
+/// Messages come evenly enough for a rate over three samples, the log does not: a minute.
+const RATE_OVER: usize = 3;
+const LOG_RATE_OVER: usize = 12;
+
+/// Topics that are shown.
+const TOPICS_SHOWN: usize = 10;
+
+/// The member `recent` of the status: what led to the numbers of this moment.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Recent {
+    /// Records that the broker confirmed, over the last 15 s.
+    pub published_per_second: Option<f64>,
+    /// By how much the log grows that the server keeps for the slot, over the last minute; 0 where it does not grow.
+    pub retained_wal_bytes_per_second: Option<f64>,
+    /// When `safe_wal_bytes` is used up if it goes on like this; null where it does not get less, and without a cap.
+    pub safe_wal_seconds: Option<f64>,
+    pub history: History,
+    /// How many topics were published to.
+    pub topic_count: usize,
+    /// Those with failures first, then those with the most messages a second; at most ten.
+    pub topics: Vec<TopicStatus>,
+    /// Changes of state, rebuilds of the producer, warnings and errors; the newest first.
+    pub events: Vec<EventStatus>,
+}
+
+/// One value for each interval, the newest last; null where it was not known.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    pub interval_seconds: u64,
+    pub lag_bytes: Vec<Option<u64>>,
+    pub published_per_second: Vec<Option<f64>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TopicStatus {
+    pub name: String,
+    /// Since the start.
+    pub published: u64,
+    pub published_per_second: Option<f64>,
+    /// Messages that could not be sent as they are.
+    pub failed: u64,
+}
+
+/// Something that happened, as the log has it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EventStatus {
+    /// Of the last time, in UTC: `2026-11-30T22:41:05Z`.
+    pub at: String,
+    /// How long ago that is.
+    pub age_seconds: u64,
+    /// `info`, `warning` or `error`.
+    pub level: String,
+    pub text: String,
+    /// How often, since the first time that is not forgotten.
+    pub times: u64,
+}
+
+impl EventStatus {
+    pub(super) fn new(at: SystemTime, level: &str, text: String, times: u64) -> EventStatus {
+        let age_seconds = at.elapsed().unwrap_or_default().as_secs();
+        EventStatus { at: utc(at), age_seconds, level: level.to_owned(), text, times }
+    }
+}
+
+/// What is kept of a moment.
+struct Sample {
+    at: Instant,
+    published: u64,
+    lag_bytes: Option<u64>,
+    retained_wal_bytes: Option<u64>,
+    safe_wal_bytes: Option<i64>,
+}
+
+/// The samples of the last ten minutes.
+#[derive(Default)]
+pub(super) struct Samples {
+    samples: VecDeque<Sample>,
+    /// Messages of each topic, of the last few samples.
+    topics: VecDeque<(Instant, HashMap<String, u64>)>,
+}
+
+impl Samples {
+    pub(super) fn add(&mut self, at: Instant, status: &Status, topics: HashMap<String, u64>) {
+        // What was seen of the slot before Postgres went away says nothing about now.
+        let seen = status.postgres.connected == Some(true);
+        self.samples.push_back(Sample {
+            at,
+            published: status.published.unwrap_or_default(),
+            lag_bytes: status.lag_bytes.filter(|_| seen),
+            retained_wal_bytes: status.slot.retained_wal_bytes.filter(|_| seen),
+            safe_wal_bytes: status.slot.safe_wal_bytes.filter(|_| seen),
+        });
+        self.topics.push_back((at, topics));
+        while self.samples.len() > SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        while self.topics.len() > RATE_OVER + 1 {
+            self.topics.pop_front();
+        }
+    }
+
+    /// All but the events. `topics`: their messages as of now; `failed`: of each topic.
+    pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> Recent {
+        let falls = self.rate(LOG_RATE_OVER, |sample| sample.safe_wal_bytes.map(|bytes| -(bytes as f64)));
+        let left = self.samples.back().and_then(|sample| sample.safe_wal_bytes);
+        Recent {
+            published_per_second: self.rate(RATE_OVER, |sample| Some(sample.published as f64)).map(at_least_zero),
+            retained_wal_bytes_per_second: self
+                .rate(LOG_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64))
+                .map(at_least_zero),
+            safe_wal_seconds: falls
+                .zip(left)
+                .filter(|(falls, left)| *falls > 0.0 && *left > 0)
+                .map(|(falls, left)| (left as f64 / falls).round()),
+            history: self.history(),
+            topic_count: topics.len(),
+            topics: self.topics(topics, failed),
+            events: Vec::new(),
+        }
+    }
+
+    /// How much a value has grown a second, over the last `intervals` or as many as there are.
+    fn rate(&self, intervals: usize, of: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
+        let last = self.samples.back()?;
+        let first = self.samples.iter().rev().take(intervals + 1).take_while(|sample| of(sample).is_some()).last()?;
+        per_second(of(last)? - of(first)?, last.at.saturating_duration_since(first.at))
+    }
+
+    fn history(&self) -> History {
+        let pairs = || self.samples.iter().zip(self.samples.iter().skip(1));
+        let rate = |(before, after): (&Sample, &Sample)| {
+            let grown = after.published as f64 - before.published as f64;
+            per_second(grown, after.at.saturating_duration_since(before.at)).map(at_least_zero)
+        };
+        History {
+            interval_seconds: SAMPLE_EVERY.as_secs(),
+            lag_bytes: pairs().map(|(_, after)| after.lag_bytes).collect(),
+            published_per_second: pairs().map(rate).collect(),
+        }
+    }
+
+    fn topics(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> Vec<TopicStatus> {
+        let rate = |name: &str| {
+            let ((began, first), (ended, last)) = (self.topics.front()?, self.topics.back()?);
+            let count = |counts: &HashMap<String, u64>| counts.get(name).copied().unwrap_or_default() as f64;
+            per_second(count(last) - count(first), ended.saturating_duration_since(*began)).map(at_least_zero)
+        };
+        let unpublished = failed.keys().filter(|name| !topics.contains_key(*name)).map(|name| (name.clone(), 0));
+        let mut all: Vec<TopicStatus> = unpublished
+            .chain(topics.iter().map(|(name, published)| (name.clone(), *published)))
+            .map(|(name, published)| TopicStatus {
+                published,
+                published_per_second: rate(&name),
+                failed: failed.get(&name).copied().unwrap_or_default(),
+                name,
+            })
+            .collect();
+        let order = |topic: &TopicStatus| {
+            let rate = topic.published_per_second.unwrap_or_default();
+            (topic.failed, (rate * 10.0) as u64, topic.published)
+        };
+        all.sort_by(|one, other| order(other).cmp(&order(one)).then_with(|| one.name.cmp(&other.name)));
+        all.truncate(TOPICS_SHOWN);
+        all
+    }
+}
+
+/// To a tenth. None where no time has passed.
+fn per_second(grown: f64, over: Duration) -> Option<f64> {
+    (!over.is_zero()).then(|| (grown / over.as_secs_f64() * 10.0).round() / 10.0)
+}
+
+/// A relay that was taken off the board takes its messages with it.
+fn at_least_zero(rate: f64) -> f64 {
+    rate.max(0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{EndStatus, State};
+
+    fn status(published: u64, lag: u64, safe: Option<i64>) -> Status {
+        let mut status = Status::of(State::Streaming);
+        status.published = Some(published);
+        status.lag_bytes = Some(lag);
+        status.slot.retained_wal_bytes = Some(lag);
+        status.slot.safe_wal_bytes = safe;
+        status.postgres = EndStatus::connected();
+        status
+    }
+
+    fn topics<const N: usize>(counts: [(&str, u64); N]) -> HashMap<String, u64> {
+        counts.into_iter().map(|(name, count)| (name.to_owned(), count)).collect()
+    }
+
+    #[test]
+    fn rates_and_the_time_that_is_left_follow_from_the_samples() {
+        let (mut samples, start) = (Samples::default(), Instant::now());
+        let nothing = samples.recent(HashMap::new(), &BTreeMap::new());
+        assert_eq!((nothing.published_per_second, nothing.safe_wal_seconds), (None, None));
+        for step in 0..30u64 {
+            let at = start + SAMPLE_EVERY * u32::try_from(step).unwrap();
+            let safe = 1_000_000 - 5_000 * i64::try_from(step).unwrap();
+            samples.add(at, &status(step * 50, step * 5_000, Some(safe)), HashMap::new());
+        }
+        let recent = samples.recent(HashMap::new(), &BTreeMap::new());
+        assert_eq!(recent.published_per_second, Some(10.0));
+        assert_eq!(recent.retained_wal_bytes_per_second, Some(1_000.0));
+        assert_eq!(recent.safe_wal_seconds, Some(855.0));
+        assert_eq!(recent.history.published_per_second, [Some(10.0); 29]);
+        assert_eq!(recent.history.lag_bytes.last(), Some(&Some(145_000)));
+        // It does not get less: there is no end to name.
+        for step in 30..60u32 {
+            samples.add(start + SAMPLE_EVERY * step, &status(0, 0, Some(1 << 30)), HashMap::new());
+        }
+        let recent = samples.recent(HashMap::new(), &BTreeMap::new());
+        assert_eq!((recent.safe_wal_seconds, recent.retained_wal_bytes_per_second), (None, Some(0.0)));
+    }
+
+    #[test]
+    fn only_the_last_ten_minutes_are_kept_and_what_was_not_seen_is_a_hole() {
+        let (mut samples, start) = (Samples::default(), Instant::now());
+        for step in 0..500u32 {
+            let mut status = status(0, 7, None);
+            if step == 499 {
+                status.postgres = EndStatus::failed("gone");
+            }
+            samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
+        }
+        let History { lag_bytes, .. } = samples.recent(HashMap::new(), &BTreeMap::new()).history;
+        assert_eq!((lag_bytes.len(), lag_bytes[118], lag_bytes[119]), (120, Some(7), None));
+    }
+
+    #[test]
+    fn topics_that_fail_come_first_then_the_busiest() {
+        let (mut samples, start) = (Samples::default(), Instant::now());
+        samples.add(start, &status(0, 0, None), topics([("busy", 0), ("calm", 900)]));
+        let now = topics([("busy", 500), ("calm", 900)]);
+        samples.add(start + SAMPLE_EVERY, &status(0, 0, None), now.clone());
+        let recent = samples.recent(now, &BTreeMap::from([("broken".to_owned(), 2)]));
+        let shown: Vec<_> = recent.topics.iter().map(|t| (t.name.as_str(), t.published_per_second, t.failed)).collect();
+        assert_eq!(shown, [("broken", Some(0.0), 2), ("busy", Some(100.0), 0), ("calm", Some(0.0), 0)]);
+        assert_eq!(recent.topic_count, 2);
+    }
+}

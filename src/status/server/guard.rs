@@ -1,0 +1,175 @@
+//! Whom the admin server answers: who calls it by a name of its own, and knows the token where one is set.
+//!
+//! The name matters in a browser: a stranger's page can have its own name point to this machine (DNS rebinding) and then read
+//! what is served here. Such a request carries that name. It never carries an address, which is why those are taken.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::http::{HeaderMap, Uri, header};
+use openssl::{base64, memcmp, sha::sha256};
+
+use crate::config::{Http, SecretFileError, SecretSource};
+use crate::diagnosis::ErrorText as _;
+
+/// What a request must bring.
+pub(super) struct Guard {
+    /// Whether the server can be reached from this machine alone.
+    is_loopback: bool,
+    names: Vec<String>,
+    token: Option<SecretSource>,
+    /// Whether it was said that the token cannot be read.
+    said: AtomicBool,
+}
+
+impl Guard {
+    pub(super) fn new(http: &Http, address: SocketAddr) -> Guard {
+        let names = http.hosts.iter().map(|name| without_port(name).to_ascii_lowercase()).collect();
+        Guard {
+            is_loopback: address.ip().is_loopback(),
+            names,
+            token: http.token.clone(),
+            said: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether the request names this server. One that names nobody comes from no browser.
+    pub(super) fn is_meant(&self, uri: &Uri, headers: &HeaderMap) -> bool {
+        let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or_default());
+        hosts.chain(uri.authority().map(|authority| authority.as_str())).all(|host| self.is_ours(host))
+    }
+
+    fn is_ours(&self, host: &str) -> bool {
+        let name = without_port(host).to_ascii_lowercase();
+        let address = name.parse::<IpAddr>().ok();
+        match address {
+            _ if self.names.contains(&name) => true,
+            Some(address) => !self.is_loopback || address.is_loopback(),
+            None if self.is_loopback => name == "localhost",
+            None => self.names.is_empty(),
+        }
+    }
+
+    /// Whether the request brings the token, if one is set. It is read anew each time: a file may be changed.
+    pub(super) fn is_known(&self, headers: &HeaderMap) -> Result<bool, SecretFileError> {
+        let Some(token) = &self.token else { return Ok(true) };
+        let token = token.read();
+        match &token {
+            Ok(_) => self.said.store(false, Ordering::Relaxed),
+            Err(error) if !self.said.swap(true, Ordering::Relaxed) => tracing::warn!(
+                "the admin server answers probes alone, because its token (http.token) cannot be had: {}",
+                error.text()
+            ),
+            Err(_) => {}
+        }
+        let token = token?;
+        Ok(presented(headers).is_some_and(|presented| is_same(&presented, token.expose().as_bytes())))
+    }
+}
+
+/// `localhost:9464`, `[::1]:9464`, `[::1]` and `::1` without the rest.
+fn without_port(host: &str) -> &str {
+    if let Some((address, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        return address;
+    }
+    match host.rsplit_once(':') {
+        Some((name, _)) if host.parse::<Ipv6Addr>().is_err() => name,
+        _ => host,
+    }
+}
+
+/// The token as it came: as such, or as the password that a browser asks for, whatever the name of the user.
+fn presented(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let rest = rest.trim();
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(rest.as_bytes().to_owned());
+    }
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let pair = base64::decode_block(rest).ok()?;
+    let colon = pair.iter().position(|&byte| byte == b':')?;
+    Some(pair[colon + 1..].to_owned())
+}
+
+/// Takes as long whatever is different, the length too.
+fn is_same(one: &[u8], other: &[u8]) -> bool {
+    memcmp::eq(&sha256(one), &sha256(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Secret;
+
+    fn guard(listen: &str, hosts: &[&str]) -> Guard {
+        let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+        Guard::new(&Http { hosts, ..Http::default() }, listen.parse().unwrap())
+    }
+
+    #[test]
+    fn on_loopback_only_its_own_names_are_answered() {
+        let guard = guard("127.0.0.1:9464", &[]);
+        for right in ["localhost", "LocalHost:9464", "127.0.0.1", "127.0.0.1:80", "[::1]", "[::1]:9464", "::1"] {
+            assert!(guard.is_ours(right), "{right}");
+        }
+        for wrong in
+            ["", "evil.example", "evil.example:9464", "localhost.evil.example", "10.0.0.7", "0.0.0.0:9464", "[::]"]
+        {
+            assert!(!guard.is_ours(wrong), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn elsewhere_any_name_is_answered_until_some_are_listed() {
+        assert!(guard("0.0.0.0:9464", &[]).is_ours("anything.example"));
+        let listed = guard("0.0.0.0:9464", &["Walpost.example", "proxy.example:443"]);
+        for right in ["walpost.example:9464", "proxy.example", "10.0.0.7:9464", "[fd00::7]:9464"] {
+            assert!(listed.is_ours(right), "{right}");
+        }
+        assert!(!listed.is_ours("evil.example") && !listed.is_ours("localhost"));
+        // Behind a proxy on the same machine.
+        let proxied = guard("127.0.0.1:9464", &["walpost.example", "10.0.0.7"]);
+        assert!(proxied.is_ours("walpost.example") && proxied.is_ours("10.0.0.7:9464") && !proxied.is_ours("10.0.0.8"));
+    }
+
+    #[test]
+    fn every_name_in_a_request_counts() {
+        let guard = guard("127.0.0.1:9464", &[]);
+        let mut headers = HeaderMap::new();
+        let meant = |uri: &str, headers: &HeaderMap| guard.is_meant(&uri.parse().unwrap(), headers);
+        assert!(meant("/status", &headers));
+        headers.append(header::HOST, "localhost:9464".parse().unwrap());
+        assert!(meant("/status", &headers) && !meant("http://evil.example/status", &headers));
+        headers.append(header::HOST, "evil.example".parse().unwrap());
+        assert!(!meant("/status", &headers));
+    }
+
+    #[test]
+    fn the_token_is_known_as_such_and_as_a_password() {
+        let token = Some(SecretSource::Value(Secret::new("tok:en")));
+        let guard = Guard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
+        let known = |value: &str| {
+            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
+            guard.is_known(&headers).unwrap()
+        };
+        let basic = |pair: &str| format!("Basic {}", base64::encode_block(pair.as_bytes()));
+        for right in ["Bearer tok:en", "bearer  tok:en", &basic("me:tok:en"), &basic(":tok:en")] {
+            assert!(known(right), "{right}");
+        }
+        for wrong in
+            ["", "tok:en", "Bearer", "Bearer ", "Bearer tok:enn", "Digest tok:en", "Basic tok:en", &basic("tok:en")]
+        {
+            assert!(!known(wrong), "{wrong}");
+        }
+        assert!(!guard.is_known(&HeaderMap::new()).unwrap());
+    }
+
+    #[test]
+    fn a_token_in_a_file_that_is_gone_lets_nobody_in() {
+        let token = Some(SecretSource::File("/nonexistent/token".into()));
+        let guard = Guard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
+        assert!(guard.is_known(&HeaderMap::new()).is_err());
+    }
+}

@@ -1,0 +1,241 @@
+//! The status in a few short answers that a person takes in at a glance, for the page and for `walpost top`. Pure.
+
+use super::describe::{human_bytes, human_seconds};
+use super::health::{State, Status, WalStatus};
+use crate::units::{counted, human_count};
+
+/// With less time than this until the slot is given up, somebody should know.
+const ROOM_SECONDS_MIN: f64 = 3600.0;
+
+/// One answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary {
+    pub label: &'static str,
+    pub value: String,
+    /// What stands behind the value, in a few words; may be empty.
+    pub detail: String,
+    /// Whether it wants somebody's attention.
+    pub alarming: bool,
+}
+
+/// How a state is to be taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    Good,
+    /// It passes by itself.
+    Busy,
+    Bad,
+}
+
+/// `Waiting for topic`.
+pub fn in_words(state: State) -> String {
+    let mut words = state.as_str().replace('_', " ");
+    if let Some(first) = words.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    words
+}
+
+pub fn mood(state: State) -> Severity {
+    match state {
+        State::Streaming | State::Standby => Severity::Good,
+        State::Starting | State::CatchingUp | State::Draining | State::Recovering => Severity::Busy,
+        State::Stalled
+        | State::WaitingForTopic
+        | State::Stopped
+        | State::Lost
+        | State::Gap
+        | State::PublicationChanged
+        | State::NotRunning => Severity::Bad,
+    }
+}
+
+/// What the state asks of who reads it.
+pub fn consequence(state: State) -> &'static str {
+    match state {
+        state if state.needs_a_person() => "not ready: a person has to decide",
+        state if state.is_ready() => "ready",
+        _ => "not ready",
+    }
+}
+
+/// The answers, in the order in which a person asks.
+pub fn glance(status: &Status) -> Vec<Summary> {
+    vec![lag(status), published(status), in_flight(status), parked(status), room(status), ends(status)]
+}
+
+/// `1,204/s`, and with a tenth below ten.
+pub fn human_rate(per_second: f64) -> String {
+    if per_second > 0.0 && per_second < 9.95 {
+        format!("{per_second:.1}/s")
+    } else {
+        format!("{}/s", human_count(per_second.round() as u64))
+    }
+}
+
+/// `just now`, `4 min ago`: no more digits than matter.
+pub fn ago(seconds: u64) -> String {
+    match seconds {
+        0..10 => "just now".to_owned(),
+        10..60 => format!("{seconds} s ago"),
+        60..3_600 => format!("{} min ago", seconds / 60),
+        3_600..86_400 => format!("{} h ago", seconds / 3_600),
+        _ => format!("{} d ago", seconds / 86_400),
+    }
+}
+
+fn unknown() -> String {
+    "unknown".to_owned()
+}
+
+fn calm(label: &'static str, value: String, detail: String) -> Summary {
+    Summary { label, value, detail, alarming: false }
+}
+
+fn lag(status: &Status) -> Summary {
+    let detail = match (status.in_flight.messages, status.oldest_unconfirmed_seconds) {
+        _ if status.lag_bytes.is_none() => String::new(),
+        (Some(0), _) => "no row waits".to_owned(),
+        (_, Some(seconds)) => format!("of log; a row waits for {}", human_seconds(seconds)),
+        _ => String::new(),
+    };
+    calm("Lag", status.lag_bytes.map_or_else(unknown, human_bytes), detail)
+}
+
+fn published(status: &Status) -> Summary {
+    let rate = status.recent.as_ref().and_then(|recent| recent.published_per_second);
+    let detail = status.published.map(|count| format!("{} since the start", human_count(count)));
+    calm("Published", rate.map_or_else(unknown, human_rate), detail.unwrap_or_default())
+}
+
+fn in_flight(status: &Status) -> Summary {
+    let detail = status.in_flight.bytes.map(|bytes| format!("messages, {}", human_bytes(bytes)));
+    calm("In flight", status.in_flight.messages.map_or_else(unknown, human_count), detail.unwrap_or_default())
+}
+
+fn parked(status: &Status) -> Summary {
+    let count = status.parked.messages.unwrap_or_default();
+    if count == 0 {
+        return calm("Parked", status.parked.messages.map_or_else(unknown, |_| "none".to_owned()), String::new());
+    }
+    let messages = if count == 1 { "message" } else { "messages" };
+    let keys = match status.parked.keys {
+        Some(keys) => format!(", {} {}", counted(keys, "key"), if keys == 1 { "waits" } else { "wait" }),
+        None => String::new(),
+    };
+    let detail = format!("{messages}{keys}: `walpost parked list`");
+    Summary { label: "Parked", value: human_count(count), detail, alarming: true }
+}
+
+/// How much log the server may still keep for the slot, as time where it gets less.
+fn room(status: &Status) -> Summary {
+    const LABEL: &str = "Room for the log";
+    let (slot, recent) = (&status.slot, status.recent.as_ref());
+    let alarm = |value: &str, detail: &str| {
+        let (value, detail) = (value.to_owned(), detail.to_owned());
+        Summary { label: LABEL, value, detail, alarming: true }
+    };
+    match (slot.safe_wal_bytes, slot.wal_status) {
+        (_, Some(WalStatus::Lost)) => alarm("none", "the slot is lost"),
+        (Some(..=0), _) => alarm("none", "the server may give the slot up any moment"),
+        (Some(bytes), wal_status) => {
+            let bytes = human_bytes(bytes.unsigned_abs());
+            match recent.and_then(|recent| recent.safe_wal_seconds) {
+                Some(seconds) => Summary {
+                    label: LABEL,
+                    value: human_time(seconds),
+                    detail: format!("until {bytes} are used up, as it goes now"),
+                    alarming: seconds < ROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
+                },
+                None => calm(LABEL, bytes, "and not getting less".to_owned()),
+            }
+        }
+        (None, None) => calm(LABEL, unknown(), String::new()),
+        (None, Some(_)) => {
+            let kept = slot.retained_wal_bytes.map(|bytes| format!("{} kept", human_bytes(bytes)));
+            let grows = recent.and_then(|recent| recent.retained_wal_bytes_per_second).filter(|rate| *rate >= 1.0);
+            let grows = grows.map(|rate| format!("growing {}/s", human_bytes(rate as u64)));
+            let facts: Vec<String> = kept.into_iter().chain(grows).collect();
+            calm(LABEL, "no limit".to_owned(), format!("but the disk; {}", facts.join(", ")))
+        }
+    }
+}
+
+/// An estimate: one unit is enough.
+fn human_time(seconds: f64) -> String {
+    match seconds as u64 {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+fn ends(status: &Status) -> Summary {
+    const LABEL: &str = "Connections";
+    let away: Vec<&str> = [("Postgres", &status.postgres), ("Kafka", &status.kafka)]
+        .into_iter()
+        .filter_map(|(name, end)| (end.connected == Some(false)).then_some(name))
+        .collect();
+    if !away.is_empty() {
+        let value = format!("no {}", away.join(", no "));
+        return Summary { label: LABEL, value, detail: "not connected".to_owned(), alarming: true };
+    }
+    let known = status.postgres.connected.is_some() && status.kafka.connected.is_some();
+    calm(LABEL, if known { "both up".to_owned() } else { unknown() }, "Postgres and Kafka".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{EndStatus, Recent};
+
+    fn answer(status: &Status, label: &str) -> (String, String, bool) {
+        let found = glance(status).into_iter().find(|answer| answer.label == label).unwrap();
+        (found.value, found.detail, found.alarming)
+    }
+
+    #[test]
+    fn a_status_of_which_nothing_is_known_alarms_nobody() {
+        let status = Status::of(State::NotRunning);
+        assert!(glance(&status).iter().all(|answer| !answer.alarming && answer.value == "unknown"));
+    }
+
+    #[test]
+    fn the_room_for_the_log_is_a_time_while_it_gets_less() {
+        let mut status = Status::of(State::Stalled);
+        let room = |status: &Status| answer(status, "Room for the log");
+        status.slot.wal_status = Some(WalStatus::Extended);
+        status.slot.retained_wal_bytes = Some(5 << 20);
+        assert_eq!(room(&status), ("no limit".into(), "but the disk; 5.0 MiB kept".into(), false));
+        status.slot.safe_wal_bytes = Some(3 << 30);
+        assert_eq!(room(&status).0, "3.0 GiB");
+        let recent = |seconds| Some(Recent { safe_wal_seconds: Some(seconds), ..Recent::default() });
+        status.recent = recent(20_000.0);
+        assert_eq!(room(&status), ("5 h".into(), "until 3.0 GiB are used up, as it goes now".into(), false));
+        status.recent = recent(600.0);
+        assert!(room(&status).2);
+        status.slot.safe_wal_bytes = Some(-1);
+        assert_eq!((room(&status).0.as_str(), room(&status).2), ("none", true));
+    }
+
+    #[test]
+    fn an_end_that_is_away_and_parked_messages_want_attention() {
+        let mut status = Status::of(State::Stalled);
+        status.kafka = EndStatus::failed("refused");
+        status.postgres = EndStatus::connected();
+        assert_eq!(answer(&status, "Connections"), ("no Kafka".into(), "not connected".into(), true));
+        (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
+        assert_eq!(
+            answer(&status, "Parked"),
+            ("3".into(), "messages, 1 key waits: `walpost parked list`".into(), true)
+        );
+    }
+
+    #[test]
+    fn numbers_are_as_long_as_they_matter() {
+        assert_eq!([0.0, 0.4, 9.96, 1203.6].map(human_rate), ["0/s", "0.4/s", "10/s", "1,204/s"]);
+        assert_eq!([3, 59, 61, 7_300, 200_000].map(ago), ["just now", "59 s ago", "1 min ago", "2 h ago", "2 d ago"]);
+        assert_eq!(in_words(State::WaitingForTopic), "Waiting for topic");
+    }
+}

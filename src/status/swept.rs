@@ -1,0 +1,78 @@
+//! What became of rows in the table, or the tables, after they were published.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use prometheus::proto::MetricFamily;
+use prometheus::{Gauge, IntCounter, Registry};
+
+use super::metrics::add;
+
+/// The metrics of `after_publish` and of pruning.
+pub struct CleanupMetrics {
+    registry: Registry,
+    /// Rows whose `published_at` was set.
+    pub marked: IntCounter,
+    pub deleted: IntCounter,
+    /// In seconds; NaN while nothing is marked here.
+    oldest_unmarked: Gauge,
+    /// Of each table.
+    each_oldest: Mutex<BTreeMap<String, f64>>,
+    last_prune: Gauge,
+    each_last_prune: Mutex<BTreeMap<String, f64>>,
+}
+
+impl Default for CleanupMetrics {
+    fn default() -> CleanupMetrics {
+        let registry = Registry::new();
+        let counter = |name, help| add(&registry, IntCounter::new(name, help));
+        let swept = CleanupMetrics {
+            marked: counter("walpost_rows_marked_total", "Rows of the outbox whose published_at was set."),
+            deleted: counter("walpost_rows_deleted_total", "Published rows that were deleted from the outbox."),
+            oldest_unmarked: add(
+                &registry,
+                Gauge::new(
+                    "walpost_oldest_unmarked_age_seconds",
+                    "Age of the oldest row whose published_at is not set yet, by its creation time; 0 when there is none.",
+                ),
+            ),
+            each_oldest: Mutex::default(),
+            last_prune: add(
+                &registry,
+                Gauge::new(
+                    "walpost_last_prune_timestamp_seconds",
+                    "When the published rows that are due were last deleted, or none was due, in Unix time; until then the \
+                     start of the relay, and NaN where the settings delete nothing.",
+                ),
+            ),
+            each_last_prune: Mutex::default(),
+            registry,
+        };
+        swept.oldest_unmarked.set(f64::NAN);
+        swept.last_prune.set(f64::NAN);
+        swept
+    }
+}
+
+impl CleanupMetrics {
+    /// The age in seconds of the oldest row of a table that is to be marked and is not.
+    pub fn oldest_unmarked(&self, table: &str, seconds: f64) {
+        let mut each = self.each_oldest.lock().unwrap_or_else(PoisonError::into_inner);
+        each.insert(table.to_owned(), seconds);
+        self.oldest_unmarked.set(each.values().copied().fold(0.0, f64::max));
+    }
+
+    /// Every row of a table that is due is deleted as of now; or deleting begins, and how long it takes counts from here.
+    pub fn pruned(&self, table: &str) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let mut each = self.each_last_prune.lock().unwrap_or_else(PoisonError::into_inner);
+        each.insert(table.to_owned(), now.as_secs_f64().floor());
+        // Of the table that waits longest.
+        self.last_prune.set(each.values().copied().fold(f64::INFINITY, f64::min));
+    }
+
+    pub(super) fn gather(&self) -> Vec<MetricFamily> {
+        self.registry.gather()
+    }
+}

@@ -1,0 +1,278 @@
+//! How an outbox is divided among slots: the rows of `walpost.shards`. One division takes over from another without a gap
+//! and without a relay having to stop anywhere in particular:
+//!
+//! ```text
+//!  prepared ──▶ open ──▶ closing ──▶ closed
+//!               │            └ its publication passes nothing any more; its relay sends what came before, then drops the slot
+//!               └ its publication passes its rows; its relay begins when no former shard is closing any more
+//! ```
+//!
+//! The step from `prepared` to `open` and the one from `open` to `closing` are one transaction, which changes all the
+//! publications while nobody writes to the table. Slots read the catalog as of each row, so every row passes exactly one
+//! division, whenever it is read. That the new relays wait for the old ones keeps the order of each key.
+
+use serde::{Deserialize, Deserializer};
+use tokio_postgres::Client;
+use tokio_postgres::types::{ToSql, Type};
+
+use crate::catalog::{self, CatalogError};
+use crate::config::Config;
+use crate::names::statement_of;
+use crate::units::Lsn;
+
+/// What a shard does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShardState {
+    /// Its slot and publication are being made, and pass nothing.
+    Prepared,
+    Open,
+    /// Another division has taken over; what came before has yet to be published.
+    Closing,
+    /// Its slot is gone; its publication is left for `setup` to drop.
+    Closed,
+}
+
+/// One shard, and where it is.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct ShardPlace {
+    pub slot: String,
+    pub publication: String,
+    pub generation: u32,
+    pub index: u32,
+    /// So many the division has.
+    pub count: u32,
+    pub state: ShardState,
+    /// Of one that is closing: once this is confirmed, everything is. None: nobody has asked yet.
+    #[serde(deserialize_with = "lsn")]
+    pub closes_at: Option<Lsn>,
+}
+
+impl ShardPlace {
+    /// The settings of the relay of this shard, where `config` is that of the outbox.
+    pub fn config(&self, config: &Config) -> Config {
+        let mut config = config.clone();
+        config.postgres.slot.clone_from(&self.slot);
+        config.postgres.publication.clone_from(&self.publication);
+        config
+    }
+}
+
+/// All shards of an outbox, in the order of their divisions and numbers. None of them: it is not divided.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Division {
+    pub places: Vec<ShardPlace>,
+}
+
+/// What the relay of a slot is to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// Stream, as ever.
+    Stream,
+    /// Stream what is left, then drop the slot.
+    Close,
+    /// Not yet: these slots have rows that come first.
+    Wait { former: Vec<String> },
+    /// Nothing: the outbox is divided among other slots.
+    Gone,
+}
+
+impl Division {
+    pub fn is_divided(&self) -> bool {
+        self.in_state(ShardState::Open).next().is_some()
+    }
+
+    /// The settings of the relay that has the whole outbox; None: several shards share it.
+    pub fn whole(&self, config: &Config) -> Option<Config> {
+        let mut open = self.in_state(ShardState::Open);
+        match (open.next(), open.next()) {
+            (None, _) => Some(config.clone()),
+            (Some(only), None) => Some(only.config(config)),
+            _ => None,
+        }
+    }
+
+    pub fn in_state(&self, state: ShardState) -> impl Iterator<Item = &ShardPlace> {
+        self.places.iter().filter(move |place| place.state == state)
+    }
+
+    /// Of the slot that this relay was told to read.
+    pub fn duty(&self, slot: &str) -> Duty {
+        if !self.is_divided() {
+            return Duty::Stream;
+        }
+        match self.places.iter().find(|place| place.slot == slot).map(|place| place.state) {
+            Some(ShardState::Closing) => Duty::Close,
+            Some(ShardState::Open) => {
+                let former: Vec<String> = self.in_state(ShardState::Closing).map(|place| place.slot.clone()).collect();
+                if former.is_empty() { Duty::Stream } else { Duty::Wait { former } }
+            }
+            Some(ShardState::Prepared | ShardState::Closed) | None => Duty::Gone,
+        }
+    }
+
+    /// The shards that a process has to relay: all, or the one of its number. Those that are closing are shared out among the
+    /// numbers that there are now, because nobody else may be left who had them.
+    pub fn served_by(&self, shard: Option<u32>) -> Vec<&ShardPlace> {
+        let count = u32::try_from(self.in_state(ShardState::Open).count()).unwrap_or(u32::MAX).max(1);
+        let is_mine = |place: &&ShardPlace| match (shard, place.state) {
+            (_, ShardState::Prepared | ShardState::Closed) => false,
+            (None, _) => true,
+            (Some(shard), ShardState::Open) => place.index == shard,
+            (Some(shard), ShardState::Closing) => place.index % count == shard,
+        };
+        self.places.iter().filter(is_mine).collect()
+    }
+
+    /// The number of the newest division.
+    pub fn generation(&self) -> u32 {
+        self.places.iter().map(|place| place.generation).max().unwrap_or(0)
+    }
+}
+
+/// The outbox of a slot, as `postgres.slot` names it.
+pub async fn outbox_of(client: &Client, slot: &str) -> Result<String, CatalogError> {
+    let read = |source| CatalogError::Read { what: "the outbox's shards", source };
+    if !is_known(client).await? {
+        return Ok(slot.to_owned());
+    }
+    let statement = statement_of(statement!(division, outbox_of_slot));
+    let rows = client.query_typed(&statement, &[(&slot, Type::TEXT)]).await.map_err(read)?;
+    rows.first().map_or(Ok(slot.to_owned()), |row| row.try_get(0)).map_err(read)
+}
+
+/// Whether any outbox of this database was ever divided.
+pub async fn is_known(client: &Client) -> Result<bool, CatalogError> {
+    catalog::has_own_table(client, "shards").await
+}
+
+/// How the outbox is divided whose slot in the settings is `outbox`.
+pub async fn read(client: &Client, outbox: &str) -> Result<Division, CatalogError> {
+    let what = "the outbox's shards";
+    if !is_known(client).await? {
+        return Ok(Division::default());
+    }
+    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&outbox, Type::TEXT)];
+    let places = catalog::json(client, statement!(division, read), &params, what).await?;
+    Ok(Division { places: places.unwrap_or_default() })
+}
+
+/// Where the shard of this slot ends; None: it does not. Only where outboxes are divided.
+pub async fn closes_at(client: &Client, slot: &str) -> Result<Option<Lsn>, CatalogError> {
+    let what = "the end of the shard";
+    let failed = |source| CatalogError::Read { what, source };
+    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&slot, Type::TEXT)];
+    let statement = statement_of(statement!(division, closes_at));
+    for _ in 0..2 {
+        let rows = client.query_typed(&statement, &params).await.map_err(failed)?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        if let Some(text) = row.try_get::<_, Option<String>>(0).map_err(failed)? {
+            return text.parse().map(Some).map_err(|source| CatalogError::Lsn { what, source });
+        }
+        // The division was cut off right after it took over. Whoever is first says it.
+        execute(client, statement!(division, say_end), &params).await?;
+    }
+    Err(CatalogError::Missing { what })
+}
+
+/// Says that the shard's slot is gone for good. False: it was not closing.
+pub async fn closed(client: &Client, slot: &str) -> Result<bool, CatalogError> {
+    execute(client, statement!(division, closed), &[(&slot, Type::TEXT)]).await
+}
+
+/// Notes a shard that is about to be made.
+pub async fn prepare(client: &Client, outbox: &str, place: &ShardPlace) -> Result<(), CatalogError> {
+    let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
+    let (generation, index, count) = (number(place.generation), number(place.index), number(place.count));
+    let params: [(&(dyn ToSql + Sync), Type); 6] = [
+        (&place.slot, Type::TEXT),
+        (&outbox, Type::TEXT),
+        (&place.publication, Type::TEXT),
+        (&generation, Type::INT4),
+        (&index, Type::INT4),
+        (&count, Type::INT4),
+    ];
+    execute(client, statement!(division, prepare), &params).await.map(|_| ())
+}
+
+/// Has the prepared division take over. Only within the transaction that changes the publications.
+pub async fn switch(client: &Client, outbox: &str, generation: u32) -> Result<(), CatalogError> {
+    let generation = i32::try_from(generation).unwrap_or(i32::MAX);
+    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&outbox, Type::TEXT), (&generation, Type::INT4)];
+    execute(client, statement!(division, switch), &params).await.map(|_| ())
+}
+
+/// Notes the slot of an outbox that was not divided so far, so that a division can take over from it.
+pub async fn note_undivided(client: &Client, slot: &str, publication: &str) -> Result<(), CatalogError> {
+    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&slot, Type::TEXT), (&publication, Type::TEXT)];
+    execute(client, statement!(division, undivided), &params).await.map(|_| ())
+}
+
+/// Nothing is left of the shard.
+pub async fn forget(client: &Client, slot: &str) -> Result<(), CatalogError> {
+    execute(client, statement!(division, forget), &[(&slot, Type::TEXT)]).await.map(|_| ())
+}
+
+async fn execute(
+    client: &Client,
+    statement: &str,
+    params: &[(&(dyn ToSql + Sync), Type)],
+) -> Result<bool, CatalogError> {
+    let failed = |source| CatalogError::Read { what: "walpost.shards", source };
+    client.execute_typed(&statement_of(statement), params).await.map(|count| count > 0).map_err(failed)
+}
+
+fn lsn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Lsn>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?;
+    text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn place(slot: &str, generation: u32, (index, count): (u32, u32), state: ShardState) -> ShardPlace {
+        let (slot, publication) = (slot.to_owned(), slot.to_owned());
+        ShardPlace { slot, publication, generation, index, count, state, closes_at: None }
+    }
+
+    fn slots(places: Vec<&ShardPlace>) -> Vec<&str> {
+        places.into_iter().map(|place| place.slot.as_str()).collect()
+    }
+
+    #[test]
+    fn a_relay_streams_closes_waits_or_has_gone_as_the_divisions_say() {
+        use ShardState::*;
+        assert_eq!(Division::default().duty("w"), Duty::Stream);
+        let preparing = vec![place("w_1_0", 1, (0, 1), Prepared)];
+        assert_eq!(Division { places: preparing }.duty("w"), Duty::Stream);
+
+        let mut places = vec![place("w", 0, (0, 1), Closing)];
+        places.extend((0..2).map(|index| place(&format!("w_1_{index}"), 1, (index, 2), Open)));
+        let mut division = Division { places };
+        assert_eq!(division.duty("w"), Duty::Close);
+        assert_eq!(division.duty("w_1_1"), Duty::Wait { former: vec!["w".into()] });
+        division.places[0].state = Closed;
+        assert_eq!(division.duty("w_1_1"), Duty::Stream);
+        assert_eq!((division.duty("w"), division.duty("w_1_2")), (Duty::Gone, Duty::Gone));
+    }
+
+    #[test]
+    fn every_shard_is_served_by_exactly_one_of_the_processes_that_there_are_now() {
+        use ShardState::*;
+        for (before, now) in [(1, 2), (2, 5), (5, 2), (3, 1)] {
+            let mut places: Vec<ShardPlace> = Vec::new();
+            places.extend((0..before).map(|index| place(&format!("a{index}"), 1, (index, before), Closing)));
+            places.extend((0..now).map(|index| place(&format!("b{index}"), 2, (index, now), Open)));
+            places.push(place("old", 0, (0, 1), Closed));
+            let division = Division { places };
+            let mut all = slots(division.served_by(None));
+            assert_eq!(all.len() as u32, before + now);
+            let mut shared: Vec<&str> = (0..now).flat_map(|shard| slots(division.served_by(Some(shard)))).collect();
+            shared.sort_unstable();
+            all.sort_unstable();
+            assert_eq!(shared, all, "{before} to {now}");
+            assert!(division.served_by(Some(now)).is_empty());
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! walpost's own tables in the schema `walpost`. Every later release must be able to read what is stored here.
+
+pub mod backlog;
+pub mod checkpoint;
+pub mod division;
+pub mod first_rows;
+pub mod parked;
+pub mod shards;
+pub mod parking;

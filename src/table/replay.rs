@@ -1,0 +1,138 @@
+//! Which rows are published once more: chosen by a person, and always among those that are in Kafka already.
+
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use super::cleanup::{CleanupError, CleanupUnsupported, Outbox, Published, failure, number};
+use super::recovery::{AtRisk, Selection};
+use crate::catalog::TableFacts;
+use crate::message::outbox::Field;
+use crate::names::{fill, quote_ident, quote_literal};
+use crate::pgoutput::Relation;
+
+/// What a person asks for; a row has to meet all that is given.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Choice {
+    /// By the time when the row was created, as Postgres reads a time: from this one on.
+    pub since: Option<String>,
+    /// And before this one.
+    pub until: Option<String>,
+    pub ids: Option<(i64, i64)>,
+    pub aggregate_type: Option<String>,
+    /// One of them.
+    pub aggregate_ids: Vec<String>,
+    /// One of them.
+    pub message_ids: Vec<String>,
+}
+
+impl Choice {
+    /// As a condition. An error names the field for which the table has no column.
+    fn sql(&self, column: impl Fn(Field) -> Option<String>) -> Result<String, Field> {
+        let of = |field| column(field).ok_or(field);
+        let one_of = |texts: &[String]| texts.iter().map(|text| quote_literal(text)).collect::<Vec<_>>().join(", ");
+        let mut conditions = vec!["true".to_owned()];
+        if let Some(since) = &self.since {
+            conditions.push(format!("{} >= {}::timestamptz", of(Field::CreatedAt)?, quote_literal(since)));
+        }
+        if let Some(until) = &self.until {
+            conditions.push(format!("{} < {}::timestamptz", of(Field::CreatedAt)?, quote_literal(until)));
+        }
+        if let Some((first, last)) = self.ids {
+            conditions.push(format!("{} BETWEEN {first} AND {last}", of(Field::Id)?));
+        }
+        if let Some(aggregate_type) = &self.aggregate_type {
+            conditions.push(format!("{}::text = {}", of(Field::AggregateType)?, quote_literal(aggregate_type)));
+        }
+        if !self.aggregate_ids.is_empty() {
+            conditions.push(format!("{}::text IN ({})", of(Field::AggregateId)?, one_of(&self.aggregate_ids)));
+        }
+        if !self.message_ids.is_empty() {
+            let column = of(Field::MessageId).or_else(|_| of(Field::Id))?;
+            conditions.push(format!("{column}::text IN ({})", one_of(&self.message_ids)));
+        }
+        Ok(conditions.join(" AND "))
+    }
+}
+
+/// Why rows cannot be chosen so.
+#[derive(Debug, thiserror::Error)]
+pub enum ChoiceError {
+    #[error(transparent)]
+    CleanupUnsupported(#[from] CleanupUnsupported),
+    #[error("{table} has no column for {}; name it with columns.{}, or choose rows by something else", .field.name(), .field.name())]
+    NoColumn { table: String, field: Field },
+    #[error(transparent)]
+    Read(#[from] CleanupError),
+}
+
+/// The ids of the chosen rows, in their order. `followed`: with all that came later for the same keys.
+pub async fn rows(
+    client: &Client,
+    outbox: &Outbox,
+    published: Published,
+    choice: &Choice,
+    followed: bool,
+) -> Result<Vec<i64>, ChoiceError> {
+    let Outbox { table, mapping, .. } = outbox;
+    let name = table.sql();
+    let row_id = number(table, mapping).map(|id| quote_ident(&id.name));
+    let row_id = row_id.ok_or_else(|| CleanupUnsupported::NoNumber { table: name.clone() })?;
+    let column = |field| mapping.sql(field);
+    let chosen = choice.sql(column).map_err(|field| ChoiceError::NoColumn { table: name.clone(), field })?;
+    let key = [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(column);
+    let key = format!("ROW({})::text", key.collect::<Vec<_>>().join(", "));
+    let words: [(&str, &str); 8] = [
+        ("outbox_messages", &name),
+        ("row_id", &row_id),
+        ("row_message_id", &column(Field::MessageId).unwrap_or_else(|| "NULL".to_owned())),
+        ("row_key", &key),
+        ("first_row", &format!("({})", published.first_row)),
+        ("chosen", &chosen),
+        ("among_them", &outbox.passes()),
+        ("followed", if followed { "true" } else { "false" }),
+    ];
+    let statement = fill(statement!(replay, replayed_rows), &words);
+    let horizon = published.horizon.to_string();
+    let rows = client.query_typed(&statement, &[(&horizon, Type::TEXT)]).await.map_err(failure("read", &name))?;
+    let ids: Result<Vec<i64>, _> = rows.iter().map(|row| row.try_get(0)).collect();
+    Ok(ids.map_err(failure("read", &name))?)
+}
+
+/// The statement that reads these rows as the stream would tell them. `row_id` is a whole number.
+pub fn select(table: &TableFacts, relation: &Relation, row_id: &str, ids: &[i64]) -> String {
+    let row_id = quote_ident(row_id);
+    let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");
+    let among = format!("{row_id} = ANY ('{{{listed}}}'::bigint[])");
+    let selection = Selection {
+        table,
+        columns: &relation.columns,
+        at_risk: AtRisk::All,
+        row_filter: Some(&among),
+        order_by: Some(&row_id),
+        mark: None,
+        unmarked_only: false,
+    };
+    selection.sql()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_asked_for_is_quoted_and_all_of_it_must_be_met() {
+        let choice = Choice {
+            since: Some("2026-12-01'".to_owned()),
+            ids: Some((-3, 9)),
+            aggregate_ids: vec!["a".to_owned(), "b\\".to_owned()],
+            ..Choice::default()
+        };
+        let column = |field: Field| (field != Field::AggregateType).then(|| field.name().to_owned());
+        assert_eq!(
+            choice.sql(column).unwrap(),
+            "true AND created_at >= '2026-12-01'''::timestamptz AND id BETWEEN -3 AND 9 AND aggregate_id::text IN ('a', E'b\\\\')"
+        );
+        let choice = Choice { aggregate_type: Some("order".to_owned()), ..Choice::default() };
+        assert_eq!(choice.sql(column), Err(Field::AggregateType));
+    }
+}
