@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 
 pub mod admin_commands;
@@ -74,11 +75,37 @@ pub struct TopicId(pub u32);
 /// What the sink waits for, for the state that the probes show.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Waiting {
-    /// A topic cannot be written to. `since` is how long it has been so; `refused_since`, how long the cluster has refused
-    /// it: not where only nobody answers or leads.
-    Topic { topic: String, problem: String, remedy: String, since: Instant, refused_since: Option<Instant> },
+    Topic(BlockedTopic),
     /// A failed delivery is being healed: the producer is emptied and made anew.
     Rebuild { reason: String, since: Instant },
+}
+
+/// A topic that cannot be written to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockedTopic {
+    pub topic: String,
+    pub problem: String,
+    /// What the user must change.
+    pub fix: String,
+    /// A retry is enough once that is done.
+    pub retry_suffices: bool,
+    pub since: Instant,
+    /// Since when the cluster rejects it. None if the brokers are unreachable or a partition has no leader.
+    pub refused_since: Option<Instant>,
+}
+
+impl BlockedTopic {
+    /// For a relay that keeps waiting for the topic.
+    pub fn diagnosis(&self) -> Diagnosis {
+        self.diagnosis_with("walpost retries automatically")
+    }
+
+    /// `next_step` follows the fix, unless the fix names its own.
+    pub fn diagnosis_with(&self, next_step: &str) -> Diagnosis {
+        let BlockedTopic { topic, problem, fix, .. } = self;
+        let remedy = if self.retry_suffices { format!("{fix}; {next_step}") } else { fix.clone() };
+        Diagnosis::new(format!("the topic {topic:?} takes no records: {problem}"), remedy)
+    }
 }
 
 /// The oldest record that the broker has not confirmed.

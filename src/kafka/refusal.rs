@@ -53,9 +53,6 @@ pub fn classify(code: RDKafkaErrorCode, alone: bool, sentence: Option<&str>) -> 
     }
 }
 
-/// How a remedy ends where nothing more is to be done.
-pub const GOES_ON: &str = "it goes on by itself";
-
 /// What is known of a refusing topic beside the code of the refusal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Cause {
@@ -78,29 +75,25 @@ pub fn route_remedy(code: RDKafkaErrorCode, cause: &Cause, topic: &str, commands
             )
         }
         (Cause::MayNotCreate, _) => format!(
-            "let walpost's principal create it: {}; or create it: {}; {GOES_ON}",
+            "let walpost's principal create it: {}; or create it: {}",
             commands.grant(&["Create"], topic, false),
             commands.create(topic)
         ),
         (_, Code::UnknownTopic | Code::UnknownTopicOrPartition | Code::UnknownPartition) => format!(
-            "create the topic {topic:?} ({}), or let walpost do it with topics.create = {{ partitions = 6, replication = 3 }}; \
-             {GOES_ON}",
+            "create the topic {topic:?} ({}), or let walpost do it with topics.create = {{ partitions = 6, replication = 3 }}",
             commands.create(topic)
         ),
         (_, Code::TopicAuthorizationFailed) => {
-            format!(
-                "grant walpost's principal Write on the topic: {}; {GOES_ON}",
-                commands.grant(&["Write"], topic, false)
-            )
+            format!("grant walpost's principal Write on the topic: {}", commands.grant(&["Write"], topic, false))
         }
         // A broker refuses a producer's id to who may write to no topic at all.
         (_, Code::ClusterAuthorizationFailed) => format!(
-            "grant walpost's principal Write on the topic: {}; brokers before 2.8 want IdempotentWrite on the cluster, too; {GOES_ON}",
+            "grant walpost's principal Write on the topic: {}; brokers before 2.8 want IdempotentWrite on the cluster, too",
             commands.grant(&["Write"], topic, false)
         ),
         (_, Code::InvalidTimestamp) => format!(
             "correct the clock of walpost's host: a record has the time of its sending, and the topic {topic:?} refuses times that are further \
-             from its broker's than message.timestamp.after.max.ms and message.timestamp.before.max.ms allow; {GOES_ON}"
+             from its broker's than message.timestamp.after.max.ms and message.timestamp.before.max.ms allow"
         ),
         (_, Code::PolicyViolation) => {
             format!("the broker's policy refuses records for {topic:?}: change it or the record")
@@ -108,8 +101,15 @@ pub fn route_remedy(code: RDKafkaErrorCode, cause: &Cause, topic: &str, commands
         (_, Code::UnsupportedCompressionType | Code::UnsupportedForMessageFormat) => {
             format!("set compression.type to one that the broker of {topic:?} knows, and restart walpost")
         }
-        _ => format!("look at the broker's log for the topic {topic:?}; {GOES_ON}"),
+        _ => format!("look at the broker's log for the topic {topic:?}"),
     }
+}
+
+/// Whether a retry succeeds once [`route_remedy`] is applied, without a change of settings or records.
+pub fn retry_suffices(code: RDKafkaErrorCode, cause: &Cause) -> bool {
+    use RDKafkaErrorCode as Code;
+    !matches!(cause, Cause::Collides(_))
+        && !matches!(code, Code::PolicyViolation | Code::UnsupportedCompressionType | Code::UnsupportedForMessageFormat)
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata_worker::Ask;
 use crate::kafka::origin::with_origin;
-use crate::kafka::refusal::{Cause, Refusal, classify, route_remedy};
-use crate::kafka::{TopicId, Waiting};
+use crate::kafka::refusal::{Cause, Refusal, classify, retry_suffices, route_remedy};
+use crate::kafka::{BlockedTopic, TopicId, Waiting};
 use crate::units::counted;
 
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -241,13 +241,14 @@ impl TopicBook {
     pub fn waiting(&self) -> Option<Waiting> {
         let topic = self.list.get(self.blocked?.0 as usize)?;
         let trouble = topic.trouble.as_ref()?;
-        Some(Waiting::Topic {
+        Some(Waiting::Topic(BlockedTopic {
             topic: topic.name.to_string(),
             problem: trouble.text.clone(),
-            remedy: route_remedy(trouble.code, &trouble.cause, &topic.name, &self.commands),
+            retry_suffices: retry_suffices(trouble.code, &trouble.cause),
+            fix: route_remedy(trouble.code, &trouble.cause, &topic.name, &self.commands),
             since: trouble.since,
             refused_since: trouble.refused_since,
-        })
+        }))
     }
 }
 

@@ -73,11 +73,12 @@ pub fn of(facts: &Facts<'_>) -> (State, String, String) {
     if facts.draining {
         return (State::Draining, "what is in flight is delivered before the end".to_owned(), String::new());
     }
-    if let Some(Waiting::Topic { topic, problem, remedy, since, .. }) = &facts.waiting
+    if let Some(Waiting::Topic(blocked)) = &facts.waiting
         && facts.rows_wait
-        && since.elapsed() >= TOPIC_PATIENCE
+        && blocked.since.elapsed() >= TOPIC_PATIENCE
     {
-        return (State::WaitingForTopic, format!("the topic {topic:?} takes no records: {problem}"), remedy.clone());
+        let diagnosis = blocked.diagnosis();
+        return (State::WaitingForTopic, diagnosis.reason, diagnosis.remedy);
     }
     // One partition may be stuck while others are not: then little comes of it at first, and everything once the window is full.
     let stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
@@ -265,12 +266,15 @@ mod tests {
     #[test]
     fn a_missing_topic_is_named_once_it_had_time_to_appear() {
         let waiting = |age: Duration| {
-            Instant::now().checked_sub(age).map(|since| Waiting::Topic {
-                topic: "orders".to_owned(),
-                problem: "unknown topic".to_owned(),
-                remedy: "create it".to_owned(),
-                since,
-                refused_since: Some(since),
+            Instant::now().checked_sub(age).map(|since| {
+                Waiting::Topic(crate::kafka::BlockedTopic {
+                    topic: "orders".to_owned(),
+                    problem: "unknown topic".to_owned(),
+                    fix: "create it".to_owned(),
+                    retry_suffices: true,
+                    since,
+                    refused_since: Some(since),
+                })
             })
         };
         let facts = |age| Facts { rows_wait: true, since_delivery: Duration::ZERO, waiting: waiting(age), ..calm() };

@@ -335,13 +335,11 @@ impl Publishing<'_, '_> {
         if policy == OnRouteError::Wait {
             return Ok(());
         }
-        let Some(Waiting::Topic { topic, problem, remedy, refused_since: Some(since), .. }) = self.sink.waiting()
-        else {
-            return Ok(());
-        };
-        if since.elapsed() < TOPIC_PATIENCE {
+        let Some(Waiting::Topic(blocked)) = self.sink.waiting() else { return Ok(()) };
+        if blocked.refused_since.is_none_or(|since| since.elapsed() < TOPIC_PATIENCE) {
             return Ok(());
         }
+        let (remedy, topic, problem) = (blocked.diagnosis().remedy, blocked.topic, blocked.problem);
         if policy == OnRouteError::Stop || self.asides.is_none() {
             return Err(PublishError::Topic { topic, problem, remedy });
         }
@@ -370,9 +368,7 @@ impl Publishing<'_, '_> {
             return;
         }
         let why = match self.sink.waiting() {
-            Some(Waiting::Topic { topic, problem, remedy, .. }) => {
-                format!("the topic {topic:?} takes no records: {problem}; {remedy}")
-            }
+            Some(Waiting::Topic(blocked)) => blocked.diagnosis().to_string(),
             Some(Waiting::Rebuild { reason, .. }) => format!("a failed delivery is being healed: {reason}"),
             None => match self.sink.connection().1 {
                 Some(error) => format!("last error of a connection: {error}"),

@@ -14,7 +14,6 @@ use crate::catalog::slot::SlotFacts;
 use crate::config::{self, Config, OnPoison, OnRouteError};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::Ticket;
-use crate::kafka::refusal::GOES_ON;
 use crate::kafka::sink::Busy;
 use crate::kafka::{Delivery, KafkaSink, TopicId, Waiting};
 use crate::message::outbox::{Mapping, Poison, row_json};

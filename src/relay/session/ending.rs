@@ -84,20 +84,20 @@ impl<S: Wire> Session<'_, S> {
             return;
         }
         // Brokers that are away are no fault of the topic: that passes by itself.
-        if let Some(Waiting::Topic { topic, problem, remedy, refused_since: Some(since), .. }) =
-            self.lent.sink.waiting()
-            && since.elapsed() >= condition::TOPIC_PATIENCE
+        if let Some(Waiting::Topic(blocked)) = self.lent.sink.waiting()
+            && blocked.refused_since.is_some_and(|since| since.elapsed() >= condition::TOPIC_PATIENCE)
         {
+            let (topic, problem) = (&blocked.topic, &blocked.problem);
             if policy == OnRouteError::Park && self.parking.is_possible() {
-                if !self.park_topic(&topic, &problem) {
+                if !self.park_topic(topic, problem) {
                     self.lent.sink.freeze_all();
                     self.stop_full(&format!("a row for the topic {topic:?}, which takes no records: {problem}"));
                 }
                 return;
             }
             self.lent.sink.freeze_all();
-            let remedy = remedy.replace(GOES_ON, "then restart walpost, because on_route_error is \"stop\"");
-            self.stop_at(format!("the topic {topic:?} takes no records: {problem}"), remedy);
+            let diagnosis = blocked.diagnosis_with("then restart walpost, because on_route_error is \"stop\"");
+            self.stop_at(diagnosis.reason, diagnosis.remedy);
         }
     }
 
