@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+pub(crate) use crate::sql::{fill, statement_of};
+
 /// Words that Postgres 14 to 18 do not take as a bare table or column name.
 const RESERVED: &[&str] = &[
     "all",
@@ -122,28 +124,6 @@ pub fn quote_ident(name: &str) -> String {
 pub fn quote_literal(text: &str) -> String {
     let doubled = text.replace('\'', "''");
     if doubled.contains('\\') { format!("E'{}'", doubled.replace('\\', "\\\\")) } else { format!("'{doubled}'") }
-}
-
-/// Puts values in place of whole words of a statement of `sql/`, in one pass, and leaves its comment lines out: a value
-/// is never searched for words again, and a value with a line break cannot end a comment.
-pub(crate) fn fill(statement: &str, words: &[(&str, &str)]) -> String {
-    let code = statement_of(statement);
-    let mut filled = String::with_capacity(code.len());
-    let mut rest = code.as_str();
-    while !rest.is_empty() {
-        let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let inside = rest.starts_with(is_word);
-        let end = rest.find(|c| is_word(c) != inside).unwrap_or(rest.len());
-        let (token, after) = rest.split_at(end);
-        filled.push_str(words.iter().find(|(word, _)| *word == token).map_or(token, |(_, value)| value));
-        rest = after;
-    }
-    filled
-}
-
-/// The statement of a file of `sql/` without its comment lines.
-pub(crate) fn statement_of(file: &str) -> String {
-    file.lines().filter(|line| !line.trim_start().starts_with("--")).collect::<Vec<_>>().join("\n").trim().to_owned()
 }
 
 /// A table's name, with or without a schema, each part as the catalog holds it. `Display` quotes it for SQL.
@@ -280,12 +260,6 @@ mod tests {
     fn literals_survive_quotes_and_backslashes() {
         assert_eq!(quote_literal("o'clock"), "'o''clock'");
         assert_eq!(quote_literal("a\\'b"), "E'a\\\\''b'");
-    }
-
-    #[test]
-    fn filling_in_replaces_whole_words_once() {
-        let file = "-- a comment about t\nSELECT t, t_id FROM s.t; -- t\n";
-        assert_eq!(fill(file, &[("t", "s"), ("s", "\"T\"")]), "SELECT s, t_id FROM \"T\".s; -- s");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio_postgres::types::{ToSql, Type};
 use crate::config;
 use crate::names::{TableName, quote_ident, statement_of};
 use crate::pgoutput::{Column, Relation};
-use crate::units::{Lsn, ParseLsnError};
+use crate::units::Lsn;
 
 pub mod fingerprint;
 pub mod fitted;
@@ -29,28 +29,7 @@ pub mod setup_plan;
 /// The first version that has column lists, row filters and schemas in publications.
 pub const COLUMN_LISTS: u32 = 150_000;
 
-/// A look at the catalog failed.
-#[derive(Debug, thiserror::Error)]
-pub enum CatalogError {
-    #[error("could not read {what} from Postgres")]
-    Read { what: &'static str, source: tokio_postgres::Error },
-    #[error("Postgres described {what} in a form that this version of walpost does not know")]
-    Json { what: &'static str, source: serde_json::Error },
-    #[error("Postgres did not describe {what}: there was no row")]
-    Missing { what: &'static str },
-    #[error("Postgres named a WAL position for {what} that cannot be read")]
-    Lsn { what: &'static str, source: ParseLsnError },
-}
-
-impl CatalogError {
-    /// Postgres' code for the failure, where it answered.
-    pub fn sqlstate(&self) -> Option<&str> {
-        match self {
-            CatalogError::Read { source, .. } => source.code().map(|code| code.code()),
-            CatalogError::Json { .. } | CatalogError::Missing { .. } | CatalogError::Lsn { .. } => None,
-        }
-    }
-}
+pub use crate::postgres::QueryError as CatalogError;
 
 /// The server's version as a number, 170011 for 17.11.
 pub async fn server_version(client: &Client) -> Result<u32, CatalogError> {
@@ -506,5 +485,7 @@ pub(crate) async fn json<T: DeserializeOwned>(
     let rows = client.query_typed(&statement_of(statement), params).await.map_err(read)?;
     let Some(row) = rows.first() else { return Ok(None) };
     let text: String = row.try_get(0).map_err(read)?;
-    serde_json::from_str(&text).map(Some).map_err(|source| CatalogError::Json { what, source })
+    serde_json::from_str(&text)
+        .map(Some)
+        .map_err(|source| crate::postgres::query::read(client, what).unreadable(source))
 }

@@ -64,7 +64,7 @@ pub enum PruneError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(CheckpointError),
     #[error(transparent)]
     CleanupMode(#[from] CleanupError),
     #[error("this deletes rows; say --yes, because there is no terminal to ask on, or --dry-run")]

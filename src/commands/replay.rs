@@ -80,7 +80,7 @@ pub enum ReplayError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(CheckpointError),
     #[error(transparent)]
     Parked(#[from] ParkedError),
     #[error("the settings do not fit the table")]

@@ -39,7 +39,7 @@ pub enum TeardownError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(CheckpointError),
     #[error(transparent)]
     Slot(#[from] SlotError),
     #[error("slot {slot} is held by {holder}; stop that relay first, then run `walpost teardown` again")]

@@ -30,6 +30,7 @@ mod dsn;
 pub mod error;
 mod keys;
 mod passfile;
+pub mod query;
 mod remedy;
 pub mod replication;
 mod settings;
@@ -40,6 +41,7 @@ pub mod tls;
 pub use address::AddressError;
 pub use connect_error::ConnectError;
 pub use error::{Closed, ErrorKind, Failure, ServerError, StreamError, kind_of};
+pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
 use address::{Address, ChannelBinding, PasswordFrom};

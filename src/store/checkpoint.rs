@@ -82,62 +82,7 @@ impl fmt::Display for State {
     }
 }
 
-/// The record could not be read or written.
-#[derive(Debug, thiserror::Error)]
-pub enum CheckpointError {
-    #[error("there is no walpost.checkpoint in this database; run `walpost setup`")]
-    NotSetUp { source: tokio_postgres::Error },
-    #[error("the role may not {operation} walpost.checkpoint; run `walpost setup --grants ROLE` as the owner")]
-    NotPermitted { operation: &'static str, source: tokio_postgres::Error },
-    #[error(
-        "schema walpost has version {found}, this walpost knows only {SCHEMA_VERSION}: a newer walpost made it; use \
-        that version"
-    )]
-    TooNew { found: i32 },
-    #[error("schema walpost has no version, so it was not finished or not made by walpost; run `walpost setup`")]
-    Unversioned,
-    #[error("the server is read-only, so walpost.checkpoint cannot be written")]
-    ReadOnly { source: tokio_postgres::Error },
-    #[error(
-        "slot {slot} is gone, not usable or being recovered, or its record was begun anew by somebody else meanwhile"
-    )]
-    NoSlot { slot: String },
-    #[error("the record of slot {slot} holds {column} = {value:?}, which is not readable")]
-    Unreadable { slot: String, column: &'static str, value: String },
-    #[error("could not {operation} walpost.checkpoint")]
-    Failed { operation: &'static str, source: tokio_postgres::Error },
-}
-
-impl CheckpointError {
-    /// Postgres' code for the failure, where it answered.
-    pub fn sqlstate(&self) -> Option<&str> {
-        match self {
-            CheckpointError::NotSetUp { source }
-            | CheckpointError::NotPermitted { source, .. }
-            | CheckpointError::ReadOnly { source }
-            | CheckpointError::Failed { source, .. } => source.code().map(|code| code.code()),
-            CheckpointError::TooNew { .. }
-            | CheckpointError::Unversioned
-            | CheckpointError::NoSlot { .. }
-            | CheckpointError::Unreadable { .. } => None,
-        }
-    }
-
-    /// Whether walpost may run without a record, with gap detection off: nobody made the schema, or none was allowed.
-    pub fn is_absent(&self) -> bool {
-        matches!(self, CheckpointError::NotSetUp { .. } | CheckpointError::NotPermitted { .. })
-    }
-
-    pub(crate) fn from_sql(operation: &'static str, source: tokio_postgres::Error) -> CheckpointError {
-        match source.code().map(|code| code.code()) {
-            // undefined_table, invalid_schema_name
-            Some("42P01" | "3F000") => CheckpointError::NotSetUp { source },
-            Some("42501") => CheckpointError::NotPermitted { operation, source },
-            Some("25006") => CheckpointError::ReadOnly { source },
-            _ => CheckpointError::Failed { operation, source },
-        }
-    }
-}
+pub use crate::postgres::QueryError as CheckpointError;
 
 /// The version of schema `walpost`; None: it was never set up.
 pub async fn schema_version(client: &Client) -> Result<Option<i32>, CheckpointError> {
@@ -169,8 +114,11 @@ pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, Che
 }
 
 fn from_row(slot: &str, row: &Row) -> Result<Checkpoint, CheckpointError> {
-    let failed = |source| CheckpointError::Failed { operation: "read", source };
-    let unreadable = |column, value: String| CheckpointError::Unreadable { slot: slot.to_owned(), column, value };
+    let failed = |source| CheckpointError::from_sql("read", source);
+    let unreadable = |column: &str, value: String| CheckpointError::Unreadable {
+        what: format!("{column} of {slot}"),
+        source: value.into(),
+    };
     let lsn = |column, text: String| text.parse::<Lsn>().map_err(|_: ParseLsnError| unreadable(column, text));
     let xid = |column, text: String| text.parse::<u64>().map_err(|_| unreadable(column, text));
 
@@ -286,7 +234,10 @@ impl Begun {
     /// Epoch, confirmed LSN, horizon.
     pub(crate) fn from_row(slot: &str, row: &Row) -> Result<Begun, CheckpointError> {
         let failed = |source| CheckpointError::from_sql("write", source);
-        let unreadable = |column, value: String| CheckpointError::Unreadable { slot: slot.to_owned(), column, value };
+        let unreadable = |column: &str, value: String| CheckpointError::Unreadable {
+            what: format!("{column} of {slot}"),
+            source: value.into(),
+        };
         let confirmed: String = row.try_get(1).map_err(failed)?;
         let horizon: Option<String> = row.try_get(2).map_err(failed)?;
         Ok(Begun {
@@ -392,11 +343,9 @@ impl Recorder {
         if recorded != now {
             return Ok(Recorded::FingerprintChanged { recorded, now });
         }
-        let recorded = position.parse().map_err(|_| CheckpointError::Unreadable {
-            slot: self.slot.clone(),
-            column: "confirmed_lsn",
-            value: position,
-        })?;
+        let recorded = position
+            .parse()
+            .map_err(|_| CheckpointError::Unreadable { what: "confirmed_lsn".into(), source: position.into() })?;
         Ok(Recorded::Behind { recorded })
     }
 
@@ -476,7 +425,7 @@ pub async fn sharing(client: &Client, slot: &str, publication_oid: u32) -> Resul
 /// Sees to it that what this session commits survives a crash of the server, where the role or the database has
 /// switched that off (`synchronous_commit = off`): a record that a crash takes back looks like a gap.
 pub async fn make_durable(client: &Client) -> Result<(), CheckpointError> {
-    let failed = |source| CheckpointError::Failed { operation: "set synchronous_commit for", source };
+    let failed = |source| CheckpointError::from_sql("set synchronous_commit for", source);
     let statement = statement_of(statement!(checkpoint, durable));
     client.query_typed(&statement, &[]).await.map(|_| ()).map_err(failed)
 }

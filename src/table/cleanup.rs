@@ -213,12 +213,12 @@ async fn ask(
 fn unread(error: CatalogError) -> CheckpointError {
     match error {
         CatalogError::Read { source, .. } => failed_read(source),
-        _ => CheckpointError::Unreadable { slot: String::new(), column: "walpost.shards", value: error.to_string() },
+        _ => error,
     }
 }
 
 fn failed_read(source: tokio_postgres::Error) -> CheckpointError {
-    CheckpointError::Failed { operation: "read", source }
+    CheckpointError::Read { what: "walpost.checkpoint", source }
 }
 
 pub(crate) fn number<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnFacts> {

@@ -38,7 +38,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Parked(#[from] ParkedError),
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(CheckpointError),
     #[error(transparent)]
     Slot(#[from] SlotError),
     #[error("it could not be noted from which row on the outbox is walpost's; run this as the owner of schema walpost")]

@@ -30,7 +30,7 @@ pub enum SetupError {
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(CheckpointError),
     #[error(transparent)]
     Slot(#[from] SlotError),
     #[error(transparent)]

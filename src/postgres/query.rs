@@ -1,0 +1,258 @@
+//! Runs a statement in one round trip and converts its result. Every failure is a [`QueryError`] that names what was accessed.
+//!
+//! ```text
+//!  let (epoch, lsn): (i64, Lsn) = query::read(client, "the checkpoint").one(statement, &[&slot]).await?;
+//! ```
+
+use std::error::Error;
+use std::str::FromStr;
+
+use bytes::BytesMut;
+use serde::de::DeserializeOwned;
+use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{Client, Row};
+
+use super::SqlError;
+use crate::units::Lsn;
+
+type Cause = Box<dyn Error + Send + Sync>;
+
+/// A statement failed, or its result cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error("could not {operation} {what}")]
+    Failed { operation: &'static str, what: String, source: SqlError },
+    #[error("Postgres returned {what} in a form that this version of walpost cannot read")]
+    Unreadable { what: String, source: Cause },
+    #[error("Postgres returned no row for {what}")]
+    NoRow { what: String },
+    #[error("there is no walpost.checkpoint in this database; run `walpost setup`")]
+    NotSetUp { source: SqlError },
+    #[error("the role may not {operation} walpost.checkpoint; run `walpost setup --grants ROLE` as the owner")]
+    NotPermitted { operation: &'static str, source: SqlError },
+    #[error("the server is read-only, so walpost.checkpoint cannot be written")]
+    ReadOnly { source: SqlError },
+    #[error("schema walpost has version {found}: a newer walpost created it; use that version")]
+    TooNew { found: i32 },
+    #[error("schema walpost has no version, so it is incomplete or was not created by walpost; run `walpost setup`")]
+    Unversioned,
+    #[error("slot {slot} is gone, unusable or being recovered, or another process has replaced its checkpoint")]
+    NoSlot { slot: String },
+    #[error("{0} messages cannot be parked any more: another relay has taken the slot over, or a new epoch has begun")]
+    Superseded(i64),
+    #[error("could not read {what} from Postgres")]
+    Read { what: &'static str, source: SqlError },
+    #[error("Postgres returned no row for {what}")]
+    Missing { what: &'static str },
+    #[error("Postgres named a WAL position for {what} that cannot be read")]
+    Lsn { what: &'static str, source: crate::units::ParseLsnError },
+}
+
+impl QueryError {
+    /// The SQLSTATE, if the server sent one.
+    pub fn sqlstate(&self) -> Option<&str> {
+        Some(self.source()?.downcast_ref::<SqlError>()?.code()?.code())
+    }
+
+    /// Whether `walpost.checkpoint` is missing or forbidden. A relay then runs without gap detection.
+    pub fn is_absent(&self) -> bool {
+        matches!(self, QueryError::NotSetUp { .. } | QueryError::NotPermitted { .. })
+    }
+
+    pub(crate) fn from_sql(operation: &'static str, source: SqlError) -> QueryError {
+        match source.code().map(|code| code.code()) {
+            // undefined_table, invalid_schema_name
+            Some("42P01" | "3F000") => QueryError::NotSetUp { source },
+            Some("42501") => QueryError::NotPermitted { operation, source },
+            Some("25006") => QueryError::ReadOnly { source },
+            _ => QueryError::Failed { operation, what: "walpost.checkpoint".to_owned(), source },
+        }
+    }
+}
+
+/// A client, and the words for a failure: "could not `operation` `what`".
+#[derive(Clone, Copy)]
+pub struct Query<'a> {
+    client: &'a Client,
+    operation: &'static str,
+    what: &'a str,
+    on_checkpoint: bool,
+}
+
+pub fn to<'a>(client: &'a Client, operation: &'static str, what: &'a str) -> Query<'a> {
+    Query { client, operation, what, on_checkpoint: false }
+}
+
+pub fn read<'a>(client: &'a Client, what: &'a str) -> Query<'a> {
+    to(client, "read", what)
+}
+
+pub fn write<'a>(client: &'a Client, what: &'a str) -> Query<'a> {
+    to(client, "write", what)
+}
+
+/// For `walpost.checkpoint`, where a missing table, a missing privilege and a read-only server are errors of their own.
+pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> Query<'a> {
+    Query { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
+}
+
+impl Query<'_> {
+    /// All rows.
+    pub async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
+        let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
+        rows.iter().map(|row| T::from_row(row).map_err(|source| self.unreadable(source))).collect()
+    }
+
+    /// The first row, if there is one.
+    pub async fn first<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Option<T>, QueryError> {
+        Ok(self.all(statement, params).await?.into_iter().next())
+    }
+
+    /// The first row, which must exist.
+    pub async fn one<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
+        self.first(statement, params).await?.ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
+    }
+
+    /// The same in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be in a transaction.
+    pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
+        self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
+        let rows = self.one(sql, params).await;
+        self.batch("ROLLBACK").await.and(rows)
+    }
+
+    /// Returns the number of changed rows.
+    pub async fn execute(self, statement: &str, params: Params<'_>) -> Result<u64, QueryError> {
+        self.client.execute_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))
+    }
+
+    /// Several statements, without parameters.
+    pub async fn batch(self, statements: &str) -> Result<(), QueryError> {
+        self.client.batch_execute(statements).await.map_err(|source| self.failed(source))
+    }
+
+    pub fn failed(self, source: SqlError) -> QueryError {
+        if self.on_checkpoint {
+            return QueryError::from_sql(self.operation, source);
+        }
+        QueryError::Failed { operation: self.operation, what: self.what.to_owned(), source }
+    }
+
+    pub fn unreadable(self, source: impl Into<Cause>) -> QueryError {
+        QueryError::Unreadable { what: self.what.to_owned(), source: source.into() }
+    }
+}
+
+pub type Params<'a> = &'a [&'a dyn Param];
+
+fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
+    params.iter().map(|param| (*param as _, param.sql_type())).collect()
+}
+
+/// A parameter that knows its SQL type, so that the statement need not be prepared first.
+pub trait Param: ToSql + Sync {
+    fn sql_type(&self) -> Type;
+}
+
+impl<T: SqlType + ToSql + Sync> Param for T {
+    fn sql_type(&self) -> Type {
+        T::TYPE
+    }
+}
+
+/// The SQL type that a Rust type is sent as.
+pub trait SqlType {
+    const TYPE: Type;
+    const ARRAY: Type = Type::ANYARRAY;
+}
+
+macro_rules! sql_types {
+    ($($rust:ty => $sql:ident $array:ident),*) => {$(
+        impl SqlType for $rust {
+            const TYPE: Type = Type::$sql;
+            const ARRAY: Type = Type::$array;
+        }
+    )*};
+}
+sql_types!(str => TEXT TEXT_ARRAY, String => TEXT TEXT_ARRAY, Lsn => TEXT TEXT_ARRAY, bool => BOOL BOOL_ARRAY);
+sql_types!(i32 => INT4 INT4_ARRAY, i64 => INT8 INT8_ARRAY, u32 => OID OID_ARRAY, f64 => FLOAT8 FLOAT8_ARRAY);
+sql_types!([u8] => BYTEA BYTEA_ARRAY, Vec<u8> => BYTEA BYTEA_ARRAY);
+
+impl<T: SqlType + ?Sized> SqlType for &T {
+    const TYPE: Type = T::TYPE;
+    const ARRAY: Type = T::ARRAY;
+}
+
+impl<T: SqlType> SqlType for Option<T> {
+    const TYPE: Type = T::TYPE;
+    const ARRAY: Type = T::ARRAY;
+}
+
+impl<T: SqlType> SqlType for [T] {
+    const TYPE: Type = T::ARRAY;
+}
+
+impl<T: SqlType> SqlType for Vec<T> {
+    const TYPE: Type = T::ARRAY;
+}
+
+/// What a row converts to: its first column, a tuple of its first columns, or a struct that implements this.
+pub trait FromRow: Sized {
+    fn from_row(row: &Row) -> Result<Self, SqlError>;
+}
+
+macro_rules! first_column {
+    ($($rust:ty $(where $t:ident)?),*) => {$(
+        impl$(<$t>)? FromRow for $rust where Self: FromSqlOwned {
+            fn from_row(row: &Row) -> Result<Self, SqlError> {
+                row.try_get(0)
+            }
+        }
+    )*};
+}
+first_column!(String, Lsn, bool, i32, i64, u32, f64, Option<T> where T, Parsed<T> where T, Json<T> where T);
+
+macro_rules! tuples {
+    ($(($($t:ident $column:tt),*))*) => {$(
+        impl<$($t: FromSqlOwned),*> FromRow for ($($t,)*) {
+            fn from_row(row: &Row) -> Result<Self, SqlError> {
+                Ok(($(row.try_get($column)?,)*))
+            }
+        }
+    )*};
+}
+tuples!((A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) (A 0, B 1, C 2, D 3, E 4) (A 0, B 1, C 2, D 3, E 4, F 5));
+
+/// A `text` column that is read with [`FromStr`], such as `xid8::text`.
+pub struct Parsed<T>(pub T);
+
+/// A `text` column that holds JSON.
+pub struct Json<T>(pub T);
+
+macro_rules! from_text {
+    ($rust:ty $(where $t:ident: $bound:path)?, $convert:expr) => {
+        impl$(<$t: $bound>)? FromSql<'_> for $rust {
+            fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Cause> {
+                $convert(str::from_utf8(raw)?).map_err(Into::into)
+            }
+
+            fn accepts(sql_type: &Type) -> bool {
+                <&str as FromSql>::accepts(sql_type)
+            }
+        }
+    };
+}
+from_text!(Lsn, Lsn::from_str);
+from_text!(Parsed<T> where T: FromStr<Err: Into<Cause>>, |text| T::from_str(text).map(Parsed));
+from_text!(Json<T> where T: DeserializeOwned, |text| serde_json::from_str(text).map(Json));
+
+impl ToSql for Lsn {
+    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, Cause> {
+        self.to_string().to_sql(sql_type, out)
+    }
+
+    fn accepts(sql_type: &Type) -> bool {
+        *sql_type == Type::TEXT
+    }
+
+    to_sql_checked!();
+}
