@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use toml::Value;
 
-use super::amounts::Amount;
+use super::amounts::AmountKind;
 use super::settings::{Kind, Setting};
 use super::{Config, Secret, SecretSource, amounts, redact, values, written};
 
 /// A value as it was written. A variable and a flag only have texts; the file also has types. It may hold a secret, so
 /// it has no `Debug`.
 #[derive(Clone)]
-pub enum Raw {
+pub enum RawValue {
     Text(String),
     /// A number of the file, as its digits.
     Number(String),
@@ -23,15 +23,15 @@ pub enum Raw {
     Other(&'static str),
 }
 
-impl Raw {
+impl RawValue {
     fn what(&self) -> &'static str {
         match self {
-            Raw::Text(_) => "a string",
-            Raw::Number(_) => "a number",
-            Raw::Bool(_) => "a boolean",
-            Raw::List(_) => "an array",
-            Raw::Map(_) => "a table",
-            Raw::Other(what) => what,
+            RawValue::Text(_) => "a string",
+            RawValue::Number(_) => "a number",
+            RawValue::Bool(_) => "a boolean",
+            RawValue::List(_) => "an array",
+            RawValue::Map(_) => "a table",
+            RawValue::Other(what) => what,
         }
     }
 
@@ -42,21 +42,21 @@ impl Raw {
     /// The value in one line, as the environment writes it.
     pub fn joined(&self) -> Result<String, String> {
         match self {
-            Raw::Text(text) | Raw::Number(text) => Ok(text.clone()),
-            Raw::Bool(on) => Ok(on.to_string()),
-            Raw::List(items) => Ok(items.join(",")),
-            Raw::Map(map) => {
+            RawValue::Text(text) | RawValue::Number(text) => Ok(text.clone()),
+            RawValue::Bool(on) => Ok(on.to_string()),
+            RawValue::List(items) => Ok(items.join(",")),
+            RawValue::Map(map) => {
                 Ok(map.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(","))
             }
-            Raw::Other(_) => Err(self.or_not("a string, a number or a boolean")),
+            RawValue::Other(_) => Err(self.or_not("a string, a number or a boolean")),
         }
     }
 }
 
 impl Setting {
     /// Puts the value into the configuration, or says what is wrong with it. Gives back its plain form, which may be shown.
-    pub fn accept(&self, config: &mut Config, raw: &Raw) -> Result<Value, String> {
-        if self.empty.is_none() && matches!(raw, Raw::Text(text) if written::clean(text).is_empty()) {
+    pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
+        if self.empty.is_none() && matches!(raw, RawValue::Text(text) if written::clean(text).is_empty()) {
             return Err(format!("is empty: leave it out, or give it a value. {}", self.help));
         }
         Ok(match &self.kind {
@@ -73,7 +73,7 @@ impl Setting {
                 let text = written::clean(text_or_number(raw, "a size such as \"32MiB\" or a number of bytes")?);
                 let size = amounts::size(text, *min, *max)?;
                 set(config, size);
-                match Amount::Size.read(text) {
+                match AmountKind::Size.read(text) {
                     Ok((_, false)) => integer(size),
                     _ => Value::String(amounts::size_text(size)),
                 }
@@ -136,39 +136,39 @@ fn secret(text: &str) -> Result<SecretSource, String> {
     })
 }
 
-fn text<'a>(raw: &'a Raw, expected: &str) -> Result<&'a str, String> {
+fn text<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, String> {
     match raw {
-        Raw::Text(text) => Ok(text),
-        Raw::Number(_) | Raw::Bool(_) => Err(format!("{}: put it in quotes", raw.or_not(expected))),
+        RawValue::Text(text) => Ok(text),
+        RawValue::Number(_) | RawValue::Bool(_) => Err(format!("{}: put it in quotes", raw.or_not(expected))),
         other => Err(other.or_not(expected)),
     }
 }
 
-fn text_or_number<'a>(raw: &'a Raw, expected: &str) -> Result<&'a str, String> {
+fn text_or_number<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, String> {
     match raw {
-        Raw::Text(text) | Raw::Number(text) => Ok(text),
+        RawValue::Text(text) | RawValue::Number(text) => Ok(text),
         other => Err(other.or_not(expected)),
     }
 }
 
 /// An array, or names in one line. Empty means none.
-fn list(raw: &Raw) -> Result<Vec<String>, String> {
+fn list(raw: &RawValue) -> Result<Vec<String>, String> {
     match raw {
-        Raw::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
+        RawValue::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
             Err("has an empty name in it".to_owned())
         }
-        Raw::List(items) => Ok(items.iter().map(|item| written::clean(item).to_owned()).collect()),
-        Raw::Text(text) => Ok(written::items(written::clean(text), &[';'])),
+        RawValue::List(items) => Ok(items.iter().map(|item| written::clean(item).to_owned()).collect()),
+        RawValue::Text(text) => Ok(written::items(written::clean(text), &[';'])),
         other => Err(other.or_not("an array of strings")),
     }
 }
 
 /// A table, or `name=value` in one line. Empty means none.
-fn map(raw: &Raw) -> Result<BTreeMap<String, String>, String> {
+fn map(raw: &RawValue) -> Result<BTreeMap<String, String>, String> {
     let mut map = BTreeMap::new();
     match raw {
-        Raw::Map(table) => map.clone_from(table),
-        Raw::Text(text) => {
+        RawValue::Map(table) => map.clone_from(table),
+        RawValue::Text(text) => {
             for (name, value) in written::members(written::clean(text))? {
                 if map.insert(name.clone(), value).is_some() {
                     return Err(format!("{name} is given twice"));

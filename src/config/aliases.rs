@@ -1,4 +1,4 @@
-//! Which setting a name means, whoever wrote it: `on-poison`, `onPoison`, `WALPOST_ON_POISON` and other programs' names. Pure.
+//! Which setting a name means, anyone who wrote it: `on-poison`, `onPoison`, `WALPOST_ON_POISON` and other programs' names. Pure.
 
 use super::problem::nearest;
 use super::settings::{SETTINGS, Setting};
@@ -42,6 +42,12 @@ pub fn setting(name: &str) -> Option<&'static Setting> {
     let name = fold(name).trim_start_matches("walpost").to_owned();
     let own = SETTINGS.iter().find(|setting| names(setting).any(|own| own == name));
     own.or_else(|| listed(ALIASES, &name))
+}
+
+/// The secret setting that a name such as `password_file` gives as a file.
+pub fn of_secret_file(name: &str) -> Option<&'static Setting> {
+    let (base, end) = name.split_at_checked(name.len().checked_sub("_file".len())?)?;
+    setting(base).filter(|setting| fold(end) == "file" && setting.is_secret())
 }
 
 /// The setting that is most likely meant by a name that is none.

@@ -7,7 +7,7 @@ use super::redact;
 
 /// What is counted, in its smallest unit: milliseconds, bytes, pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Amount {
+pub enum AmountKind {
     Time,
     Size,
     Count,
@@ -34,19 +34,19 @@ const SIZES: &[(&str, u64)] = &[
 ];
 const COUNTS: &[(&str, u64)] = &[("k", 1_000), ("m", 1_000_000)];
 
-impl Amount {
+impl AmountKind {
     /// The amount, and whether it has a unit.
     pub fn read(self, text: &str) -> Result<(u64, bool), String> {
         let (units, form) = match self {
-            Amount::Time => (TIMES, "a duration such as 500ms, 25s, 1m, 1h or 7d"),
-            Amount::Size => (SIZES, "a size such as 32MiB, 64MB or a number of bytes"),
-            Amount::Count => (COUNTS, "a whole number"),
+            AmountKind::Time => (TIMES, "a duration such as 500ms, 25s, 1m, 1h or 7d"),
+            AmountKind::Size => (SIZES, "a size such as 32MiB, 64MB or a number of bytes"),
+            AmountKind::Count => (COUNTS, "a whole number"),
         };
         let bare = text.trim().trim_start_matches('+');
         if let Some(number) = scaled(bare, 1) {
             return Ok((number, false));
         }
-        if self == Amount::Size
+        if self == AmountKind::Size
             && let Some(number) = bare.strip_suffix(['k', 'm', 'g', 't', 'K', 'M', 'G', 'T'])
             && scaled(number.trim_end(), 1_000).is_some()
         {
@@ -54,7 +54,7 @@ impl Amount {
             let number = number.trim_end();
             return Err(format!("{number}{unit} is ambiguous: write {number}{unit}iB or {number}{unit}B"));
         }
-        let parts = if self == Amount::Time { iso(bare) } else { None };
+        let parts = if self == AmountKind::Time { iso(bare) } else { None };
         let amount = sum(parts.as_deref().unwrap_or(bare), units);
         amount.map(|amount| (amount, true)).ok_or_else(|| format!("{} is not {form}", redact::value(text)))
     }
@@ -108,7 +108,7 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
 
 /// `500ms`, `25s`, `1m30s`, `7d`. A number alone is refused: it is seconds for some programs and milliseconds for others.
 pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
-    let value = match Amount::Time.read(text)? {
+    let value = match AmountKind::Time.read(text)? {
         (number @ 1.., false) => return Err(format!("{number} has no unit: write {number}s or {number}ms")),
         (milliseconds, _) => Duration::from_millis(milliseconds),
     };
@@ -117,11 +117,11 @@ pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, St
 
 /// `32MiB`, `64MB`, or a number of bytes.
 pub fn size(text: &str, min: u64, max: u64) -> Result<u64, String> {
-    within(Amount::Size.read(text)?.0, min, max, size_text)
+    within(AmountKind::Size.read(text)?.0, min, max, size_text)
 }
 
 pub fn integer(text: &str, min: u64, max: u64) -> Result<u64, String> {
-    let (value, _) = Amount::Count.read(text).map_err(|wrong| format!("{wrong} from {min} to {max}"))?;
+    let (value, _) = AmountKind::Count.read(text).map_err(|wrong| format!("{wrong} from {min} to {max}"))?;
     within(value, min, max, |value| value.to_string())
 }
 
@@ -248,7 +248,7 @@ mod tests {
         #[test]
         fn no_text_makes_it_panic(text in ".{0,40}", near in "[PT0-9a-zMS._ ]{0,12}") {
             for text in [text, near] {
-                let _ = [Amount::Time, Amount::Size, Amount::Count].map(|amount| amount.read(&text));
+                let _ = [AmountKind::Time, AmountKind::Size, AmountKind::Count].map(|amount| amount.read(&text));
             }
         }
 

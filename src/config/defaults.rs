@@ -1,55 +1,37 @@
-//! What a setting is where nobody set it.
+//! The default configuration.
 
-use super::accept::Raw;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
-use super::*;
+use super::{
+    AfterPublish, Columns, Config, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages, OnNullKey, OnNullPayload,
+    OnPoison, OnRouteError, Parked, Partitioner, Postgres, Prune, Route, Shutdown, Topics, TopicsCreate, Traces,
+    Window,
+};
 
-/// The names that a profile gives to `headers.<field>`, in the order id, event_type, token, created_at, origin.
-pub(super) type HeaderNames = [(&'static str, &'static str); 5];
-pub(super) const DEBEZIUM_HEADERS: HeaderNames = [
-    ("headers.id", "id"),
-    ("headers.event_type", "eventType"),
-    ("headers.token", "token"),
-    ("headers.created_at", ""),
-    ("headers.origin", "origin"),
-];
-pub(super) const PLAIN_HEADERS: HeaderNames = [
-    ("headers.id", "message_id"),
-    ("headers.event_type", "event_type"),
-    ("headers.token", "token"),
-    ("headers.created_at", ""),
-    ("headers.origin", "origin"),
-];
-
-/// Attributes in the binary mode of the CloudEvents protocol binding for Kafka, version 1.0.2: `ce_` before each name. Names of
-/// extensions have small letters and digits alone.
-pub(super) const CLOUDEVENTS_HEADERS: HeaderNames = [
-    ("headers.id", "ce_id"),
-    ("headers.event_type", "ce_type"),
-    ("headers.token", "ce_token"),
-    ("headers.created_at", "ce_time"),
-    ("headers.origin", "ce_origin"),
-];
-
-pub(super) fn header_names(config: &mut Config, names: &HeaderNames) {
-    let [id, event_type, token, created_at, origin] = names.map(|(_, name)| name.to_owned());
-    let Headers { columns, fixed, .. } = std::mem::take(&mut config.headers);
-    let cloudevents = *names == CLOUDEVENTS_HEADERS;
-    config.headers = Headers { id, event_type, token, created_at, origin, columns, fixed, cloudevents };
+/// Applies a `headers.profile`.
+pub(super) fn set_header_names(config: &mut Config, names: [&str; 5], cloudevents: bool) {
+    let headers = &mut config.headers;
+    [headers.id, headers.event_type, headers.token, headers.created_at, headers.origin] = names.map(str::to_owned);
+    headers.cloudevents = cloudevents;
 }
 
-/// The value of a setting that nobody set, given the profile that was chosen; None where unset has a meaning.
+/// A setting's default under the header profile of `config`; None where unset has a meaning.
+pub(super) fn default_text<'a>(setting: &Setting, config: &'a Config) -> Option<&'a str> {
+    match setting.key {
+        "headers.id" => Some(&config.headers.id),
+        "headers.event_type" => Some(&config.headers.event_type),
+        "headers.token" => Some(&config.headers.token),
+        "headers.created_at" => Some(&config.headers.created_at),
+        "headers.origin" => Some(&config.headers.origin),
+        _ => setting.default,
+    }
+}
+
 pub(super) fn default_value(setting: &Setting, config: &Config) -> Option<toml::Value> {
-    let headers = &config.headers;
-    let text = match setting.key {
-        "headers.id" => &headers.id,
-        "headers.event_type" => &headers.event_type,
-        "headers.token" => &headers.token,
-        "headers.created_at" => &headers.created_at,
-        "headers.origin" => &headers.origin,
-        _ => return setting.accept(&mut config.clone(), &Raw::Text(setting.default?.to_owned())).ok(),
-    };
-    Some(toml::Value::String(text.clone()))
+    setting.accept(&mut config.clone(), &RawValue::Text(default_text(setting, config)?.to_owned())).ok()
 }
 
 /// Every setting at its default.
@@ -58,7 +40,7 @@ pub(super) fn defaults() -> Config {
     for setting in SETTINGS {
         if let Some(text) = setting.default {
             // A default that its own kind refuses would be a fault of the table: a test goes through all of them.
-            let _ = setting.accept(&mut config, &Raw::Text(text.to_owned()));
+            let _ = setting.accept(&mut config, &RawValue::Text(text.to_owned()));
         }
     }
     config
@@ -69,15 +51,7 @@ fn blank() -> Config {
     Config {
         name: String::new(),
         shard: None,
-        postgres: Postgres {
-            url: None,
-            password: None,
-            table: String::new(),
-            first_table: None,
-            others: Vec::new(),
-            slot: String::new(),
-            publication: String::new(),
-        },
+        postgres: Postgres::default(),
         kafka: Kafka { brokers: None, properties: BTreeMap::new() },
         topics: Topics { create: TopicsCreate::Broker },
         route: Route { topic: String::new(), partitioner: Partitioner::Murmur2, row_filter: String::new() },

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::accept::Raw;
-use super::load::{Entry, Target};
+use super::accept::RawValue;
+use super::load::{Assignment, AssignmentTarget};
 use super::problem::{Problem, Source, nearest};
 use super::settings::SETTINGS;
 use super::written::fold;
@@ -70,13 +70,13 @@ impl fmt::Debug for Environment {
 }
 
 /// What the variables of other programs and our own give.
-pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Vec<Entry> {
+pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Vec<Assignment> {
     let mut entries = Vec::new();
     for setting in SETTINGS {
         let found = setting.foreign.iter().find_map(|name| Some((name, environment.get_foreign(name)?)));
         if let Some((name, value)) = found {
-            let target = Target::Setting(setting);
-            entries.push(Entry { raw: raw(&target, value), target, source: Source::Foreign((*name).to_owned()) });
+            let target = AssignmentTarget::Setting(setting);
+            entries.push(Assignment { raw: raw(&target, value), target, source: Source::Foreign((*name).to_owned()) });
         }
     }
     for name in environment.unreadable.iter().filter(|name| name.starts_with(PREFIX)) {
@@ -91,7 +91,7 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
             Some(target) if target.is_file() && written::clean(value).is_empty() => {
                 problems.push(Problem::at(&source, target.key(), "is empty: name a file, or unset it"));
             }
-            Some(target) => entries.push(Entry { raw: raw(&target, value), target, source }),
+            Some(target) => entries.push(Assignment { raw: raw(&target, value), target, source }),
             None if name.starts_with(PREFIX) => problems.push(Problem::at(&source, "", unknown(name))),
             None => {}
         }
@@ -100,29 +100,25 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
 }
 
 /// `docker --env-file` keeps the comment behind a value. In a secret it may be a part of it.
-fn raw(target: &Target, value: &str) -> Raw {
-    Raw::Text(if target.is_secret() { value.to_owned() } else { written::without_comment(value).to_owned() })
+fn raw(target: &AssignmentTarget, value: &str) -> RawValue {
+    RawValue::Text(if target.is_secret() { value.to_owned() } else { written::without_comment(value).to_owned() })
 }
 
 /// What a variable sets: `WALPOST_SLOT`, also as `Walpost_Slot` or `WALPOST.SLOT`.
-fn target(name: &str) -> Option<Target> {
+fn target(name: &str) -> Option<AssignmentTarget> {
     let (start, rest) = name.split_at_checked(PREFIX.len())?;
     if fold(start) != "walpost" || !start.ends_with(['_', '.', '-']) {
         return None;
     }
     if let Some(setting) = aliases::setting(rest) {
-        return Some(Target::Setting(setting));
+        return Some(AssignmentTarget::Setting(setting));
     }
-    let file_of = rest.len().checked_sub("_FILE".len()).and_then(|end| rest.split_at_checked(end));
-    if let Some((base, end)) = file_of
-        && fold(end) == "file"
-        && let Some(setting) = aliases::setting(base).filter(|setting| setting.is_secret())
-    {
-        return Some(Target::SettingFile(setting));
+    if let Some(setting) = aliases::of_secret_file(rest) {
+        return Some(AssignmentTarget::SettingFile(setting));
     }
     let property = Some(rest).filter(|rest| fold(rest).starts_with("kafka"))?;
-    let of_file = || kafka::of_secret_file(property).map(Target::PropertyFile);
-    kafka::canonical(property).map(Target::Property).or_else(of_file)
+    let of_file = || kafka::of_secret_file(property).map(AssignmentTarget::PropertyFile);
+    kafka::canonical(property).map(AssignmentTarget::Property).or_else(of_file)
 }
 
 fn is_of_scripts(name: &str) -> bool {
@@ -147,7 +143,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 fn unknown(name: &str) -> String {
-    let wrong = "is no variable of walpost";
+    let wrong = "is not a variable of walpost";
     if let Some(base) = name.strip_suffix("_FILE").filter(|base| target(base).is_some()) {
         return format!("{wrong}: only secrets can be given as a file; set {base}");
     }
@@ -161,7 +157,7 @@ fn unknown(name: &str) -> String {
     }
     match aliases::suggestion(rest) {
         Some(setting) => format!("{wrong}; did you mean {}? {}", setting.variable(), setting.help),
-        None => format!("{wrong}: unset it (`walpost config template` lists all that there are)"),
+        None => format!("{wrong}: unset it (`walpost config template` lists them all)"),
     }
 }
 

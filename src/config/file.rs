@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeString, DeTable, DeValue};
 
-use super::accept::Raw;
-use super::further::{self, Named, TABLES};
+use super::accept::RawValue;
+use super::further::{self, TABLES, TableSection};
 use super::kafka::PROPERTIES;
-use super::load::{Entry, Target};
+use super::load::{Assignment, AssignmentTarget};
 use super::problem::{Problem, Source, nearest};
 use super::settings::{self, Kind, SETTINGS};
 use super::written::fold;
@@ -20,14 +20,14 @@ mod layout;
 
 /// What a file gives.
 #[derive(Default)]
-pub(super) struct Given {
-    pub entries: Vec<Entry>,
-    pub tables: Vec<Named>,
+pub(super) struct FileSettings {
+    pub entries: Vec<Assignment>,
+    pub tables: Vec<TableSection>,
 }
 
 /// What the file at `path` gives; `named_by` is the flag or variable that named it. None: the file could not be read at
 /// all, so that nothing is known about what it sets.
-pub(super) fn read(path: &Path, named_by: &Source, problems: &mut Vec<Problem>) -> Option<Given> {
+pub(super) fn read(path: &Path, named_by: &Source, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     match written::file(path) {
         Ok(text) => parse(&text, path, problems),
         Err(error) => {
@@ -38,16 +38,16 @@ pub(super) fn read(path: &Path, named_by: &Source, problems: &mut Vec<Problem>) 
     }
 }
 
-fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<Given> {
+fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     let problem = |line, text| Problem { source: Some(Source::File { path: path.to_owned(), line }), key: None, text };
     let tidied = layout::tidied(text);
     let is_toml = |text: &str| DeTable::parse_recoverable(text).1.is_empty();
     let text = if !is_toml(text) && is_toml(&tidied) { &tidied } else { text };
     let (table, errors) = DeTable::parse_recoverable(text);
     if errors.is_empty() {
-        let mut walk = Walk { text, path, entries: Vec::new(), tables: Vec::new(), problems };
+        let mut walk = TomlVisitor { text, path, entries: Vec::new(), tables: Vec::new(), problems };
         walk.table("", table.get_ref());
-        return Some(Given { entries: walk.entries, tables: walk.tables });
+        return Some(FileSettings { entries: walk.entries, tables: walk.tables });
     }
     if let Some(format) = layout::other_format(text) {
         let text = format!(
@@ -67,20 +67,23 @@ fn line(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|b| *b == b'\n').count() + 1
 }
 
-struct Walk<'a> {
+fn in_file_order<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> {
+    let mut members: Vec<_> = table.iter().collect();
+    members.sort_by_key(|(name, _)| name.span().start);
+    members
+}
+
+struct TomlVisitor<'a> {
     text: &'a str,
     path: &'a Path,
-    entries: Vec<Entry>,
-    tables: Vec<Named>,
+    entries: Vec<Assignment>,
+    tables: Vec<TableSection>,
     problems: &'a mut Vec<Problem>,
 }
 
-impl Walk<'_> {
+impl TomlVisitor<'_> {
     fn table(&mut self, prefix: &str, table: &DeTable<'_>) {
-        // By line, so that problems come in the order of the file.
-        let mut members: Vec<_> = table.iter().collect();
-        members.sort_by_key(|(name, _)| name.span().start);
-        for (name, value) in members {
+        for (name, value) in in_file_order(table) {
             let key = join(prefix, name.get_ref());
             let source = self.source(name.span().start);
             self.member(key, value, source);
@@ -102,16 +105,14 @@ impl Walk<'_> {
         }
         if let Some(setting) = exact.or_else(|| aliases::setting(&key)) {
             let raw = match (&setting.kind, value.get_ref()) {
-                (Kind::Path(_), DeValue::String(path)) if !path.is_empty() => Raw::Text(self.beside_this(path)),
+                (Kind::Path(_), DeValue::String(path)) if !path.is_empty() => RawValue::Text(self.beside_this(path)),
                 (_, value) => raw(value),
             };
-            self.entries.push(Entry { target: Target::Setting(setting), raw, source });
+            self.entries.push(Assignment { target: AssignmentTarget::Setting(setting), raw, source });
             return;
         }
-        let file_of = key.len().checked_sub("_file".len()).and_then(|end| key.split_at_checked(end));
-        let file_of = file_of.filter(|(_, end)| fold(end) == "file").and_then(|(base, _)| aliases::setting(base));
-        if let Some(setting) = file_of.filter(|setting| setting.is_secret()) {
-            self.secret_file(Target::SettingFile(setting), &key, value.get_ref(), source);
+        if let Some(setting) = aliases::of_secret_file(&key) {
+            self.secret_file(AssignmentTarget::SettingFile(setting), &key, value.get_ref(), source);
         } else if let Some(name) = key.strip_prefix("kafka.") {
             self.property(name, &key, value.get_ref(), source);
         } else if section.is_some() {
@@ -123,9 +124,7 @@ impl Walk<'_> {
 
     /// `[tables."billing.outbox_messages"]`: the settings of further tables.
     fn further_tables(&mut self, tables: &DeTable<'_>) {
-        let mut members: Vec<_> = tables.iter().collect();
-        members.sort_by_key(|(name, _)| name.span().start);
-        for (name, value) in members {
+        for (name, value) in in_file_order(tables) {
             let source = self.source(name.span().start);
             let name = name.get_ref();
             match value.get_ref() {
@@ -157,20 +156,18 @@ impl Walk<'_> {
         self.table("", own);
         let entries = std::mem::replace(&mut self.entries, before);
         for entry in &entries {
-            if !matches!(entry.target, Target::Setting(setting) if further::is_of_a_table(setting)) {
+            if !matches!(entry.target, AssignmentTarget::Setting(setting) if further::is_of_a_table(setting)) {
                 let text = "cannot differ from table to table: set it for all of them".to_owned();
                 let key = format!("{TABLES}.{name}.{}", entry.target.key());
                 self.problems.push(Problem::at(&entry.source, key, text));
             }
         }
-        self.tables.push(Named { name, source, entries });
+        self.tables.push(TableSection { name, source, entries });
     }
 
     /// `"linger.ms" = 5` and `linger.ms = 5` are the same here, though TOML nests the second.
     fn properties(&mut self, prefix: &str, table: &DeTable<'_>) {
-        let mut members: Vec<_> = table.iter().collect();
-        members.sort_by_key(|(name, _)| name.span().start);
-        for (name, value) in members {
+        for (name, value) in in_file_order(table) {
             let source = self.source(name.span().start);
             let name = join(prefix, name.get_ref());
             self.property(&name, &format!("{PROPERTIES}.{name}"), value.get_ref(), source);
@@ -186,13 +183,13 @@ impl Walk<'_> {
                     // Earlier releases counted from the working directory.
                     let beside = self.beside_this(path);
                     let is_elsewhere = !Path::new(&beside).exists() && Path::new(path.as_ref()).exists();
-                    Raw::Text(if is_elsewhere || path.is_empty() { path.to_string() } else { beside })
+                    RawValue::Text(if is_elsewhere || path.is_empty() { path.to_string() } else { beside })
                 }
                 value => raw(value),
             };
-            self.entries.push(Entry { target: Target::Property(property), raw, source });
+            self.entries.push(Assignment { target: AssignmentTarget::Property(property), raw, source });
         } else if let Some(property) = kafka::of_secret_file(name) {
-            self.secret_file(Target::PropertyFile(property), key, value, source);
+            self.secret_file(AssignmentTarget::PropertyFile(property), key, value, source);
         } else {
             self.problems.push(match key.starts_with(PROPERTIES) {
                 true if kafka::is_like_one(name) => Problem::at(&source, key, kafka::unknown(name)),
@@ -217,11 +214,11 @@ impl Walk<'_> {
         written::path(path, self.path.parent().unwrap_or(Path::new(""))).to_string_lossy().into_owned()
     }
 
-    fn secret_file(&mut self, target: Target, key: &str, value: &DeValue<'_>, source: Source) {
+    fn secret_file(&mut self, target: AssignmentTarget, key: &str, value: &DeValue<'_>, source: Source) {
         match value {
             DeValue::String(path) if !path.is_empty() => {
-                let raw = Raw::Text(self.beside_this(path));
-                self.entries.push(Entry { target, raw, source });
+                let raw = RawValue::Text(self.beside_this(path));
+                self.entries.push(Assignment { target, raw, source });
             }
             _ => self.problems.push(Problem::at(&source, key, "must be the path of a file, in quotes")),
         }
@@ -247,25 +244,24 @@ fn join(prefix: &str, name: &str) -> String {
     if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
 }
 
-fn raw(value: &DeValue<'_>) -> Raw {
+fn raw(value: &DeValue<'_>) -> RawValue {
     match value {
-        DeValue::String(text) => Raw::Text(text.to_string()),
-        DeValue::Integer(integer) if integer.radix() == 10 => Raw::Number(integer.as_str().to_owned()),
-        DeValue::Integer(_) => Raw::Other("a number that is not decimal"),
-        DeValue::Float(float) => Raw::Number(float.as_str().to_owned()),
-        DeValue::Boolean(bool) => Raw::Bool(*bool),
-        DeValue::Datetime(_) => Raw::Other("a date or time"),
+        DeValue::String(text) => RawValue::Text(text.to_string()),
+        DeValue::Integer(integer) if integer.radix() == 10 => RawValue::Number(integer.as_str().to_owned()),
+        DeValue::Integer(_) => RawValue::Other("a number that is not decimal"),
+        DeValue::Float(float) => RawValue::Number(float.as_str().to_owned()),
+        DeValue::Boolean(bool) => RawValue::Bool(*bool),
+        DeValue::Datetime(_) => RawValue::Other("a date or time"),
         DeValue::Array(items) => {
             let texts: Option<Vec<String>> = items.iter().map(|item| scalar(item.get_ref())).collect();
-            texts.map_or(Raw::Other("an array of something else than strings"), Raw::List)
+            texts.map_or(RawValue::Other("an array of something else than strings"), RawValue::List)
         }
         DeValue::Table(table) => {
-            let member = |(name, value): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
-                let name: &std::borrow::Cow<'_, str> = name.get_ref();
-                Some((name.to_string(), scalar(value.get_ref())?))
-            };
-            let texts: Option<BTreeMap<String, String>> = table.iter().map(member).collect();
-            texts.map_or(Raw::Other("a table of something else than strings"), Raw::Map)
+            let texts: Option<BTreeMap<String, String>> = table
+                .iter()
+                .map(|(name, value)| Some((name.get_ref().to_string(), scalar(value.get_ref())?)))
+                .collect();
+            texts.map_or(RawValue::Other("a table of something else than strings"), RawValue::Map)
         }
     }
 }
@@ -293,12 +289,12 @@ fn unknown(key: &str, source: &Source) -> Problem {
         format!("librdkafka's properties go under [{PROPERTIES}]: \"{property}\"")
     } else {
         let text = format!(
-            "a key ({}, not shown) is no setting of walpost: remove it (`walpost config template` lists all that there are)",
+            "a key ({}, not shown) is not a setting of walpost: remove it (`walpost config template` lists them all)",
             redact::length(key)
         );
         return Problem::at(source, "", text);
     };
-    Problem::at(source, key, format!("is no setting of walpost; {right}"))
+    Problem::at(source, key, format!("is not a setting of walpost; {right}"))
 }
 
 #[cfg(test)]

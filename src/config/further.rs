@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::iter::once;
 
 use super::Config;
-use super::load::{Effective, Entry, Target};
+use super::load::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, Source};
 use super::settings::{self, Setting};
 use crate::names::TableName;
@@ -29,10 +29,10 @@ const OF_A_TABLE: [&str; 9] = [
 const TABLES_MAX: usize = 64;
 
 /// A table that the file names.
-pub(super) struct Named {
+pub(super) struct TableSection {
     pub name: String,
     pub source: Source,
-    pub entries: Vec<Entry>,
+    pub entries: Vec<Assignment>,
 }
 
 pub(super) fn is_of_a_table(setting: &Setting) -> bool {
@@ -68,7 +68,12 @@ impl Config {
 }
 
 /// Adds the tables that the file names to the configuration, which is complete but for them.
-pub(super) fn add(config: &mut Config, tables: Vec<Named>, sources: &mut Vec<Effective>, problems: &mut Vec<Problem>) {
+pub(super) fn add(
+    config: &mut Config,
+    tables: Vec<TableSection>,
+    sources: &mut Vec<EffectiveSetting>,
+    problems: &mut Vec<Problem>,
+) {
     let mut known: HashMap<TableName, String> = HashMap::new();
     if let Ok(first) = TableName::parse(&config.postgres.table) {
         known.insert(first, "postgres.table".to_owned());
@@ -79,7 +84,7 @@ pub(super) fn add(config: &mut Config, tables: Vec<Named>, sources: &mut Vec<Eff
         return;
     }
     let mut further: Vec<(TableName, Config)> = Vec::new();
-    for Named { name, source, entries } in tables {
+    for TableSection { name, source, entries } in tables {
         let section = section(&name);
         let mut problem = |text: String| problems.push(Problem::at(&source, &section, text));
         let table = match TableName::parse(&name) {
@@ -102,18 +107,18 @@ pub(super) fn add(config: &mut Config, tables: Vec<Named>, sources: &mut Vec<Eff
         own.postgres.first_table = Some(std::mem::replace(&mut own.postgres.table, name));
         let mut has_topic = false;
         for entry in &entries {
-            let Target::Setting(setting) = entry.target else { continue };
+            let AssignmentTarget::Setting(setting) = entry.target else { continue };
             has_topic |= setting.key == "route.topic";
             let (key, source) = (format!("{section}.{}", setting.key), entry.source.clone());
             match setting.accept(&mut own, &entry.raw) {
-                Ok(value) => sources.push(Effective { key, value: Some(value), unset: "", source }),
+                Ok(value) => sources.push(EffectiveSetting { key, value: Some(value), unset: "", source }),
                 Err(text) => problems.push(Problem::at(&source, key, text)),
             }
         }
         if let Some(setting) = settings::find("route.topic").filter(|_| !has_topic) {
             // So that each table is shown.
             let value = Some(toml::Value::String(own.route.topic.clone()));
-            sources.push(Effective { key: format!("{section}.{}", setting.key), value, unset: "", source });
+            sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
         }
         further.push((table, own));
     }

@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::accept::{HIDDEN, Raw};
+use super::accept::{HIDDEN, RawValue};
 use super::defaults;
 use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, Source};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
 use super::{Config, Secret, SecretSource, amounts, file, further, kafka, redact, values, written};
+use crate::diagnosis::ErrorText as _;
 
 /// What the command line gives.
 #[derive(Default)]
@@ -33,15 +34,15 @@ pub struct Needs {
 #[derive(Debug)]
 pub struct Loaded {
     pub config: Config,
-    /// For the log of whoever starts: sentences that read alone.
+    /// For the log of anyone who starts: sentences that read alone.
     pub warnings: Vec<String>,
     /// Every setting in the order of the table, then the properties that were given.
-    pub sources: Vec<Effective>,
+    pub sources: Vec<EffectiveSetting>,
 }
 
 /// The value that counts, ready to be shown: it holds no secret.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Effective {
+pub struct EffectiveSetting {
     /// With its section; a property as `kafka.properties.linger.ms`; a secret in a file with `_file`.
     pub key: String,
     /// None: not set.
@@ -52,14 +53,14 @@ pub struct Effective {
 }
 
 /// What a layer says about one setting.
-pub(super) struct Entry {
-    pub target: Target,
-    pub raw: Raw,
+pub(super) struct Assignment {
+    pub target: AssignmentTarget,
+    pub raw: RawValue,
     pub source: Source,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Target {
+pub(super) enum AssignmentTarget {
     Setting(&'static Setting),
     /// A secret setting, given as the path of a file.
     SettingFile(&'static Setting),
@@ -68,34 +69,34 @@ pub(super) enum Target {
     PropertyFile(&'static str),
 }
 
-impl Target {
+impl AssignmentTarget {
     pub(super) fn is_file(&self) -> bool {
-        matches!(self, Target::SettingFile(_) | Target::PropertyFile(_))
+        matches!(self, AssignmentTarget::SettingFile(_) | AssignmentTarget::PropertyFile(_))
     }
 
     /// Whether the value is a secret itself.
     pub(super) fn is_secret(&self) -> bool {
         match self {
-            Target::Setting(setting) => setting.is_secret(),
-            Target::Property(name) => kafka::is_secret(name),
-            Target::SettingFile(_) | Target::PropertyFile(_) => false,
+            AssignmentTarget::Setting(setting) => setting.is_secret(),
+            AssignmentTarget::Property(name) => kafka::is_secret(name),
+            AssignmentTarget::SettingFile(_) | AssignmentTarget::PropertyFile(_) => false,
         }
     }
 
     pub(super) fn key(&self) -> String {
         match self {
-            Target::Setting(setting) => setting.key.to_owned(),
-            Target::SettingFile(setting) => format!("{}_file", setting.key),
-            Target::Property(name) => format!("{}.{name}", kafka::PROPERTIES),
-            Target::PropertyFile(name) => format!("{}.{name}_file", kafka::PROPERTIES),
+            AssignmentTarget::Setting(setting) => setting.key.to_owned(),
+            AssignmentTarget::SettingFile(setting) => format!("{}_file", setting.key),
+            AssignmentTarget::Property(name) => format!("{}.{name}", kafka::PROPERTIES),
+            AssignmentTarget::PropertyFile(name) => format!("{}.{name}_file", kafka::PROPERTIES),
         }
     }
 
     /// What is set, whichever way.
     fn subject(&self) -> &'static str {
         match self {
-            Target::Setting(setting) | Target::SettingFile(setting) => setting.key,
-            Target::Property(name) | Target::PropertyFile(name) => name,
+            AssignmentTarget::Setting(setting) | AssignmentTarget::SettingFile(setting) => setting.key,
+            AssignmentTarget::Property(name) | AssignmentTarget::PropertyFile(name) => name,
         }
     }
 }
@@ -121,7 +122,7 @@ pub fn load(given: &Given, environment: &Environment, needs: Needs) -> Result<Lo
         && !problems.iter().any(|problem| problem.key.as_ref().is_some_and(|key| key.starts_with(kafka::PROPERTIES)))
         && let Some((name, text)) = kafka::login(&config.kafka.properties)
     {
-        problems.push(Problem { source: None, key: Some(Target::Property(name).key()), text });
+        problems.push(Problem { source: None, key: Some(AssignmentTarget::Property(name).key()), text });
     }
     if !problems.is_empty() {
         return Err(ConfigErrors { problems });
@@ -135,7 +136,7 @@ fn gather(
     given: &Given,
     environment: &Environment,
     problems: &mut Vec<Problem>,
-) -> (Vec<Entry>, Vec<further::Named>, bool) {
+) -> (Vec<Assignment>, Vec<further::TableSection>, bool) {
     let path = match &given.file {
         Some(path) => {
             let path = path.to_str().map_or_else(|| path.clone(), |path| written::path(path, Path::new("")));
@@ -146,20 +147,24 @@ fn gather(
     };
     let from_file = path.as_ref().map(|(path, named_by)| file::read(path, named_by, problems));
     let file_is_known = !matches!(from_file, Some(None));
-    let file::Given { mut entries, tables } = from_file.flatten().unwrap_or_default();
+    let file::FileSettings { mut entries, tables } = from_file.flatten().unwrap_or_default();
     entries.extend(environment::read(environment, problems));
     for (key, flag, value) in &given.settings {
         if let Some(setting) = settings::find(key) {
             let source = Source::Flag(flag.clone());
-            entries.push(Entry { target: Target::Setting(setting), raw: Raw::Text(value.expose().to_owned()), source });
+            entries.push(Assignment {
+                target: AssignmentTarget::Setting(setting),
+                raw: RawValue::Text(value.expose().to_owned()),
+                source,
+            });
         }
     }
     for (name, value) in &given.properties {
-        let target = kafka::canonical(name).map(Target::Property);
-        match target.or_else(|| kafka::of_secret_file(name).map(Target::PropertyFile)) {
+        let target = kafka::canonical(name).map(AssignmentTarget::Property);
+        match target.or_else(|| kafka::of_secret_file(name).map(AssignmentTarget::PropertyFile)) {
             Some(target) => {
                 let source = Source::Flag(format!("--kafka {}", target.subject()));
-                entries.push(Entry { target, raw: Raw::Text(value.expose().to_owned()), source });
+                entries.push(Assignment { target, raw: RawValue::Text(value.expose().to_owned()), source });
             }
             None => problems.push(Problem::at(&Source::Flag("--kafka".to_owned()), "", kafka::unknown(name))),
         }
@@ -168,8 +173,8 @@ fn gather(
 }
 
 /// One layer may say a thing once: a secret not as itself and as a file, a property not under two names.
-fn given_twice(entries: &[Entry], problems: &mut Vec<Problem>) {
-    let mut seen: BTreeMap<(u8, &str), &Entry> = BTreeMap::new();
+fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
+    let mut seen: BTreeMap<(u8, &str), &Assignment> = BTreeMap::new();
     for entry in entries {
         if let Some(first) = seen.insert((entry.source.layer(), entry.target.subject()), entry) {
             let other = match &first.source {
@@ -184,15 +189,15 @@ fn given_twice(entries: &[Entry], problems: &mut Vec<Problem>) {
 
 fn apply_setting(
     setting: &'static Setting,
-    entries: &[Entry],
+    entries: &[Assignment],
     config: &mut Config,
     problems: &mut Vec<Problem>,
-) -> Effective {
-    let own = |entry: &&Entry| match entry.target {
-        Target::Setting(target) | Target::SettingFile(target) => target.key == setting.key,
-        Target::Property(_) | Target::PropertyFile(_) => false,
+) -> EffectiveSetting {
+    let own = |entry: &&Assignment| match entry.target {
+        AssignmentTarget::Setting(target) | AssignmentTarget::SettingFile(target) => target.key == setting.key,
+        AssignmentTarget::Property(_) | AssignmentTarget::PropertyFile(_) => false,
     };
-    let given: Vec<&Entry> = entries.iter().filter(own).collect();
+    let given: Vec<&Assignment> = entries.iter().filter(own).collect();
     let last = given.len().saturating_sub(1);
     let mut shown = None;
     for (position, entry) in given.iter().enumerate() {
@@ -201,9 +206,9 @@ fn apply_setting(
             continue;
         }
         let result = match (&entry.target, &setting.kind, &entry.raw) {
-            (Target::SettingFile(_), Kind::Secret(set), Raw::Text(path)) => {
+            (AssignmentTarget::SettingFile(_), Kind::Secret(set), RawValue::Text(path)) => {
                 let secret = SecretSource::File(written::path(path, Path::new("")));
-                let readable = if counts { secret.read().map(|_| ()).map_err(with_cause) } else { Ok(()) };
+                let readable = if counts { secret.read().map(|_| ()).map_err(|error| error.text()) } else { Ok(()) };
                 set(config, secret);
                 readable.map(|()| toml::Value::String(path.clone()))
             }
@@ -215,8 +220,10 @@ fn apply_setting(
         }
     }
     match given.last() {
-        Some(entry) => Effective { key: entry.target.key(), value: shown, unset: "", source: entry.source.clone() },
-        None => Effective {
+        Some(entry) => {
+            EffectiveSetting { key: entry.target.key(), value: shown, unset: "", source: entry.source.clone() }
+        }
+        None => EffectiveSetting {
             key: setting.key.to_owned(),
             value: defaults::default_value(setting, config),
             unset: setting.unset,
@@ -225,19 +232,19 @@ fn apply_setting(
     }
 }
 
-fn apply_properties(entries: &[Entry], config: &mut Config, problems: &mut Vec<Problem>) -> Vec<Effective> {
+fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut Vec<Problem>) -> Vec<EffectiveSetting> {
     let by_brokers = config.kafka.properties.get(kafka::PROTOCOL).cloned();
-    let mut effective: BTreeMap<&str, Effective> = BTreeMap::new();
+    let mut effective: BTreeMap<&str, EffectiveSetting> = BTreeMap::new();
     for entry in entries {
-        let wins = |other: &Entry| {
+        let wins = |other: &Assignment| {
             other.target.subject() == entry.target.subject() && other.source.layer() > entry.source.layer()
         };
         let counts = !entries.iter().any(wins);
         let (name, value) = match (&entry.target, &entry.raw) {
-            (Target::Property(name), raw) => (*name, raw.joined().and_then(|text| kafka::plain(name, &text))),
-            (Target::PropertyFile(name), Raw::Text(path)) if counts => {
+            (AssignmentTarget::Property(name), raw) => (*name, raw.joined().and_then(|text| kafka::plain(name, &text))),
+            (AssignmentTarget::PropertyFile(name), RawValue::Text(path)) if counts => {
                 let secret = SecretSource::File(written::path(path, Path::new(""))).read();
-                (*name, secret.map(|secret| secret.expose().to_owned()).map_err(with_cause))
+                (*name, secret.map(|secret| secret.expose().to_owned()).map_err(|error| error.text()))
             }
             _ => continue,
         };
@@ -252,13 +259,13 @@ fn apply_properties(entries: &[Entry], config: &mut Config, problems: &mut Vec<P
         match value {
             Ok(value) => {
                 let shown = match &entry.raw {
-                    Raw::Text(path) if entry.target.is_file() => path.clone(),
+                    RawValue::Text(path) if entry.target.is_file() => path.clone(),
                     _ if kafka::is_secret(name) => HIDDEN.to_owned(),
                     _ => redact::addresses(&value),
                 };
                 let shown = Some(toml::Value::String(shown));
                 let (key, source) = (entry.target.key(), entry.source.clone());
-                effective.insert(name, Effective { key, value: shown, unset: "", source });
+                effective.insert(name, EffectiveSetting { key, value: shown, unset: "", source });
                 config.kafka.properties.insert(name.to_owned(), Secret::new(value));
             }
             Err(text) => problems.push(Problem::at(&entry.source, entry.target.key(), text)),
@@ -266,7 +273,7 @@ fn apply_properties(entries: &[Entry], config: &mut Config, problems: &mut Vec<P
     }
     for (name, text) in kafka::queue_below_window(&config.kafka.properties, &config.window) {
         let source = effective.get(name).map(|effective| effective.source.clone());
-        problems.push(Problem { source, key: Some(Target::Property(name).key()), text });
+        problems.push(Problem { source, key: Some(AssignmentTarget::Property(name).key()), text });
     }
     if let (Some(by_brokers), Some(protocol)) = (by_brokers, effective.get(kafka::PROTOCOL))
         && config.kafka.properties.get(kafka::PROTOCOL) != Some(&by_brokers)
@@ -321,12 +328,4 @@ fn warnings(given: &Given, config: &Config) -> Vec<String> {
         ));
     }
     warnings
-}
-
-/// An error and its cause in one sentence: a problem is shown as a whole, there is no chain to follow.
-fn with_cause(error: super::SecretFileError) -> String {
-    match std::error::Error::source(&error) {
-        Some(cause) => format!("{error}: {cause}"),
-        None => error.to_string(),
-    }
 }

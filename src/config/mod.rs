@@ -122,7 +122,7 @@ impl fmt::Display for Secret {
     }
 }
 
-/// A secret given as it is, or as a file that is read anew whenever it is needed (rotated secrets).
+/// A secret given as it is, or as a file that is read again whenever it is needed (rotated secrets).
 #[derive(Clone, Debug)]
 pub enum SecretSource {
     Value(Secret),
@@ -156,7 +156,7 @@ pub enum SecretFileError {
     Unclear { path: PathBuf, why: &'static str },
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Postgres {
     /// `postgres.url`: a libpq URL or key=value string. None: libpq's `PG*` variables decide.
     pub url: Option<SecretSource>,
@@ -403,7 +403,7 @@ pub struct Http {
     pub listen: Option<SocketAddr>,
     /// `http.hosts`: names by which the admin server may be called.
     pub hosts: Vec<String>,
-    /// `http.token`; None: whoever reaches the admin server may look.
+    /// `http.token`; None: anyone who reaches the admin server may look.
     pub token: Option<SecretSource>,
     /// `http.tls_certificate`; None: plain HTTP.
     pub tls_certificate: Option<PathBuf>,

@@ -3,26 +3,27 @@
 
 use std::fmt::Write as _;
 
-use super::further;
-use super::kafka;
+use super::defaults::default_text;
 use super::settings::{SETTINGS, Setting};
-use super::template::{default_text, facts};
+use super::template::facts;
+use super::{Config, further, kafka};
 
 const HEAD: &str = "\
 # Configuration
 
-Every setting there is. `walpost config template --markdown` prints this page, `walpost config template` the same as a file to fill in
+Every setting, with its default, variables and flag. `walpost config template --markdown` prints this page, `walpost config template` the same as a file to fill in
 ([walpost.example.toml](../walpost.example.toml)). No file is needed: an address of Postgres, brokers, and the defaults are enough to begin.
 
-- **Who wins**: a flag, then a `WALPOST_` variable, then the file (`--config`, `-c` or `WALPOST_CONFIG`), then variables of other programs, then
+- **Precedence**: a flag, then a `WALPOST_` variable, then the file (`--config`, `-c` or `WALPOST_CONFIG`), then variables of other programs, then
   the default. `walpost config show` says for each setting what counts and where it comes from, `walpost config check` everything that is wrong.
 - **In the file** the part before the dot is the section: `window.bytes` is `bytes` below `[window]`.
 - **Secrets** (\u{1f511}) are never shown, and can be files: the variable with `_FILE` behind it, the key of the file with `_file`. A file is read again
   when a connection is made, but for those of Kafka's properties, which are read at the start. More in [security.md](security.md#secrets).
 - **Several tables**: a setting with \u{2020} may differ from table to table, below `[tables.\"schema.name\"]`; see
   [several outboxes](operations.md#several-outboxes).
+- A `columns.*` setting may list several names: the first that exists is used.
 - Durations are written `100ms`, `25s`, `5m`, `7d`; sizes as bytes or `32MiB`, `64MB`.
-- Blanks, a line's end and one pair of quotes around a value are no part of it. A value that has them stands in quotes of its own: `\"' a '\"`.
+- Spaces, a line break and one pair of quotes around a value are removed. To keep them, quote the value again: `\"' a '\"`.
 ";
 
 /// Titles, and what of the settings is below each: whole keys, or sections with their dot.
@@ -31,9 +32,9 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Kafka and its topics", &["kafka.", "topics.", "route."]),
     ("From a row to a record", &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "messages."]),
     ("What cannot be sent", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
-    ("Rows that are in Kafka", &["after_publish", "prune."]),
+    ("Published rows", &["after_publish", "prune."]),
     ("The relay", &["name", "shard", "read_back", "window.", "feedback.", "shutdown."]),
-    ("Looking in", &["http.", "traces.", "log."]),
+    ("Monitoring", &["http.", "traces.", "log."]),
 ];
 
 const PROPERTIES: &str = "
@@ -53,20 +54,20 @@ pub fn markdown() -> String {
     let mut text = HEAD.to_owned();
     for (title, keys) in GROUPS {
         // Writing to a String cannot fail.
-        let _ = write!(text, "\n## {title}\n\n| setting | default | variables; flag | |\n| --- | --- | --- | --- |\n");
+        let _ = write!(text, "\n## {title}\n\n");
         for setting in SETTINGS.iter().filter(|setting| belongs(setting, keys)) {
             line(&mut text, setting);
         }
     }
     text.push_str(PROPERTIES);
-    let secrets: Vec<String> = kafka::secrets().map(|name| format!("`{name}`")).collect();
+    let secrets: Vec<String> = kafka::SECRETS.iter().map(|name| format!("`{name}`")).collect();
     let _ = write!(text, "\nSecrets among them: {}.\n\n", secrets.join(", "));
-    text.push_str("Refused is what would break a promise:\n\n| property | may be | because |\n| --- | --- | --- |\n");
+    text.push_str("walpost refuses values that would break its guarantees:\n\n");
     for (name, kept, reason) in kafka::fixed() {
-        let _ = writeln!(text, "| `{name}` | {} | {reason} |", kept.join(", "));
+        let _ = writeln!(text, "- `{name}` (allowed: {}): {reason}.", kept.join(", "));
     }
-    for (name, reason) in kafka::owned() {
-        let _ = writeln!(text, "| `{name}` | – | {reason} |");
+    for (name, reason) in kafka::OWNED {
+        let _ = writeln!(text, "- `{name}`: {reason}.");
     }
     text
 }
@@ -81,16 +82,12 @@ fn line(text: &mut String, setting: &Setting) {
         (_, true) => " \u{2020}",
         _ => "",
     };
-    let default = match default_text(setting) {
-        Some("") => "(empty)".to_owned(),
-        Some(default) => format!("`{default}`"),
-        None => "–".to_owned(),
-    };
+    let default = default_text(setting, &Config::default()).map(|text| format!(" = `{text:?}`")).unwrap_or_default();
     let mut names = vec![format!("`{}`", setting.variable())];
     names.extend(setting.foreign.iter().map(|name| format!("`{name}`")));
     let flag = setting.flag.map(|flag| format!("; `--{flag}`")).unwrap_or_default();
     let (key, names, facts) = (setting.key, names.join(", "), facts(setting));
-    let _ = writeln!(text, "| `{key}`{mark} | {default} | {names}{flag} | {facts} |");
+    let _ = writeln!(text, "- **`{key}`**{mark}{default} ({names}{flag})\\\n  {facts}");
 }
 
 #[cfg(test)]
@@ -110,12 +107,5 @@ mod tests {
             let groups = GROUPS.iter().filter(|(_, keys)| belongs(setting, keys)).count();
             assert_eq!(groups, 1, "{}", setting.key);
         }
-        // Nothing of a setting may end a cell.
-        assert!(
-            markdown()
-                .lines()
-                .filter(|line| line.starts_with('|'))
-                .all(|line| [4, 5].contains(&line.matches('|').count()))
-        );
     }
 }

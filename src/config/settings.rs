@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use super::brokers::{Brokers, brokers};
-use super::defaults::{CLOUDEVENTS_HEADERS, DEBEZIUM_HEADERS, PLAIN_HEADERS, header_names};
-use super::*;
+use super::defaults::set_header_names;
+use super::{AfterPublish, LogFormat, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset};
+use super::{Secret, kafka, values};
 
 mod setting;
 
@@ -23,10 +24,40 @@ pub(super) const FEEDBACK_INTERVAL_WARN: Duration = Duration::from_secs(20);
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 1 << 30;
 
-fn checked(check: fn(&str) -> Result<(), String>, text: &str, field: &mut String) -> Result<String, String> {
-    check(text)?;
-    text.clone_into(field);
-    Ok(text.to_owned())
+/// A text that passes `$check` of [`values`] goes into this field of the configuration.
+macro_rules! text {
+    ($check:ident, $($field:ident).+) => {
+        Kind::Text(|c, text| {
+            values::$check(text)?;
+            c.$($field).+ = text.to_owned().into();
+            Ok(text.to_owned())
+        })
+    };
+}
+
+/// Each name selects a variant for this field of the configuration.
+macro_rules! choice {
+    ($c:ident => $field:expr, $type:ident { $($name:literal => $variant:ident),+ }) => {
+        Kind::Choice(&[$(($name, |$c| $field = $type::$variant.into())),+])
+    };
+}
+
+/// `columns.<field>`.
+macro_rules! column {
+    ($field:ident, $help:literal) => {
+        Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
+            .unset("the preset decides", concat!("[\"", stringify!($field), "\"]"))
+            .empty("the preset decides")
+    };
+}
+
+/// `headers.<field>`.
+macro_rules! header {
+    ($field:ident, $help:literal) => {
+        Setting::new(concat!("headers.", stringify!($field)), text!(header_name, headers.$field), $help)
+            .unset("headers.profile decides", "")
+            .empty("the header is not written")
+    };
 }
 
 /// Sizes are bounded far below what a usize holds on every machine that librdkafka supports, so this never saturates
@@ -39,7 +70,7 @@ fn to_usize(value: u64) -> usize {
 pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "name",
-        Kind::Text(|c, text| checked(values::printable, text, &mut c.name)),
+        text!(printable, name),
         "The relay's name, the same for all replicas of one relay",
     )
     .flag("name")
@@ -47,56 +78,38 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "shard",
         Kind::Integer { min: 0, max: 63, set: |c, value| c.shard = u32::try_from(value).ok() },
-        "Of an outbox that is divided, the one shard that this relay serves, counted from 0",
+        "The shard that this relay serves, counted from 0",
     )
     .flag("shard")
     .unset("all of them", "0"),
     Setting::new(
         "preset",
-        Kind::Choice(&[
-            ("walpost", |c| c.preset = Some(Preset::Walpost)),
-            ("laravel", |c| c.preset = Some(Preset::Laravel)),
-            ("laravel-topic", |c| c.preset = Some(Preset::LaravelTopic)),
-            ("debezium", |c| c.preset = Some(Preset::Debezium)),
-        ]),
+        choice!(c => c.preset, Preset { "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium }),
         "Which known table layout the outbox has",
     )
     .unset("found from the table's columns", "\"laravel\""),
     Setting::new(
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
-        "Whether topics are read back after a crash, so that what they hold already is not published again: true or false",
+        "Whether topics are read back after a crash, to avoid duplicates: true or false",
     )
     .default("true"),
     Setting::new(
         "on_poison",
-        Kind::Choice(&[
-            ("park", |c| c.on_poison = OnPoison::Park),
-            ("stop", |c| c.on_poison = OnPoison::Stop),
-            ("dead_letter", |c| c.on_poison = OnPoison::DeadLetter),
-            ("skip", |c| c.on_poison = OnPoison::Skip),
-        ]),
-        "A message that can never be sent as it is: park (set aside, what comes later for its key waits), stop (stay up, \
+        choice!(c => c.on_poison, OnPoison { "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip }),
+        "A message that can never be sent as it is: park (later messages of its key wait), stop (stay up, \
          not ready, the position frozen), dead_letter (to dead_letter.topic) or skip (counted and logged)",
     )
     .default("park"),
     Setting::new(
         "on_route_error",
-        Kind::Choice(&[
-            ("wait", |c| c.on_route_error = OnRouteError::Wait),
-            ("stop", |c| c.on_route_error = OnRouteError::Stop),
-            ("park", |c| c.on_route_error = OnRouteError::Park),
-        ]),
-        "A topic that is missing or refuses: wait (try again, loudly), stop or park (its messages are set aside)",
+        choice!(c => c.on_route_error, OnRouteError { "wait" => Wait, "stop" => Stop, "park" => Park }),
+        "A topic that is missing or refuses: wait (log and retry), stop or park",
     )
     .default("wait"),
     Setting::new(
         "on_null_payload",
-        Kind::Choice(&[
-            ("error", |c| c.on_null_payload = OnNullPayload::Error),
-            ("tombstone", |c| c.on_null_payload = OnNullPayload::Tombstone),
-            ("skip", |c| c.on_null_payload = OnNullPayload::Skip),
-        ]),
+        choice!(c => c.on_null_payload, OnNullPayload { "error" => Error, "tombstone" => Tombstone, "skip" => Skip }),
         "A row whose payload is NULL: error (it is poison), tombstone (a record without a value) or skip (counted)",
     )
     .default("error"),
@@ -111,12 +124,8 @@ pub static SETTINGS: &[Setting] = &[
     .default("error"),
     Setting::new(
         "after_publish",
-        Kind::Choice(&[
-            ("keep", |c| c.after_publish = AfterPublish::Keep),
-            ("mark", |c| c.after_publish = AfterPublish::Mark),
-            ("delete", |c| c.after_publish = AfterPublish::Delete),
-        ]),
-        "What becomes of a row that is in Kafka: keep (nothing), mark (published_at is set, as a polling relay does) or delete",
+        choice!(c => c.after_publish, AfterPublish { "keep" => Keep, "mark" => Mark, "delete" => Delete }),
+        "What happens to a published row: keep (nothing), mark (published_at is set, as a polling relay does) or delete",
     )
     .default("keep"),
     Setting::new(
@@ -147,7 +156,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("outbox_messages"),
     Setting::new(
         "postgres.slot",
-        Kind::Text(|c, text| checked(values::slot_name, text, &mut c.postgres.slot)),
+        text!(slot_name, postgres.slot),
         "The logical replication slot: 1 to 63 of a-z, 0-9 and _",
     )
     .flag("slot")
@@ -155,7 +164,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("walpost"),
     Setting::new(
         "postgres.publication",
-        Kind::Text(|c, text| checked(values::sql_name, text, &mut c.postgres.publication)),
+        text!(sql_name, postgres.publication),
         "The publication, its bare name without quotes",
     )
     .flag("publication")
@@ -192,7 +201,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("broker"),
     Setting::new(
         "route.topic",
-        Kind::Text(|c, text| checked(values::printable, text, &mut c.route.topic)),
+        text!(printable, route.topic),
         "The topic of a row, a template over its columns; a topic column wins",
     )
     .flag("topic")
@@ -200,122 +209,50 @@ pub static SETTINGS: &[Setting] = &[
     .default("outbox.event.{aggregate_type}"),
     Setting::new(
         "route.partitioner",
-        Kind::Choice(&[
-            ("murmur2", |c| c.route.partitioner = Partitioner::Murmur2),
-            ("crc32", |c| c.route.partitioner = Partitioner::Crc32),
-            ("fnv1a", |c| c.route.partitioner = Partitioner::Fnv1a),
-        ]),
+        choice!(c => c.route.partitioner, Partitioner { "murmur2" => Murmur2, "crc32" => Crc32, "fnv1a" => Fnv1a }),
         "Which hash of the key chooses the partition: murmur2 (Java), crc32 (librdkafka) or fnv1a (Sarama)",
     )
     .default("murmur2"),
     Setting::new(
         "route.row_filter",
-        Kind::Text(|c, text| checked(values::printable, text, &mut c.route.row_filter)),
+        text!(printable, route.row_filter),
         "Condition in SQL under which a row is for Kafka; setup puts it into the publication (Postgres 15 or newer)",
     )
     .unset("every row", "\"destination = 'kafka'\""),
-    column("columns.id", |c, names| c.columns.id = names, "Column of the row's number", "[\"id\"]"),
-    column(
-        "columns.message_id",
-        |c, names| c.columns.message_id = names,
-        "Column of the message's id, by which consumers drop repeats",
-        "[\"message_id\"]",
-    ),
-    column(
-        "columns.aggregate_type",
-        |c, names| c.columns.aggregate_type = names,
-        "Column that names the topic",
-        "[\"aggregate_type\"]",
-    ),
-    column(
-        "columns.aggregate_id",
-        |c, names| c.columns.aggregate_id = names,
-        "Column of the record's key",
-        "[\"aggregate_id\"]",
-    ),
-    column(
-        "columns.event_type",
-        |c, names| c.columns.event_type = names,
-        "Column of the event's type",
-        "[\"event_type\", \"kind\"]",
-    ),
-    column(
-        "columns.topic",
-        |c, names| c.columns.topic = names,
-        "Column of a topic that overrides the template",
-        "[\"topic\"]",
-    ),
-    column("columns.payload", |c, names| c.columns.payload = names, "Column of the record's value", "[\"payload\"]"),
-    column(
-        "columns.headers",
-        |c, names| c.columns.headers = names,
-        "Column of the record's headers, a JSON object",
-        "[\"headers\"]",
-    ),
-    column(
-        "columns.created_at",
-        |c, names| c.columns.created_at = names,
-        "Column of the row's creation time",
-        "[\"created_at\"]",
-    ),
-    column(
-        "columns.available_at",
-        |c, names| c.columns.available_at = names,
-        "Column of the earliest time of delivery; rows that lie ahead are counted, not held back",
-        "[\"available_at\"]",
-    ),
-    Setting::new(
-        "columns.schema_id",
-        Kind::List(|c, names| c.columns.schema_id = names),
-        "Column of a schema's number in a schema registry: the value gets the registry's frame, a zero byte and that number",
-    )
+    column!(id, "Column of the row's number"),
+    column!(message_id, "Column of the message's id, by which consumers drop repeats"),
+    column!(aggregate_type, "Column that names the topic"),
+    column!(aggregate_id, "Column of the record's key"),
+    column!(event_type, "Column of the event's type"),
+    column!(topic, "Column of a topic that overrides the template"),
+    column!(payload, "Column of the record's value"),
+    column!(headers, "Column of the record's headers, a JSON object"),
+    column!(created_at, "Column of the row's creation time"),
+    column!(available_at, "Column of the earliest time of delivery; future rows are counted, not delayed"),
+    column!(schema_id, "Column of a schema's number in a schema registry: the value gets the registry's frame, a zero byte and that number")
     .unset("values go as they are", "[\"schema_id\"]")
     .empty("values go as they are"),
-    column(
-        "columns.partition",
-        |c, names| c.columns.partition = names,
-        "Column of the record's partition; NULL: the key decides",
-        "[\"partition\"]",
-    ),
-    Setting::new(
-        "columns.published_at",
-        Kind::List(|c, names| c.columns.published_at = names),
-        "How a row says that it is published, for after_publish, backfill, hand-back and tail --compare: a column or a condition",
-    )
+    column!(partition, "Column of the record's partition; NULL: the key decides"),
+    column!(published_at, "How a row says that it is published, for after_publish, backfill, hand-back and tail --compare: a column or a condition")
     .unset("published_at", "\"status = 'SENT'\"")
     .empty("published_at"),
     Setting::new(
         "headers.profile",
         Kind::Choice(&[
-            ("debezium", |c| header_names(c, &DEBEZIUM_HEADERS)),
-            ("plain", |c| header_names(c, &PLAIN_HEADERS)),
-            ("cloudevents", |c| header_names(c, &CLOUDEVENTS_HEADERS)),
+            ("debezium", |c| set_header_names(c, ["id", "eventType", "token", "", "origin"], false)),
+            ("plain", |c| set_header_names(c, ["message_id", "event_type", "token", "", "origin"], false)),
+            // The binary mode of the CloudEvents binding for Kafka, version 1.0.2.
+            ("cloudevents", |c| set_header_names(c, ["ce_id", "ce_type", "ce_token", "ce_time", "ce_origin"], true)),
         ]),
         "Default names of the headers: debezium (id, eventType), plain (message_id, event_type) or cloudevents (binary mode, ce_id, \
          ce_type)",
     )
     .default("debezium"),
-    header("headers.id", |c, text| checked(values::header_name, text, &mut c.headers.id), "Header of the message's id"),
-    header(
-        "headers.event_type",
-        |c, text| checked(values::header_name, text, &mut c.headers.event_type),
-        "Header of the event's type",
-    ),
-    header(
-        "headers.token",
-        |c, text| checked(values::header_name, text, &mut c.headers.token),
-        "Header of the record's place in the stream",
-    ),
-    header(
-        "headers.created_at",
-        |c, text| checked(values::header_name, text, &mut c.headers.created_at),
-        "Header of the row's creation time",
-    ),
-    header(
-        "headers.origin",
-        |c, text| checked(values::header_name, text, &mut c.headers.origin),
-        "Header of records that are not published as they were committed: where they come from",
-    ),
+    header!(id, "Header of the message's id"),
+    header!(event_type, "Header of the event's type"),
+    header!(token, "Header of the record's position in the stream"),
+    header!(created_at, "Header of the row's creation time"),
+    header!(origin, "Header that marks recovered, replayed and retried records"),
     Setting::new(
         "headers.columns",
         Kind::Map(|c, map| c.headers.columns = map),
@@ -328,7 +265,7 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Map(|c, map| c.headers.fixed = map),
         "Headers that are the same on every record: name = value",
     )
-    .unset("none, or what headers.profile wants", "{ ce_source = \"/shop/orders\" }")
+    .unset("none, or what headers.profile requires", "{ ce_source = \"/shop/orders\" }")
     .empty("none"),
     Setting::new(
         "window.messages",
@@ -356,7 +293,7 @@ pub static SETTINGS: &[Setting] = &[
     .default("1GiB"),
     Setting::new(
         "dead_letter.topic",
-        Kind::Text(|c, text| checked(values::printable, text, &mut c.dead_letter.topic)),
+        text!(printable, dead_letter.topic),
         "The topic that dead letters go to",
     )
     .default("walpost.dead_letter"),
@@ -392,11 +329,7 @@ pub static SETTINGS: &[Setting] = &[
     .unset("`run` deletes none", "\"7d\""),
     Setting::new(
         "messages.prefix",
-        Kind::Text(|c, text| {
-            values::printable(text)?;
-            c.messages.prefix = Some(text.to_owned());
-            Ok(text.to_owned())
-        }),
+        text!(printable, messages.prefix),
         "Logical messages with this prefix are published, too: pg_logical_emit_message(true, prefix, json), without a table",
     )
     .unset("none are", "\"outbox\""),
@@ -414,16 +347,16 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "http.hosts",
         Kind::List(|c, names| c.http.hosts = names),
-        "Names by which the admin server may be called; IP addresses may be anyway, and on loopback localhost",
+        "Host names that the admin server accepts, besides IP addresses and, on loopback, localhost",
     )
-    .unset("any name, but on loopback localhost alone", "[\"walpost.example\"]")
-    .empty("any name, but on loopback localhost alone"),
+    .unset("any name; on loopback only localhost", "[\"walpost.example\"]")
+    .empty("any name; on loopback only localhost"),
     Setting::new(
         "http.token",
         Kind::Secret(|c, secret| c.http.token = Some(secret)),
-        "Who asks the admin server has to know it, except for /livez and /readyz: a bearer token, or the password in a browser",
+        "Bearer token, or password in a browser, that the admin server requires except for /livez and /readyz",
     )
-    .unset("whoever reaches the admin server may look", "\"...\""),
+    .unset("no authentication", "\"...\""),
     Setting::new(
         "http.tls_certificate",
         Kind::Path(|c, path| c.http.tls_certificate = Some(path)),
@@ -438,11 +371,7 @@ pub static SETTINGS: &[Setting] = &[
     .unset("it is in the file of the certificate", "\"/etc/walpost/tls.key\""),
     Setting::new(
         "traces.endpoint",
-        Kind::Text(|c, text| {
-            values::web_address(text)?;
-            c.traces.endpoint = Some(text.to_owned());
-            Ok(text.to_owned())
-        }),
+        text!(web_address, traces.endpoint),
         "OpenTelemetry collector (OTLP over HTTP) that gets a span, from commit to acknowledgement, for each row with a sampled traceparent \
          among its headers; OTEL_EXPORTER_OTLP_HEADERS and OTEL_SERVICE_NAME count, too",
     )
@@ -460,32 +389,12 @@ pub static SETTINGS: &[Setting] = &[
     .default("info"),
     Setting::new(
         "log.format",
-        Kind::Choice(&[
-            ("pretty", |c| c.log.format = Some(LogFormat::Pretty)),
-            ("json", |c| c.log.format = Some(LogFormat::Json)),
-        ]),
+        choice!(c => c.log.format, LogFormat { "pretty" => Pretty, "json" => Json }),
         "Form of the log lines: pretty or json",
     )
     .flag("log-format")
     .unset("pretty on a terminal, else json", "\"json\""),
 ];
-
-const fn column(
-    key: &'static str,
-    set: fn(&mut Config, Vec<String>),
-    help: &'static str,
-    example: &'static str,
-) -> Setting {
-    Setting::new(key, Kind::List(set), help).unset("the preset decides", example).empty("the preset decides")
-}
-
-const fn header(
-    key: &'static str,
-    set: fn(&mut Config, &str) -> Result<String, String>,
-    help: &'static str,
-) -> Setting {
-    Setting::new(key, Kind::Text(set), help).unset("headers.profile decides", "").empty("the header is not written")
-}
 
 pub fn find(key: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.key == key)

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::Loaded;
 use super::kafka::PROPERTIES;
-use super::load::Effective;
+use super::load::EffectiveSetting;
 
 /// TOML, the source of each value behind it as a comment.
 pub fn toml(loaded: &Loaded) -> String {
@@ -40,7 +40,7 @@ pub fn toml(loaded: &Loaded) -> String {
 
 /// One member for each setting: `{"window.bytes": {"value": "32MiB", "source": "default"}}`.
 pub fn json(loaded: &Loaded) -> serde_json::Value {
-    let member = |effective: &Effective| {
+    let member = |effective: &EffectiveSetting| {
         let value = serde_json::to_value(&effective.value).unwrap_or(serde_json::Value::Null);
         let source = effective.source.to_string();
         (effective.key.clone(), serde_json::json!({ "value": value, "source": source }))

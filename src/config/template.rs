@@ -4,17 +4,18 @@
 use std::fmt::Write as _;
 
 use super::amounts::{duration_text, size_text};
-use super::kafka;
+use super::defaults::default_text;
 use super::kafka::PROPERTIES;
 use super::problem::alternatives;
 use super::settings::{Kind, SETTINGS, Setting};
+use super::{Config, kafka};
 
 const HEAD: &str = "\
 walpost's settings. Every line is optional: a value here replaces the default, a WALPOST_ variable replaces a value \
 here, and a flag replaces both. A line that begins with `#` and a name is a setting at its default (or an example, where \
 there is none): take the `#` away to set it. Every secret can be given as a file instead, by the same name with `_file` \
 behind; such a path counts from the directory of this file. Name this file with --config or WALPOST_CONFIG, and test it \
-with `walpost config check`.";
+with `walpost config check`. A setting under [columns] may list several names: the first that exists is used.";
 
 const PROPERTIES_HELP: &str = "\
 Any property of librdkafka that contradicts no promise of walpost, by its own name; in the environment \
@@ -22,7 +23,7 @@ WALPOST_KAFKA_LINGER_MS and so on, on the command line --kafka linger.ms=5 (-X).
 
 const TABLES_HELP: &str = "\
 A further outbox of the same database, whose rows come through the same slot: a section for each, by its name with its schema, and below \
-it what is different there. Of a table's own can be preset, route.topic, columns.*, headers.columns, headers.fixed, on_null_payload, \
+it what differs. A table can have its own preset, route.topic, route.row_filter, columns.*, headers.columns, headers.fixed, on_null_payload, \
 on_null_key, after_publish and prune.older_than; all else is as above.";
 
 /// The whole file.
@@ -40,7 +41,8 @@ pub fn template() -> String {
             let _ = write!(text, "\n[{section}]\n");
         }
         text.push('\n');
-        describe(&mut text, setting);
+        comment(&mut text, &facts(setting));
+        comment(&mut text, &names(setting));
         let _ = writeln!(text, "#{leaf} = {}", value(setting));
         if setting.is_secret() {
             let _ = writeln!(text, "#{leaf}_file = \"/run/secrets/{leaf}\"");
@@ -54,14 +56,9 @@ pub fn template() -> String {
 
 fn properties(text: &mut String) {
     let _ = write!(text, "\n[{PROPERTIES}]\n\n");
-    let secrets = format!("{PROPERTIES_HELP} Secrets, which are never shown: {}.", kafka::secrets_text());
+    let secrets = format!("{PROPERTIES_HELP} Secrets, which are never shown: {}.", kafka::SECRETS.join(", "));
     comment(text, &secrets);
     text.push_str("#\"compression.type\" = \"lz4\"\n#\"sasl.password_file\" = \"/run/secrets/kafka\"\n");
-}
-
-fn describe(text: &mut String, setting: &Setting) {
-    comment(text, &facts(setting));
-    comment(text, &names(setting));
 }
 
 /// What the setting does, its bounds, and what happens without a value.
@@ -76,18 +73,8 @@ pub(super) fn facts(setting: &Setting) -> String {
         Kind::Choice(choices) if !choices.iter().any(|(name, _)| setting.help.contains(name)) => {
             facts.push_str(&format!(" One of {}.", alternatives(choices.iter().map(|(name, _)| *name))));
         }
-        Kind::List(_) if setting.key.starts_with("columns.") => {
-            facts.push_str(" Several names: the first that exists.");
-        }
         Kind::Path(_) => facts.push_str(" A path counts from the directory of this file."),
-        Kind::Text(_)
-        | Kind::Sql(_)
-        | Kind::Joined(_)
-        | Kind::Choice(_)
-        | Kind::Switch(_)
-        | Kind::List(_)
-        | Kind::Map(_)
-        | Kind::Secret(_) => {}
+        _ => {}
     }
     if !setting.unset.is_empty() {
         facts.push_str(&format!(" Not set: {}.", setting.unset));
@@ -110,24 +97,11 @@ pub(super) fn names(setting: &Setting) -> String {
 }
 
 fn value(setting: &Setting) -> String {
-    let Some(text) = default_text(setting) else { return setting.example.to_owned() };
+    let defaults = Config::default();
+    let Some(text) = default_text(setting, &defaults) else { return setting.example.to_owned() };
     match setting.kind {
         Kind::Integer { .. } | Kind::Switch(_) => text.to_owned(),
         _ => format!("\"{text}\""),
-    }
-}
-
-/// What counts where nobody sets it; None where being unset has a meaning of its own.
-pub(super) fn default_text(setting: &Setting) -> Option<&'static str> {
-    match (setting.default, setting.key) {
-        (Some(text), _) => Some(text),
-        // The profile decides these; the default profile's names are the ones to show.
-        (None, "headers.id") => Some("id"),
-        (None, "headers.event_type") => Some("eventType"),
-        (None, "headers.token") => Some("token"),
-        (None, "headers.created_at") => Some(""),
-        (None, "headers.origin") => Some("origin"),
-        (None, _) => None,
     }
 }
 

@@ -217,7 +217,7 @@ fn the_defaults_are_those_that_are_documented() {
     assert_eq!((config.log.level.as_str(), config.log.format), ("info", None));
     // What the table calls a default is what its own kind accepts.
     for setting in SETTINGS.iter().filter(|setting| setting.default.is_some()) {
-        let text = accept::Raw::Text(setting.default.unwrap().to_owned());
+        let text = accept::RawValue::Text(setting.default.unwrap().to_owned());
         assert!(setting.accept(&mut Config::default(), &text).is_ok(), "{}", setting.key);
     }
 }

@@ -124,7 +124,7 @@ pub fn web_address(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest {
         Some(rest) if !rest.starts_with(['/', ':']) && !rest.is_empty() => printable(text),
-        _ => Err(format!("{} is no address of a web server: write http://host:port", redact::value(text))),
+        _ => Err(format!("{} is not the address of a web server: write http://host:port", redact::value(text))),
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::config::{Secret, SecretSource};
 pub use crate::postgres::address_error::AddressError;
 use crate::postgres::dsn::pairs;
-use crate::postgres::settings::Settings;
+use crate::postgres::settings::ConnectionSettings;
 use crate::postgres::tls::TlsSettings;
 
 /// One of the address' servers.
@@ -83,35 +83,35 @@ impl Default for Keepalive {
 
 /// Where a password is written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PasswordFrom {
+pub enum PasswordSource {
     /// The text that was read, wherever that came from.
     Address,
     Variable(&'static str),
     /// A setting of walpost.
     Setting(&'static str),
-    /// Read anew at each connect.
+    /// Read again at each connect.
     File(PathBuf),
 }
 
-impl PasswordFrom {
+impl PasswordSource {
     /// That of a secret, which `setting` gives.
-    pub(super) fn of(secret: Option<&SecretSource>, setting: &'static str) -> PasswordFrom {
+    pub(super) fn of(secret: Option<&SecretSource>, setting: &'static str) -> PasswordSource {
         match secret {
-            Some(SecretSource::File(path)) => PasswordFrom::File(path.clone()),
-            Some(SecretSource::Value(_)) | None => PasswordFrom::Setting(setting),
+            Some(SecretSource::File(path)) => PasswordSource::File(path.clone()),
+            Some(SecretSource::Value(_)) | None => PasswordSource::Setting(setting),
         }
     }
 
     /// How the password is corrected, as the end of a sentence.
     pub(super) fn correction(&self) -> String {
         match self {
-            PasswordFrom::Address => "correct it in the address, then start walpost again".to_owned(),
-            PasswordFrom::Variable(name) => format!("correct it in {name}, then start walpost again"),
-            PasswordFrom::Setting(key) => format!(
+            PasswordSource::Address => "correct it in the address, then start walpost again".to_owned(),
+            PasswordSource::Variable(name) => format!("correct it in {name}, then start walpost again"),
+            PasswordSource::Setting(key) => format!(
                 "correct it in {key} (`walpost config show` says where that is written), then start walpost again"
             ),
-            PasswordFrom::File(path) => {
-                format!("correct it in {}, which a relay reads again by itself", path.display())
+            PasswordSource::File(path) => {
+                format!("correct it in {}, which a relay reads again automatically", path.display())
             }
         }
     }
@@ -124,8 +124,8 @@ pub struct Address {
     pub user: String,
     pub database: String,
     pub password: Option<Secret>,
-    /// For whoever has to correct the password.
-    pub password_from: PasswordFrom,
+    /// For anyone who has to correct the password.
+    pub password_from: PasswordSource,
     /// `passfile`; None: `~/.pgpass`.
     pub passfile: Option<PathBuf>,
     /// `options`: the user's own server settings; ours are put after them and win.
@@ -146,14 +146,14 @@ pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 impl Address {
     /// Reads `text`; what it leaves out comes from `environment`, then from libpq's defaults.
     pub fn parse(text: &str, environment: Environment) -> Result<Address, AddressError> {
-        let mut settings = Settings::default();
+        let mut settings = ConnectionSettings::default();
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
             settings.set(&name, value)?;
         }
         settings.prefer_sslmode();
         let password_from = match settings.get("password") {
-            Some(_) => PasswordFrom::Address,
-            None => PasswordFrom::Variable("PGPASSWORD"),
+            Some(_) => PasswordSource::Address,
+            None => PasswordSource::Variable("PGPASSWORD"),
         };
         settings.fill(environment)?;
         let address = settings.address(environment)?;

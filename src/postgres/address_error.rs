@@ -49,7 +49,7 @@ pub enum AddressError {
     Count { key: &'static str, found: usize, hosts: usize },
     #[error("no user is named, and the operating system does not tell ours")]
     User,
-    #[error("{what} cannot be had")]
+    #[error("{what} cannot be read")]
     File { what: &'static str, source: SecretFileError },
 }
 
@@ -79,7 +79,7 @@ impl AddressError {
                 "write postgres://user@host:5432/database, or host=... user=... dbname=...".into()
             }
             AddressError::Base64 => "decode it: base64 --decode".into(),
-            AddressError::Character(_) => "write it anew by hand: such a character comes from a text or a chat".into(),
+            AddressError::Character(_) => "type it again: such a character comes from a text or a chat".into(),
             AddressError::Placeholder => {
                 "write the value itself, or see why the program that starts walpost left the variable as it is".into()
             }

@@ -256,7 +256,7 @@ fn what_is_not_clear_is_refused_with_its_cause() {
         ("postgres://u%00@h", "zero byte"),
         ("postgres://u:p@[::1/d", "a `[` without a `]`, where user:password@host:port belongs"),
         ("postgres://u:p@::1:5432/d", "write [address]:port"),
-        ("postgres://u:p@h:x/d", "a port that is no number"),
+        ("postgres://u:p@h:x/d", "a port that is not a number"),
         ("postgres://u:p@h/d # note", "the name of the database in the Postgres URL has a space as character 2 of 8"),
         ("postgres://u:p@h/d;foo=bar", "has `;` as character 2 of 9"),
         ("postgres://u%3Ap@h/d", "not as %3A"),

@@ -1,11 +1,11 @@
 //! Why no connection to Postgres was made, over all the servers and addresses that were tried.
 
-use crate::postgres::address::{AddressError, PasswordFrom};
+use crate::postgres::address::{AddressError, PasswordSource};
 use crate::postgres::error::{ErrorKind, Failure};
 
 /// One try to connect: to what, and how it ended.
 #[derive(Debug)]
-pub struct Attempt {
+pub struct ConnectAttempt {
     /// Host, port and IP address, or the path of the socket.
     pub target: String,
     pub failure: Failure,
@@ -21,14 +21,14 @@ pub enum ConnectError {
         user: String,
         database: String,
         /// Where the password is written that was sent.
-        password_from: PasswordFrom,
-        attempts: Vec<Attempt>,
+        password_from: PasswordSource,
+        attempts: Vec<ConnectAttempt>,
     },
     #[error("{operation} failed at {server}: {failure}")]
     Command { operation: String, server: String, user: String, database: String, failure: Failure },
 }
 
-fn list(attempts: &[Attempt]) -> String {
+fn list(attempts: &[ConnectAttempt]) -> String {
     let texts: Vec<String> =
         attempts.iter().map(|attempt| format!("{}: {}", attempt.target, attempt.failure)).collect();
     texts.join("; ")
@@ -91,11 +91,11 @@ mod tests {
         let error = |failures: Vec<Failure>| ConnectError::Connect {
             user: "relay".into(),
             database: "shop".into(),
-            password_from: PasswordFrom::Variable("PGPASSWORD"),
+            password_from: PasswordSource::Variable("PGPASSWORD"),
             attempts: failures
                 .into_iter()
                 .enumerate()
-                .map(|(n, failure)| Attempt { target: format!("h{n}:5432 (IPv4 10.0.0.{n})"), failure })
+                .map(|(n, failure)| ConnectAttempt { target: format!("h{n}:5432 (IPv4 10.0.0.{n})"), failure })
                 .collect(),
         };
         let mixed = error(vec![refused(), server("57P03"), refused()]);

@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 
 use crate::config::Secret;
-use crate::postgres::address::{Address, Host, Keepalive, PasswordFrom, Server, SessionAttrs};
-use crate::postgres::connect_error::{Attempt, ConnectError};
+use crate::postgres::address::{Address, Host, Keepalive, PasswordSource, Server, SessionAttrs};
+use crate::postgres::connect_error::{ConnectAttempt, ConnectError};
 use crate::postgres::error::{ErrorKind, Failure};
 use crate::postgres::passfile;
 use crate::postgres::replication::protocol::ProtocolError;
-use crate::postgres::socket::{RawSocket, Socket};
+use crate::postgres::socket::Socket;
 use crate::postgres::tls::{SslMode, Tls, TlsError};
 
 /// Where libpq as Debian and as upstream builds it looks for a socket.
@@ -26,11 +26,15 @@ const SOCKET_FOLDERS: &[&str] = &["/var/run/postgresql", "/tmp"];
 /// What a kind of session does on a fresh socket: startup and authentication.
 pub(crate) trait Login: Sync {
     type Session: Send;
-    fn begin(&self, socket: Socket, entry: &Entry) -> impl Future<Output = Result<Self::Session, Failure>> + Send;
+    fn begin(
+        &self,
+        socket: Socket,
+        entry: &LoginContext,
+    ) -> impl Future<Output = Result<Self::Session, Failure>> + Send;
 }
 
 /// With what to enter at the server that was reached.
-pub(crate) struct Entry<'a> {
+pub(crate) struct LoginContext<'a> {
     pub address: &'a Address,
     pub password: Option<Secret>,
     pub session_attrs: SessionAttrs,
@@ -38,7 +42,7 @@ pub(crate) struct Entry<'a> {
     pub target: String,
 }
 
-impl Entry<'_> {
+impl LoginContext<'_> {
     /// Is this the kind of server that target_session_attrs asks for? Since PostgreSQL 14 it says so by itself, in two
     /// parameters; where it does not, it is taken.
     pub(crate) fn check_attrs(&self, parameter: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
@@ -73,7 +77,7 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
         Some(Ok(tls)) => Some(tls),
         Some(Err(error)) => {
             let target = address.servers.first().map(Server::to_string).unwrap_or_default();
-            attempts.push(Attempt { target, failure: error.into() });
+            attempts.push(ConnectAttempt { target, failure: error.into() });
             return Err(refused(attempts));
         }
     };
@@ -87,12 +91,12 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
             let endpoints = match within(address, endpoints(server)).await {
                 Ok(endpoints) => endpoints,
                 Err(failure) => {
-                    attempts.push(Attempt { target: server.to_string(), failure });
+                    attempts.push(ConnectAttempt { target: server.to_string(), failure });
                     continue;
                 }
             };
             for endpoint in shuffled(&endpoints, address.shuffle) {
-                let entry = Entry {
+                let entry = LoginContext {
                     address,
                     password: password(address, server),
                     session_attrs: *session_attrs,
@@ -109,7 +113,7 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
                         Err(failure) => failure,
                     };
                     let (ends, other_way) = (ends_the_search(&failure), helped_by_other_way(step, &failure));
-                    attempts.push(Attempt { target: entry.target.clone(), failure });
+                    attempts.push(ConnectAttempt { target: entry.target.clone(), failure });
                     if other_way {
                         continue;
                     }
@@ -204,10 +208,10 @@ fn passfile(address: &Address) -> Option<PathBuf> {
 }
 
 /// Where the password is written that was sent.
-fn password_from(address: &Address) -> PasswordFrom {
+fn password_from(address: &Address) -> PasswordSource {
     match (&address.password, passfile(address)) {
         (Some(_), _) | (None, None) => address.password_from.clone(),
-        (None, Some(path)) => PasswordFrom::File(path),
+        (None, Some(path)) => PasswordSource::File(path),
     }
 }
 
@@ -229,54 +233,54 @@ fn password(address: &Address, server: &Server) -> Option<Secret> {
 
 /// One way of using TLS. A mode is a list of ways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum TlsAttempt {
     Plain,
     Tls,
     /// TLS if the server offers it, else plain on the same socket.
     Offered,
 }
 
-fn steps(mode: SslMode, endpoint: &Endpoint) -> &'static [Step] {
+fn steps(mode: SslMode, endpoint: &Endpoint) -> &'static [TlsAttempt] {
     match (mode, endpoint) {
         // Postgres offers no TLS on a Unix socket, and libpq does not ask.
-        (_, Endpoint::Unix(_)) | (SslMode::Disable, _) => &[Step::Plain],
-        (SslMode::Allow, _) => &[Step::Plain, Step::Tls],
-        (SslMode::Prefer, _) => &[Step::Offered, Step::Plain],
-        (SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull, _) => &[Step::Tls],
+        (_, Endpoint::Unix(_)) | (SslMode::Disable, _) => &[TlsAttempt::Plain],
+        (SslMode::Allow, _) => &[TlsAttempt::Plain, TlsAttempt::Tls],
+        (SslMode::Prefer, _) => &[TlsAttempt::Offered, TlsAttempt::Plain],
+        (SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull, _) => &[TlsAttempt::Tls],
     }
 }
 
 /// Would the mode's next way have a chance? Not after a wrong password: it would be sent a second time.
-fn helped_by_other_way(step: Step, failure: &Failure) -> bool {
+fn helped_by_other_way(step: TlsAttempt, failure: &Failure) -> bool {
     let refused = failure
         .sqlstate()
         .is_some_and(|sqlstate| (sqlstate.starts_with("28") && sqlstate != "28P01") || sqlstate.starts_with("08"));
     match step {
-        Step::Plain => refused,
-        Step::Offered => refused || matches!(failure, Failure::Tls(_)),
-        Step::Tls => false,
+        TlsAttempt::Plain => refused,
+        TlsAttempt::Offered => refused || matches!(failure, Failure::Tls(_)),
+        TlsAttempt::Tls => false,
     }
 }
 
 async fn open(
     server: &Server,
     endpoint: &Endpoint,
-    step: Step,
+    step: TlsAttempt,
     tls: Option<&Tls>,
     address: &Address,
 ) -> Result<Socket, Failure> {
     let mut raw = match endpoint {
-        Endpoint::Unix(path) => RawSocket::Unix(UnixStream::connect(path).await.map_err(Failure::Connect)?),
+        Endpoint::Unix(path) => Socket::unix(UnixStream::connect(path).await.map_err(Failure::Connect)?),
         Endpoint::Tcp(socket) => {
             let stream = TcpStream::connect(socket).await.map_err(Failure::Connect)?;
             tune(&stream, &address.keepalive).map_err(Failure::Connect)?;
-            RawSocket::Tcp(stream)
+            Socket::tcp(stream)
         }
     };
-    let Some(tls) = tls.filter(|_| step != Step::Plain) else { return Ok(Socket::Plain(raw)) };
+    let Some(tls) = tls.filter(|_| step != TlsAttempt::Plain) else { return Ok(raw) };
     if !address.tls.direct && !offers_tls(&mut raw).await? {
         return match step {
-            Step::Offered => Ok(Socket::Plain(raw)),
+            TlsAttempt::Offered => Ok(raw),
             _ => Err(TlsError::Refused(address.tls.mode).into()),
         };
     }
@@ -285,14 +289,12 @@ async fn open(
         Host::Default if server.hostaddr.is_none() => Some("localhost"),
         _ => None,
     };
-    // OpenSSL reads a record's header and its body apart; the buffer halves the system calls.
-    let stream = tls.handshake(host, BufReader::with_capacity(64 * 1024, raw)).await?;
-    Ok(Socket::Tls(Box::new(stream)))
+    Ok(raw.encrypt(tls, host).await?)
 }
 
 /// Asks whether the server speaks TLS. Exactly one byte is read: what a man in the middle puts behind it goes into the
 /// handshake and breaks it.
-async fn offers_tls(raw: &mut RawSocket) -> Result<bool, Failure> {
+async fn offers_tls(raw: &mut Socket) -> Result<bool, Failure> {
     const DURING: &str = "asking for TLS";
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
@@ -333,14 +335,14 @@ mod tests {
 
     #[test]
     fn a_wrong_password_is_sent_only_once() {
-        for step in [Step::Plain, Step::Offered, Step::Tls] {
+        for step in [TlsAttempt::Plain, TlsAttempt::Offered, TlsAttempt::Tls] {
             assert!(!helped_by_other_way(step, &refusal("28P01")), "{step:?}");
         }
-        assert!(helped_by_other_way(Step::Plain, &refusal("28000")));
-        assert!(helped_by_other_way(Step::Offered, &refusal("28000")));
-        assert!(!helped_by_other_way(Step::Plain, &refusal("3D000")));
-        assert!(!helped_by_other_way(Step::Tls, &TlsError::NotDirect.into()));
-        assert!(helped_by_other_way(Step::Offered, &TlsError::NotDirect.into()));
+        assert!(helped_by_other_way(TlsAttempt::Plain, &refusal("28000")));
+        assert!(helped_by_other_way(TlsAttempt::Offered, &refusal("28000")));
+        assert!(!helped_by_other_way(TlsAttempt::Plain, &refusal("3D000")));
+        assert!(!helped_by_other_way(TlsAttempt::Tls, &TlsError::NotDirect.into()));
+        assert!(helped_by_other_way(TlsAttempt::Offered, &TlsError::NotDirect.into()));
     }
 
     #[test]
@@ -359,7 +361,7 @@ mod tests {
     fn target_session_attrs_go_by_what_the_server_reports() {
         let address = Address::parse("host=h user=u", &|_| None).unwrap();
         let accepts = |session_attrs, standby: &str, read_only: &str| {
-            let entry = Entry { address: &address, password: None, session_attrs, target: String::new() };
+            let entry = LoginContext { address: &address, password: None, session_attrs, target: String::new() };
             let parameter = |name: &str| match name {
                 "in_hot_standby" => (!standby.is_empty()).then(|| standby.to_owned()),
                 _ => (!read_only.is_empty()).then(|| read_only.to_owned()),

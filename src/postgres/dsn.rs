@@ -9,7 +9,7 @@ use crate::config::redact;
 use crate::postgres::address_error::AddressError;
 use crate::postgres::keys;
 
-type Pairs = Vec<(String, String)>;
+type KeyValuePairs = Vec<(String, String)>;
 
 /// In what stands before `://`: `postgresql`, `django.db.backends.postgresql`, `pdo_pgsql`.
 const IN_SCHEMES: &[&str] = &["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
@@ -37,7 +37,7 @@ const OTHER_SCHEMES: &[&str] = &[
 ];
 
 /// Splits an address into its settings, in order.
-pub(super) fn pairs(text: &str) -> Result<Pairs, AddressError> {
+pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let text = text.trim();
     let text = if text.starts_with(is_quote) { text.trim_matches(is_quote) } else { text };
     if holds_placeholder(text) {
@@ -106,7 +106,7 @@ fn holds_placeholder(text: &str) -> bool {
 }
 
 /// As managers of secrets keep it: `{"username": ..., "password": ..., "host": ...}`.
-fn json_pairs(text: &str) -> Result<Pairs, AddressError> {
+fn json_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let members: serde_json::Map<String, serde_json::Value> =
         serde_json::from_str(text).map_err(|_| AddressError::Form)?;
     let pair = |(name, value): (String, serde_json::Value)| match value {
@@ -158,7 +158,7 @@ impl<'a> Url<'a> {
     }
 }
 
-fn url_pairs(rest: &str) -> Result<Pairs, AddressError> {
+fn url_pairs(rest: &str) -> Result<KeyValuePairs, AddressError> {
     // A line break is no part of a URL: it came with a value that was put in.
     let rest: String = rest.trim_start().chars().filter(|c| !matches!(c, '\r' | '\n' | '\t')).collect();
     let rest = rest.as_str();
@@ -200,7 +200,7 @@ fn after(text: &str, at: usize) -> &str {
 }
 
 /// `place` is what follows the login: `host:port/database?key=value`.
-fn read_url(login: Option<&str>, place: &str) -> Result<Pairs, AddressError> {
+fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressError> {
     let mut pairs = Vec::new();
     let mut add = |name: &str, value: &str| -> Result<(), AddressError> {
         if !value.is_empty() {
@@ -261,7 +261,7 @@ fn without_end<'a>(name: &str, value: &'a str) -> &'a str {
 
 fn host_and_port(server: &str) -> Result<(&str, &str), AddressError> {
     let is_ip = |text: &str| text.parse::<Ipv6Addr>().is_ok();
-    let no_port = || AddressError::Authority("a port that is no number".to_owned());
+    let no_port = || AddressError::Authority("a port that is not a number".to_owned());
     if let Some(literal) = server.strip_prefix('[') {
         let unclosed = || AddressError::Authority("a `[` without a `]`".to_owned());
         let (ip, after) = literal.split_once(']').ok_or_else(unclosed)?;
@@ -303,7 +303,7 @@ fn begins_setting(text: &str) -> bool {
 }
 
 /// libpq's own form with blanks between the pairs, or that of ADO.NET and others, with `;` (or `,`, `&`, `|`).
-fn key_value_pairs(text: &str) -> Result<Pairs, AddressError> {
+fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let separator = separator(text);
     let is_separator = |c: char| separator.map_or(c.is_whitespace(), |separator| c == separator);
     let ends = |rest: &str| rest.trim().is_empty() || rest.split_once('=').is_some_and(|(name, _)| is_name(name));

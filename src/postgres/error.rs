@@ -1,4 +1,4 @@
-//! What can go wrong between us and Postgres, said for the person who has to mend it: what failed, on which of the
+//! What can go wrong between us and Postgres: what failed, on which of the
 //! addresses, why, and (`remedy`) what to do. `ErrorKind` is the part that code decides by.
 
 use std::fmt;
@@ -132,6 +132,15 @@ impl ServerError {
             }
         }
         error
+    }
+
+    /// Whether a stream reports that the publication did not exist yet at the slot's position: an error up to PostgreSQL 17, a
+    /// warning from 18 on. Waiting for a standby is a warning with the same code.
+    pub fn is_unknown_publication(&self) -> bool {
+        match self.severity.as_str() {
+            "WARNING" => self.routine.as_deref() == Some("LoadPublications"),
+            _ => self.sqlstate == "42704",
+        }
     }
 
     pub fn kind(&self) -> ErrorKind {

@@ -1,16 +1,16 @@
 //! The settings that an address can have: libpq's, with their variables, and how other drivers and frameworks spell them. What such a
 //! program means for itself alone (its pool, its cache of statements) is left out; what would protect and cannot be done is refused.
 
-pub(super) struct Key {
+pub(super) struct ConnectionKey {
     /// libpq's name.
     pub name: &'static str,
     pub variable: &'static str,
     /// Other programs' names, in the form that [`bare`] gives.
     also: &'static [&'static str],
-    pub treatment: Treatment,
+    pub treatment: KeySupport,
 }
 
-impl Key {
+impl ConnectionKey {
     /// May any character stand in its value?
     pub(super) fn is_free_text(&self) -> bool {
         self.name == "options" || self.name.ends_with("password")
@@ -18,22 +18,22 @@ impl Key {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Treatment {
+pub(super) enum KeySupport {
     Used,
     /// Says nothing that matters here, or is set by walpost itself.
     Ignored,
     Unsupported(&'static str),
 }
 
-const fn used(name: &'static str, variable: &'static str, also: &'static [&'static str]) -> Key {
-    Key { name, variable, also, treatment: Treatment::Used }
+const fn used(name: &'static str, variable: &'static str, also: &'static [&'static str]) -> ConnectionKey {
+    ConnectionKey { name, variable, also, treatment: KeySupport::Used }
 }
-const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> Key {
-    Key { name, variable, also: &[], treatment: Treatment::Unsupported(why) }
+const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> ConnectionKey {
+    ConnectionKey { name, variable, also: &[], treatment: KeySupport::Unsupported(why) }
 }
 /// Names that are well known and change nothing here.
-const fn ignored(name: &'static str, also: &'static [&'static str]) -> Key {
-    Key { name, variable: "", also, treatment: Treatment::Ignored }
+const fn ignored(name: &'static str, also: &'static [&'static str]) -> ConnectionKey {
+    ConnectionKey { name, variable: "", also, treatment: KeySupport::Ignored }
 }
 
 const SERVICE: &str = "write the service's settings into the address itself";
@@ -42,7 +42,7 @@ const SCRAM_KEY: &str = "give the password";
 const VERIFY: &str = "write sslmode=verify-full, with sslrootcert=FILE or sslrootcert=system";
 const PEM: &str = "write sslcert=FILE and sslkey=FILE, both PEM";
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[ConnectionKey] = &[
     used("host", "PGHOST", &["server", "hostname", "datasource", "addr", "socketdir", "unixsocket"]),
     used("hostaddr", "PGHOSTADDR", &[]),
     used("port", "PGPORT", &[]),
@@ -136,7 +136,7 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Parts of names that every framework has for its pool of connections or its prepared statements.
 const OF_POOLS: &[&str] = &["pool", "cache", "prepare", "lifetime", "idle", "timeout"];
-const POOL: Key = ignored("pool", &[]);
+const POOL: ConnectionKey = ignored("pool", &[]);
 
 /// `SSL Mode`, `ssl_mode` and `sslMode` are one name.
 pub(super) fn bare(name: &str) -> String {
@@ -144,7 +144,7 @@ pub(super) fn bare(name: &str) -> String {
 }
 
 /// The setting that `name` stands for, in any program's spelling, or as a variable (`PGHOST`, `POSTGRES_HOST`, `DB_HOST`).
-pub(super) fn known(name: &str) -> Option<&'static Key> {
+pub(super) fn known(name: &str) -> Option<&'static ConnectionKey> {
     let bare_name = bare(name);
     let find = |wanted: &str| KEYS.iter().find(|key| bare(key.name) == wanted || key.also.contains(&wanted));
     let prefixed =
@@ -153,14 +153,14 @@ pub(super) fn known(name: &str) -> Option<&'static Key> {
 }
 
 /// As [`known`], and the many settings of pools.
-pub(super) fn find(name: &str) -> Option<&'static Key> {
+pub(super) fn find(name: &str) -> Option<&'static ConnectionKey> {
     let of_pool = || OF_POOLS.iter().any(|part| bare(name).contains(part)) && nearest(name).is_none();
     known(name).or_else(|| of_pool().then_some(&POOL))
 }
 
 /// The setting of libpq that was probably meant.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
-    let libpq = KEYS.iter().filter(|key| !matches!(key.treatment, Treatment::Ignored));
+    let libpq = KEYS.iter().filter(|key| !matches!(key.treatment, KeySupport::Ignored));
     libpq
         .map(|key| (strsim::damerau_levenshtein(&bare(name), &bare(key.name)), key.name))
         .min()

@@ -44,8 +44,8 @@ pub use error::{Closed, ErrorKind, Failure, ServerError, StreamError, kind_of};
 pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
-use address::{Address, ChannelBinding, PasswordFrom};
-use dial::{Entry, Login};
+use address::{Address, ChannelBinding, PasswordSource};
+use dial::{Login, LoginContext};
 use socket::Socket;
 
 /// The text forms that rows and answers arrive in, as Postgres' own receiver pins them, and nothing that a role or a database
@@ -90,7 +90,7 @@ pub(crate) fn version_number(text: &str) -> u32 {
     major.saturating_mul(10_000).saturating_add(minor)
 }
 
-/// Knows how to reach Postgres. Secrets in files, and the password file, are read anew at each connect.
+/// Knows how to reach Postgres. Secrets in files, and the password file, are read again at each connect.
 #[derive(Clone, Debug)]
 pub struct Connector {
     postgres: Arc<config::Postgres>,
@@ -130,9 +130,9 @@ impl Connector {
         let mut address = Address::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
         if let Some(password) = read(self.postgres.password.as_ref(), "the Postgres password")? {
             address.password = Some(password);
-            address.password_from = PasswordFrom::of(self.postgres.password.as_ref(), "postgres.password");
-        } else if address.password_from == PasswordFrom::Address {
-            address.password_from = PasswordFrom::of(self.postgres.url.as_ref(), "postgres.url");
+            address.password_from = PasswordSource::of(self.postgres.password.as_ref(), "postgres.password");
+        } else if address.password_from == PasswordSource::Address {
+            address.password_from = PasswordSource::of(self.postgres.url.as_ref(), "postgres.url");
         }
         Ok(address)
     }
@@ -203,7 +203,7 @@ struct SqlLogin<'a> {
 impl Login for SqlLogin<'_> {
     type Session = Session;
 
-    async fn begin(&self, socket: Socket, entry: &Entry<'_>) -> Result<Session, Failure> {
+    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Session, Failure> {
         let address = entry.address;
         let mut config = tokio_postgres::Config::new();
         config
@@ -216,14 +216,14 @@ impl Login for SqlLogin<'_> {
                 ChannelBinding::Prefer => tokio_postgres::config::ChannelBinding::Prefer,
                 ChannelBinding::Require => tokio_postgres::config::ChannelBinding::Require,
             })
-            // The socket is ready, TLS and all: "direct" makes the client ask for no more than the `Ready` below.
+            // The socket is ready, TLS and all: "direct" makes the client ask for no more than the `EstablishedTls` below.
             .ssl_mode(SslMode::Require)
             .ssl_negotiation(SslNegotiation::Direct);
         if let Some(password) = &entry.password {
             config.password(password.expose());
         }
         let (client, mut connection) =
-            config.connect_raw(socket, Ready).await.map_err(|error| Failure::from_client(&error))?;
+            config.connect_raw(socket, EstablishedTls).await.map_err(|error| Failure::from_client(&error))?;
         entry.check_attrs(|name| connection.parameter(name).map(str::to_owned))?;
         let server_version = connection.parameter("server_version").map_or(0, version_number);
         let (report, ending) = oneshot::channel();
@@ -256,9 +256,9 @@ fn ended(error: &tokio_postgres::Error) -> Closed {
 }
 
 /// Hands the client the socket as it is, which has its TLS already.
-struct Ready;
+struct EstablishedTls;
 
-impl tokio_postgres::tls::TlsConnect<Socket> for Ready {
+impl tokio_postgres::tls::TlsConnect<Socket> for EstablishedTls {
     type Stream = Socket;
     type Error = std::io::Error;
     type Future = std::future::Ready<Result<Socket, std::io::Error>>;
@@ -270,7 +270,7 @@ impl tokio_postgres::tls::TlsConnect<Socket> for Ready {
 
 impl tokio_postgres::tls::TlsStream for Socket {
     fn channel_binding(&self) -> tokio_postgres::tls::ChannelBinding {
-        match self.server_end_point() {
+        match self.server_end_point.clone() {
             Some(hash) => tokio_postgres::tls::ChannelBinding::tls_server_end_point(hash),
             None => tokio_postgres::tls::ChannelBinding::none(),
         }

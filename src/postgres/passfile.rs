@@ -1,5 +1,5 @@
 //! libpq's password file: lines of `host:port:database:user:password`, where `*` fits everything and `\` escapes a
-//! colon or a backslash. Read anew at each connect.
+//! colon or a backslash. Read again at each connect.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What to do about an error of the server, or about an authentication that failed: one sentence, for the person who has to mend it.
+//! What to do about an error of the server, or about an authentication that failed: one sentence.
 //! A statement stands between marks of code and runs as it is printed.
 
 use crate::names::quote_ident;
@@ -22,7 +22,7 @@ pub(super) fn auth_remedy(error: &AuthError, user: &str) -> String {
                 .into()
         }
         AuthError::ScramIterations => {
-            format!("set scram_iterations to at most 100000 on the server and set the password of {user:?} anew")
+            format!("set scram_iterations to at most 100000 on the server and set the password of {user:?} again")
         }
         AuthError::Scram(_) => format!("check the password of {user:?}, and that the server is the one you mean"),
     }

@@ -5,13 +5,15 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use openssl::ssl::SslVersion;
+
 use crate::config::Secret;
 use crate::postgres::address::{
-    Address, ChannelBinding, Environment, Host, Keepalive, PasswordFrom, Server, SessionAttrs,
+    Address, ChannelBinding, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
 use crate::postgres::address_error::AddressError;
-use crate::postgres::keys::{self, KEYS, Treatment, bare};
-use crate::postgres::tls::{CertMode, SslMode, TlsSettings, TlsVersion};
+use crate::postgres::keys::{self, KEYS, KeySupport, bare};
+use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
 /// libpq waits for ever; a relay that is to report its state must not.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +21,7 @@ const DEFAULT_PORT: u16 = 5432;
 
 /// Values by libpq's names.
 #[derive(Default)]
-pub(super) struct Settings {
+pub(super) struct ConnectionSettings {
     values: BTreeMap<&'static str, String>,
     /// The variables that values came from, by the names of their settings.
     variables: BTreeMap<&'static str, &'static str>,
@@ -27,19 +29,21 @@ pub(super) struct Settings {
     last: Option<String>,
 }
 
-impl Settings {
+impl ConnectionSettings {
     pub(super) fn set(&mut self, name: &str, value: String) -> Result<(), AddressError> {
         let known = keys::find(name).ok_or_else(|| AddressError::unknown(name, self.last.as_deref()))?;
         self.last = Some(name.to_owned());
         match known.treatment {
             _ if value.contains('\0') => Err(AddressError::Text(known.name)),
             // How JDBC and Prisma say that any certificate will do, as without them.
-            Treatment::Unsupported(_) if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" => {
+            KeySupport::Unsupported(_)
+                if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" =>
+            {
                 Ok(())
             }
-            Treatment::Unsupported(why) => Err(AddressError::Unsupported { key: known.name, why }),
-            Treatment::Ignored => Ok(()),
-            Treatment::Used => {
+            KeySupport::Unsupported(why) => Err(AddressError::Unsupported { key: known.name, why }),
+            KeySupport::Ignored => Ok(()),
+            KeySupport::Used => {
                 self.values.insert(known.name, value);
                 Ok(())
             }
@@ -64,12 +68,12 @@ impl Settings {
                 continue;
             }
             match (&known.treatment, environment(known.variable).filter(|value| !value.is_empty())) {
-                (Treatment::Used, Some(value)) => {
+                (KeySupport::Used, Some(value)) => {
                     self.values.insert(known.name, value);
                     self.variables.insert(known.name, known.variable);
                 }
                 // A service is for other programs where the address has the server; a protection holds for all of them.
-                (Treatment::Unsupported(why), Some(_)) if known.name != "service" || self.get("host").is_none() => {
+                (KeySupport::Unsupported(why), Some(_)) if known.name != "service" || self.get("host").is_none() => {
                     return Err(AddressError::Unsupported { key: known.variable, why });
                 }
                 _ => {}
@@ -182,7 +186,7 @@ impl Settings {
             servers: self.servers()?,
             database: self.get("dbname").unwrap_or(&user).to_owned(),
             password: self.get("password").map(Secret::new),
-            password_from: PasswordFrom::Address,
+            password_from: PasswordSource::Address,
             passfile: self.path("passfile"),
             options: self.options(),
             connect_timeout,
@@ -266,7 +270,7 @@ impl Settings {
                 ("preferred", SslMode::Prefer),
                 ("require", SslMode::Require),
                 ("required", SslMode::Require),
-                // Of Node: encrypted, whoever answers.
+                // Of Node: encrypted, anyone who answers.
                 ("no-verify", SslMode::Require),
                 ("verify-ca", SslMode::VerifyCa),
                 ("verify-full", SslMode::VerifyFull),
@@ -285,12 +289,12 @@ impl Settings {
             return Err(AddressError::Unsupported { key: "sslnegotiation=direct", why });
         }
         let versions = [
-            ("TLSv1", TlsVersion::V1),
-            ("TLSv1.1", TlsVersion::V1_1),
-            ("TLSv1.2", TlsVersion::V1_2),
-            ("TLSv1.3", TlsVersion::V1_3),
+            ("TLSv1", SslVersion::TLS1),
+            ("TLSv1.1", SslVersion::TLS1_1),
+            ("TLSv1.2", SslVersion::TLS1_2),
+            ("TLSv1.3", SslVersion::TLS1_3),
         ];
-        let version = |key, default: Option<TlsVersion>| {
+        let version = |key, default: Option<SslVersion>| {
             let choices = versions.map(|(name, version)| (name, Some(version)));
             self.choice(key, "TLSv1, TLSv1.1, TLSv1.2, TLSv1.3", &choices, default)
         };
@@ -310,7 +314,7 @@ impl Settings {
             revoked: self.path("sslcrl"),
             revoked_folder: self.path("sslcrldir"),
             sni: self.choice("sslsni", "0, 1", &[("0", false), ("1", true)], true)?,
-            version_min: version("ssl_min_protocol_version", Some(TlsVersion::V1_2))?,
+            version_min: version("ssl_min_protocol_version", Some(SslVersion::TLS1_2))?,
             version_max: version("ssl_max_protocol_version", None)?,
         })
     }

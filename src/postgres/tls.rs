@@ -2,7 +2,7 @@
 //! replication connection and for SQL, on OpenSSL, because libpq's behaviour is OpenSSL's and librdkafka links it
 //! anyway.
 //!
-//! The OpenSSL inside is built from source and does not know where this machine keeps its certificate authorities, so
+//! A vendored OpenSSL does not know where this machine keeps its certificate authorities, so
 //! that place is looked for.
 
 use std::fmt;
@@ -47,25 +47,6 @@ impl fmt::Display for SslMode {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TlsVersion {
-    V1,
-    V1_1,
-    V1_2,
-    V1_3,
-}
-
-impl TlsVersion {
-    fn openssl(self) -> SslVersion {
-        match self {
-            TlsVersion::V1 => SslVersion::TLS1,
-            TlsVersion::V1_1 => SslVersion::TLS1_1,
-            TlsVersion::V1_2 => SslVersion::TLS1_2,
-            TlsVersion::V1_3 => SslVersion::TLS1_3,
-        }
-    }
-}
-
 /// libpq's `sslcertmode`: whether our certificate is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertMode {
@@ -91,8 +72,8 @@ pub struct TlsSettings {
     /// `sslcrldir`.
     pub revoked_folder: Option<PathBuf>,
     pub sni: bool,
-    pub version_min: Option<TlsVersion>,
-    pub version_max: Option<TlsVersion>,
+    pub version_min: Option<SslVersion>,
+    pub version_max: Option<SslVersion>,
 }
 
 impl TlsSettings {
@@ -142,7 +123,8 @@ impl TlsError {
                 "switch ssl on in postgresql.conf, or use sslmode=prefer where the network is trusted".into()
             }
             TlsError::Handshake(_) => {
-                "see the server's log: it may want a client certificate (sslcert, sslkey), or other TLS versions".into()
+                "see the server's log: it may require a client certificate (sslcert, sslkey), or other TLS versions"
+                    .into()
             }
             TlsError::Untrusted { .. } => {
                 "give the certificate of the authority that signed the server's as sslrootcert (`system` for a public \
@@ -151,7 +133,7 @@ impl TlsError {
                     .into()
             }
             TlsError::Name { .. } => {
-                "use one of the names in the certificate as host, or have it made anew; sslmode=verify-ca does not \
+                "use one of the names in the certificate as host, or have it reissued; sslmode=verify-ca does not \
                  look at the name"
                     .into()
             }
@@ -174,7 +156,6 @@ impl TlsError {
 pub(crate) struct Tls {
     context: SslContext,
     verifies: bool,
-    verifies_name: bool,
     mode: SslMode,
     sni: bool,
     direct: bool,
@@ -186,8 +167,8 @@ impl Tls {
     pub(crate) fn new(settings: &TlsSettings, home: Option<&Path>) -> Result<Tls, TlsError> {
         let mut context = SslContext::builder(SslMethod::tls_client())?;
         context.set_options(SslOptions::NO_COMPRESSION | SslOptions::NO_RENEGOTIATION);
-        context.set_min_proto_version(settings.version_min.map(TlsVersion::openssl))?;
-        context.set_max_proto_version(settings.version_max.map(TlsVersion::openssl))?;
+        context.set_min_proto_version(settings.version_min)?;
+        context.set_max_proto_version(settings.version_max)?;
         // Needed for direct negotiation; older servers pass over it.
         context.set_alpn_protos(b"\x0apostgresql")?;
         let authorities = authorities(&mut context, settings, home)?;
@@ -199,7 +180,6 @@ impl Tls {
         Ok(Tls {
             context: context.build(),
             verifies,
-            verifies_name: settings.mode == SslMode::VerifyFull,
             mode: settings.mode,
             sni: settings.sni,
             direct: settings.direct,
@@ -230,10 +210,10 @@ impl Tls {
         if self.direct && stream.ssl().selected_alpn_protocol() != Some(b"postgresql") {
             return Err(TlsError::NotDirect);
         }
-        if self.verifies_name {
+        if self.mode == SslMode::VerifyFull {
             let host = host.filter(|host| !host.is_empty()).ok_or(TlsError::NoHost(self.mode))?;
             let certificate = stream.ssl().peer_certificate();
-            let found = certificate.map(|certificate| Names::of(&certificate)).unwrap_or_default();
+            let found = certificate.map(|certificate| CertificateNames::of(&certificate)).unwrap_or_default();
             if !found.allow(host) {
                 return Err(TlsError::Name { host: host.to_owned(), found: found.list() });
             }
@@ -393,15 +373,15 @@ fn warn_if_shared(key: &Path) {
 
 /// The names that a certificate vouches for.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Names {
+struct CertificateNames {
     dns: Vec<String>,
     ip: Vec<IpAddr>,
     common: Option<String>,
 }
 
-impl Names {
-    fn of(certificate: &X509Ref) -> Names {
-        let mut names = Names::default();
+impl CertificateNames {
+    fn of(certificate: &X509Ref) -> CertificateNames {
+        let mut names = CertificateNames::default();
         for name in certificate.subject_alt_names().iter().flatten() {
             names.dns.extend(name.dnsname().map(str::to_owned));
             names.ip.extend(name.ipaddress().and_then(|bytes| match bytes.len() {

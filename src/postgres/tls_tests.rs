@@ -1,7 +1,7 @@
 use super::*;
 
-fn names(dns: &[&str], ip: &[&str], common: &str) -> Names {
-    Names {
+fn names(dns: &[&str], ip: &[&str], common: &str) -> CertificateNames {
+    CertificateNames {
         dns: dns.iter().map(|name| (*name).to_owned()).collect(),
         ip: ip.iter().map(|ip| ip.parse().unwrap()).collect(),
         common: (!common.is_empty()).then(|| common.to_owned()),
@@ -60,7 +60,7 @@ fn channel_binding_hashes_with_the_signature_s_own_hash() {
         let (certificate, _) = certificate(algorithm);
         assert_eq!(server_end_point(&certificate).map(|hash| hash.len()), bytes, "{algorithm:?}");
         assert_eq!(
-            Names::of(&certificate),
+            CertificateNames::of(&certificate),
             names(&["db.example.org"], &["10.0.0.1"], "common"),
             "the names are read from the certificate"
         );
@@ -89,7 +89,7 @@ fn authorities_are_found_or_missed_as_the_mode_says() {
     for mode in ["allow", "prefer", "require", "verify-ca", "verify-full"] {
         let tls = build(&format!("sslmode={mode}")).unwrap();
         assert!(tls.verifies, "libpq verifies as soon as there is a root file: {mode}");
-        assert_eq!(tls.verifies_name, mode == "verify-full");
+        assert_eq!(tls.mode == SslMode::VerifyFull, mode == "verify-full");
     }
     std::fs::write(folder.join("root.crt"), "no certificate").unwrap();
     let error = build("sslmode=require").err().unwrap();

@@ -35,7 +35,7 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Never shown, and settable as a file.
-const SECRETS: &[&str] = &[
+pub(super) const SECRETS: &[&str] = &[
     "sasl.password",
     "sasl.oauthbearer.client.secret",
     "sasl.oauthbearer.config",
@@ -80,7 +80,7 @@ const TRUE: &[&str] = &["true", "t", "1"];
 const FALSE: &[&str] = &["false", "f", "0"];
 
 /// Properties that are walpost's own, and what to set instead.
-const OWNED: &[(&str, &str)] = &[
+pub(super) const OWNED: &[(&str, &str)] = &[
     ("bootstrap.servers", "set kafka.brokers (WALPOST_BROKERS, --brokers) instead"),
     ("partitioner", "walpost chooses the partition itself: set route.partitioner instead"),
     ("transactional.id", "walpost does not use Kafka's transactions: reading back after a crash takes their place"),
@@ -131,11 +131,7 @@ pub fn is_secret(canonical: &str) -> bool {
 
 /// The variable of a property.
 pub fn variable(name: &str) -> String {
-    format!("WALPOST_KAFKA_{}", variable_suffix(name))
-}
-
-fn variable_suffix(name: &str) -> String {
-    name.to_ascii_uppercase().replace('.', "_")
+    format!("WALPOST_KAFKA_{}", name.to_ascii_uppercase().replace('.', "_"))
 }
 
 /// Why this property is not passed on with this value; None: it is. The value of a secret is not part of the answer.
@@ -250,24 +246,9 @@ pub fn without_secrets(text: &str) -> String {
     }
 }
 
-/// The secrets, for the template's text.
-pub fn secrets_text() -> String {
-    SECRETS.join(", ")
-}
-
-/// By their canonical names.
-pub fn secrets() -> impl Iterator<Item = &'static str> {
-    SECRETS.iter().copied()
-}
-
 /// Each property of which some values are refused: its name, those that are kept, and why others are not.
 pub fn fixed() -> impl Iterator<Item = (&'static str, &'static [&'static str], &'static str)> {
     FIXED.iter().copied()
-}
-
-/// Each property that is refused whatever its value, and what to do instead.
-pub fn owned() -> impl Iterator<Item = (&'static str, &'static str)> {
-    OWNED.iter().copied()
 }
 
 fn all_names() -> impl Iterator<Item = &'static str> {
@@ -357,7 +338,7 @@ mod tests {
     #[test]
     fn a_property_has_one_name_however_it_is_written() {
         for name in all_names() {
-            assert_eq!(canonical(&variable_suffix(name)), canonical(name), "{name}");
+            assert_eq!(canonical(&name.to_ascii_uppercase().replace('.', "_")), canonical(name), "{name}");
             assert_eq!(canonical(&format!("kafka.{}", name.to_uppercase())), canonical(name), "{name}");
         }
         assert_eq!(canonical("lingerMs"), Some("linger.ms"));

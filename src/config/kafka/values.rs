@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{PROTOCOL, is_secret};
-use crate::config::amounts::Amount;
+use crate::config::amounts::AmountKind;
 use crate::config::{redact, values, written};
 
 const SWITCHES: &str = "
@@ -72,13 +72,13 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
         return path(&text);
     }
     let (amount, unit) = match name.rsplit('.').next() {
-        _ if is_in(COUNTS, name) => (Amount::Count, 1),
-        _ if name == "batch.size" => (Amount::Size, 1),
-        _ if name == "broker.address.ttl" => (Amount::Time, 1),
-        Some("ms") => (Amount::Time, 1),
-        Some("seconds") => (Amount::Time, 1_000),
-        Some("bytes") => (Amount::Size, 1),
-        Some("kbytes") => (Amount::Size, 1_024),
+        _ if is_in(COUNTS, name) => (AmountKind::Count, 1),
+        _ if name == "batch.size" => (AmountKind::Size, 1),
+        _ if name == "broker.address.ttl" => (AmountKind::Time, 1),
+        Some("ms") => (AmountKind::Time, 1),
+        Some("seconds") => (AmountKind::Time, 1_000),
+        Some("bytes") => (AmountKind::Size, 1),
+        Some("kbytes") => (AmountKind::Size, 1_024),
         _ => return Ok(text),
     };
     // Some know -1. Without a unit it is the property's own.
@@ -96,7 +96,7 @@ fn pem(name: &str, text: &str) -> Result<String, String> {
     match text.contains("-----BEGIN") {
         true => Ok(text.replace("\\n", "\n")),
         false => Err(format!(
-            "is no text of a PEM file, which begins with -----BEGIN; the path of one belongs in {}location",
+            "is not the text of a PEM file, which begins with -----BEGIN; the path of one belongs in {}location",
             &name[..name.len() - 3]
         )),
     }

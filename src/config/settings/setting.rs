@@ -103,13 +103,8 @@ impl Setting {
     pub fn variable(&self) -> Cow<'static, str> {
         match self.exceptional_variable {
             Some(name) => Cow::Borrowed(name),
-            None => Cow::Owned(self.variable_by_rule()),
+            None => Cow::Owned(format!("WALPOST_{}", self.key.to_ascii_uppercase().replace('.', "_"))),
         }
-    }
-
-    /// What the rule alone would give; an exception's error text starts from it.
-    pub(in crate::config) fn variable_by_rule(&self) -> String {
-        format!("WALPOST_{}", self.key.to_ascii_uppercase().replace('.', "_"))
     }
 
     pub fn is_secret(&self) -> bool {

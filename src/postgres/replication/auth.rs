@@ -7,16 +7,20 @@ use postgres_protocol::authentication::sasl::{self, ScramSha256};
 use postgres_protocol::message::frontend;
 
 use crate::postgres::address::ChannelBinding;
-use crate::postgres::dial::Entry;
+use crate::postgres::dial::LoginContext;
 use crate::postgres::error::{AuthError, Failure, ServerError};
-use crate::postgres::replication::connection::Wire;
+use crate::postgres::replication::connection::MessageSocket;
 use crate::postgres::replication::protocol::{Message, ProtocolError, take_text};
 use crate::postgres::session_options;
 
 const DURING: &str = "authenticating";
 
 /// From the first byte to ReadyForQuery.
-pub(crate) async fn log_in(wire: &mut Wire, entry: &Entry<'_>, application_name: &str) -> Result<(), Failure> {
+pub(crate) async fn log_in(
+    wire: &mut MessageSocket,
+    entry: &LoginContext<'_>,
+    application_name: &str,
+) -> Result<(), Failure> {
     let options = session_options(entry.address);
     let parameters = [
         ("user", entry.address.user.as_str()),
@@ -40,7 +44,7 @@ pub(crate) async fn log_in(wire: &mut Wire, entry: &Entry<'_>, application_name:
     }
 }
 
-async fn authenticate(wire: &mut Wire, entry: &Entry<'_>) -> Result<(), Failure> {
+async fn authenticate(wire: &mut MessageSocket, entry: &LoginContext<'_>) -> Result<(), Failure> {
     let must_bind = entry.address.channel_binding == ChannelBinding::Require;
     let unbound = || match must_bind {
         true => Err(AuthError::ChannelBinding("the server asks for no SCRAM authentication")),
@@ -51,40 +55,40 @@ async fn authenticate(wire: &mut Wire, entry: &Entry<'_>) -> Result<(), Failure>
         None => Err(AuthError::PasswordMissing),
     };
     match request(wire).await? {
-        Request::Ok => return Ok(unbound()?),
-        Request::Cleartext => {
+        AuthRequest::Ok => return Ok(unbound()?),
+        AuthRequest::Cleartext => {
             unbound()?;
             let password = password()?;
             wire.send(DURING, |out| frontend::password_message(password, out)).await?;
         }
-        Request::Md5(salt) => {
+        AuthRequest::Md5(salt) => {
             unbound()?;
             let hash = md5_hash(entry.address.user.as_bytes(), password()?, salt);
             wire.send(DURING, |out| frontend::password_message(hash.as_bytes(), out)).await?;
         }
-        Request::Sasl(mechanisms) => {
-            let hash = wire.socket().server_end_point();
+        AuthRequest::Sasl(mechanisms) => {
+            let hash = wire.socket.server_end_point.clone();
             let (mechanism, binding) = mechanism(&mechanisms, hash, entry.address.channel_binding)?;
             scram(wire, mechanism, ScramSha256::new(password()?, binding)).await?;
         }
-        Request::Continue(_) | Request::Final(_) => return Err(out_of_order()),
+        AuthRequest::Continue(_) | AuthRequest::Final(_) => return Err(out_of_order()),
     }
     match request(wire).await? {
-        Request::Ok => Ok(()),
+        AuthRequest::Ok => Ok(()),
         _ => Err(out_of_order()),
     }
 }
 
-async fn scram(wire: &mut Wire, mechanism: &str, mut scram: ScramSha256) -> Result<(), Failure> {
+async fn scram(wire: &mut MessageSocket, mechanism: &str, mut scram: ScramSha256) -> Result<(), Failure> {
     let failed = |error: std::io::Error| match error.to_string() {
         text if text.contains("iteration count") => AuthError::ScramIterations,
         text => AuthError::Scram(text),
     };
     wire.send(DURING, |out| frontend::sasl_initial_response(mechanism, scram.message(), out)).await?;
-    let Request::Continue(challenge) = request(wire).await? else { return Err(out_of_order()) };
+    let AuthRequest::Continue(challenge) = request(wire).await? else { return Err(out_of_order()) };
     scram.update(&challenge).map_err(failed)?;
     wire.send(DURING, |out| frontend::sasl_response(scram.message(), out)).await?;
-    let Request::Final(proof) = request(wire).await? else { return Err(out_of_order()) };
+    let AuthRequest::Final(proof) = request(wire).await? else { return Err(out_of_order()) };
     // The server proves here that it knows the password too.
     scram.finish(&proof).map_err(failed)?;
     Ok(())
@@ -119,7 +123,7 @@ fn mechanism(
     }
 }
 
-enum Request {
+enum AuthRequest {
     Ok,
     Cleartext,
     Md5([u8; 4]),
@@ -128,7 +132,7 @@ enum Request {
     Final(bytes::Bytes),
 }
 
-async fn request(wire: &mut Wire) -> Result<Request, Failure> {
+async fn request(wire: &mut MessageSocket) -> Result<AuthRequest, Failure> {
     loop {
         let message = wire.message(DURING).await?;
         match message.tag {
@@ -140,22 +144,22 @@ async fn request(wire: &mut Wire) -> Result<Request, Failure> {
     }
 }
 
-fn parse_request(mut body: bytes::Bytes) -> Result<Request, Failure> {
+fn parse_request(mut body: bytes::Bytes) -> Result<AuthRequest, Failure> {
     let short = |_| ProtocolError::Truncated("authentication");
     let unsupported = |name: &str| AuthError::Unsupported(name.to_owned()).into();
     match body.try_get_i32().map_err(short)? {
-        0 => Ok(Request::Ok),
-        3 => Ok(Request::Cleartext),
-        5 => Ok(Request::Md5(body.try_get_u32().map_err(short)?.to_be_bytes())),
+        0 => Ok(AuthRequest::Ok),
+        3 => Ok(AuthRequest::Cleartext),
+        5 => Ok(AuthRequest::Md5(body.try_get_u32().map_err(short)?.to_be_bytes())),
         10 => {
             let (mut rest, mut mechanisms) = (&body[..], Vec::new());
             while rest.first().is_some_and(|byte| *byte != 0) {
                 mechanisms.push(take_text(&mut rest)?);
             }
-            Ok(Request::Sasl(mechanisms))
+            Ok(AuthRequest::Sasl(mechanisms))
         }
-        11 => Ok(Request::Continue(body)),
-        12 => Ok(Request::Final(body)),
+        11 => Ok(AuthRequest::Continue(body)),
+        12 => Ok(AuthRequest::Final(body)),
         2 => Err(unsupported("Kerberos V5")),
         6 => Err(unsupported("SCM credential")),
         7 | 8 => Err(unsupported("GSSAPI")),

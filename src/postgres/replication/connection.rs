@@ -10,7 +10,7 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::dial::{self, Entry, Login};
+use crate::postgres::dial::{self, Login, LoginContext};
 use crate::postgres::error::{Failure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
@@ -46,16 +46,14 @@ pub struct SystemIdentity {
 
 /// A walsender that waits for commands.
 pub struct Connection {
-    wire: Wire,
-    identity: Identity,
-    /// What the server said of the query whose rows are being taken; told at the query's end.
-    failure: Option<Failure>,
+    wire: MessageSocket,
+    identity: ConnectionInfo,
     /// Logical messages are to be streamed as well.
     messages: bool,
 }
 
 /// For error texts.
-struct Identity {
+struct ConnectionInfo {
     target: String,
     user: String,
     database: String,
@@ -72,10 +70,7 @@ impl Connection {
     pub async fn identify_system(&mut self) -> Result<SystemIdentity, ConnectError> {
         const COMMAND: &str = "IDENTIFY_SYSTEM";
         let outcome = tokio::time::timeout(COMMAND_WITHIN, self.wire.query(COMMAND)).await;
-        let outcome = match outcome.unwrap_or(Err(Failure::Timeout(COMMAND_WITHIN.as_secs()))) {
-            Ok(rows) => identity(rows),
-            Err(failure) => Err(failure),
-        };
+        let outcome = outcome.unwrap_or(Err(Failure::Timeout(COMMAND_WITHIN.as_secs()))).and_then(identity);
         outcome.map_err(|failure| self.identity.failed(COMMAND, no_walsender(failure)))
     }
 
@@ -92,23 +87,7 @@ impl Connection {
 
     /// The body of the next DataRow, of whatever size Postgres allows; None at the end of the query. Cancel-safe.
     pub(crate) async fn data_row(&mut self) -> Result<Option<Bytes>, Failure> {
-        const DURING: &str = "reading the rows of a query";
-        loop {
-            let message = self.wire.message_up_to(MESSAGE_BYTES_MAX, DURING).await?;
-            match message.tag {
-                b'D' => return Ok(Some(message.body)),
-                b'T' | b'C' | b'I' => {}
-                b'E' => {
-                    let error = ServerError::parse(&message.body);
-                    if matches!(error.severity.as_str(), "FATAL" | "PANIC") {
-                        return Err(Failure::server(error));
-                    }
-                    self.failure = Some(Failure::server(error));
-                }
-                b'Z' => return self.failure.take().map_or(Ok(None), Err),
-                _ => return Err(unexpected(message, "among the rows of a query")),
-            }
-        }
+        self.wire.data_row(MESSAGE_BYTES_MAX, "reading the rows of a query").await
     }
 
     /// The error of something that was done over this connection.
@@ -133,7 +112,7 @@ impl Connection {
 
     /// Whether what we send and receive is encrypted.
     pub fn is_tls(&self) -> bool {
-        self.wire.socket.is_tls()
+        self.wire.socket.is_tls
     }
 
     /// Has the stream tell of logical messages, too.
@@ -189,7 +168,7 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-impl Identity {
+impl ConnectionInfo {
     fn failed(&self, operation: &str, failure: Failure) -> ConnectError {
         ConnectError::Command {
             operation: operation.to_owned(),
@@ -222,16 +201,16 @@ struct ReplicationLogin<'a> {
 impl Login for ReplicationLogin<'_> {
     type Session = Connection;
 
-    async fn begin(&self, socket: Socket, entry: &Entry<'_>) -> Result<Connection, Failure> {
-        let mut wire = Wire { socket, buffer: BytesMut::new(), parameters: HashMap::new() };
+    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Connection, Failure> {
+        let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
         log_in(&mut wire, entry, self.application_name).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;
-        let identity = Identity {
+        let identity = ConnectionInfo {
             target: entry.target.clone(),
             user: entry.address.user.clone(),
             database: entry.address.database.clone(),
         };
-        let mut connection = Connection { wire, identity, failure: None, messages: false };
+        let mut connection = Connection { wire, identity, messages: false };
         connection.wire.query(after_login(connection.server_version())).await.map_err(options_lost)?;
         if connection.parameter("server_encoding") == Some("SQL_ASCII") {
             // Such a database checks no text. Asked for UTF-8 the server would refuse, again and again, to send the first
@@ -243,17 +222,15 @@ impl Login for ReplicationLogin<'_> {
 }
 
 /// Socket and read buffer; takes in what the server may say at any time.
-pub(crate) struct Wire {
-    socket: Socket,
+pub(crate) struct MessageSocket {
+    pub(super) socket: Socket,
+    /// The error of the query whose rows are being read; returned at its end.
+    failure: Option<Failure>,
     buffer: BytesMut,
     parameters: HashMap<String, String>,
 }
 
-impl Wire {
-    pub(crate) fn socket(&self) -> &Socket {
-        &self.socket
-    }
-
+impl MessageSocket {
     pub(crate) async fn send(
         &mut self,
         during: &'static str,
@@ -305,25 +282,30 @@ impl Wire {
     async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
         const DURING: &str = "waiting for the answer to a command";
         self.send(DURING, |out| frontend::query(sql, out)).await?;
-        let (mut rows, mut failure) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        while let Some(row) = self.data_row(ANSWER_BYTES_MAX, DURING).await? {
+            rows.push(protocol::data_row(&row)?);
+        }
+        Ok(rows)
+    }
+
+    async fn data_row(&mut self, bytes_max: usize, during: &'static str) -> Result<Option<Bytes>, Failure> {
         loop {
-            let message = self.message(DURING).await?;
+            let message = self.message_up_to(bytes_max, during).await?;
             match message.tag {
-                b'D' => rows.push(protocol::data_row(&message.body)?),
+                b'D' => return Ok(Some(message.body)),
                 b'T' | b'C' | b'I' => {}
                 b'E' => {
                     let error = ServerError::parse(&message.body);
-                    let last = matches!(error.severity.as_str(), "FATAL" | "PANIC");
-                    failure = Some(Failure::server(error));
-                    if last {
-                        break;
+                    if matches!(error.severity.as_str(), "FATAL" | "PANIC") {
+                        return Err(Failure::server(error));
                     }
+                    self.failure = Some(Failure::server(error));
                 }
-                b'Z' => break,
-                _ => return Err(unexpected(message, "as the answer to a command")),
+                b'Z' => return self.failure.take().map_or(Ok(None), Err),
+                _ => return Err(unexpected(message, "among the rows of a query")),
             }
         }
-        failure.map_or(Ok(rows), Err)
     }
 }
 

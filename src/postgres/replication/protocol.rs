@@ -157,20 +157,12 @@ pub fn take_text(body: &mut &[u8]) -> Result<String, ProtocolError> {
 }
 
 /// Reads a DataRow in text format, as simple queries return it.
-pub fn data_row(mut body: &[u8]) -> Result<Vec<Option<String>>, ProtocolError> {
-    let short = |_| ProtocolError::Truncated("DataRow");
-    let count = body.try_get_u16().map_err(short)?;
-    (0..count)
-        .map(|_| match body.try_get_i32().map_err(short)? {
-            length if length < 0 => Ok(None),
-            length => {
-                let (value, rest) =
-                    body.split_at_checked(length as usize).ok_or(ProtocolError::Truncated("DataRow"))?;
-                body = rest;
-                Ok(Some(String::from_utf8_lossy(value).into_owned()))
-            }
-        })
-        .collect()
+pub fn data_row(body: &[u8]) -> Result<Vec<Option<String>>, ProtocolError> {
+    let text = |value| match value {
+        Value::Null => None,
+        Value::Text(range) => body.get(range).map(|text| String::from_utf8_lossy(text).into_owned()),
+    };
+    Ok(data_row_values(body)?.into_iter().map(text).collect())
 }
 
 /// Where the values of a DataRow lie in it, without copying them.

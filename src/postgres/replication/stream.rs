@@ -2,7 +2,7 @@
 //!
 //! Reading has two halves, so that the loop above can put any of its work between them: `readable` waits and fills
 //! the buffer, `next` takes frames out of it and does no I/O. The loop drains `next` until it is None before it waits
-//! again; when it waits it may first pause for a moment, and then gets more at once (a *gulp*), which is what keeps the
+//! again; when it waits it may first pause for a moment, and then gets more at once, which is what keeps the
 //! walsender cheap.
 
 use std::future::{Future, poll_fn};
@@ -15,7 +15,6 @@ use bytes::{BufMut, BytesMut};
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::catalog::publication_age::{is_unknown_publication, is_warning};
 use crate::postgres::error::{ServerError, StreamError};
 use crate::postgres::replication::protocol::{
     Frame, MESSAGE_BYTES_MAX, Message, ProtocolError, StandbyStatusUpdate, message_bytes, take_message,
@@ -35,7 +34,7 @@ const WRITE_WITHIN: Duration = Duration::from_secs(5);
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
 
 /// The peer is gone; what it said has come already or never will.
-const LAST_WORDS_WITHIN: Duration = Duration::from_secs(1);
+const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
 /// What a stream runs over.
 pub trait Wire: AsyncRead + AsyncWrite + Unpin {
@@ -132,10 +131,10 @@ impl<S: Wire> Stream<S> {
                 self.renew(CHUNK_BYTES);
             }
             match self.take(message)? {
-                Taken::Frame(frame) => return Ok(Some(frame)),
-                Taken::ParkedMessage => {}
+                StreamMessage::Frame(frame) => return Ok(Some(frame)),
+                StreamMessage::Ignored => {}
                 // Not asked for by us: a walsender that has sent everything before a shutdown leaves so.
-                Taken::CopyDone | Taken::CommandComplete | Taken::Ready => return Err(StreamError::Ended),
+                StreamMessage::End | StreamMessage::Ready => return Err(StreamError::Ended),
             }
         }
     }
@@ -147,7 +146,7 @@ impl<S: Wire> Stream<S> {
         update.encode(&mut self.out);
         match self.write_out().await {
             Err(StreamError::Io { during, source }) => {
-                Err(self.last_words().await.unwrap_or(StreamError::Io { during, source }))
+                Err(self.final_error().await.unwrap_or(StreamError::Io { during, source }))
             }
             outcome => outcome,
         }
@@ -170,8 +169,8 @@ impl<S: Wire> Stream<S> {
             loop {
                 match take_message(&mut self.buffer, MESSAGE_BYTES_MAX)? {
                     Some(message) => match self.take(message)? {
-                        Taken::Ready => break,
-                        Taken::Frame(_) | Taken::ParkedMessage | Taken::CopyDone | Taken::CommandComplete => {}
+                        StreamMessage::Ready => break,
+                        StreamMessage::Frame(_) | StreamMessage::Ignored | StreamMessage::End => {}
                     },
                     None => {
                         self.readable().await?;
@@ -190,13 +189,13 @@ impl<S: Wire> Stream<S> {
     }
 
     /// A server says why before it closes. When a write is the first to notice, that word lies unread behind the rows.
-    async fn last_words(&mut self) -> Option<StreamError> {
+    async fn final_error(&mut self) -> Option<StreamError> {
         self.listen(true);
         let reading = async {
             loop {
                 match take_message(&mut self.buffer, MESSAGE_BYTES_MAX) {
                     Ok(Some(message)) => match self.take(message) {
-                        Ok(Taken::Frame(_) | Taken::ParkedMessage) => {}
+                        Ok(StreamMessage::Frame(_) | StreamMessage::Ignored) => {}
                         Ok(_) => return Some(StreamError::Ended),
                         Err(error) => return Some(error),
                     },
@@ -207,31 +206,30 @@ impl<S: Wire> Stream<S> {
                 }
             }
         };
-        tokio::time::timeout(LAST_WORDS_WITHIN, reading).await.ok().flatten()
+        tokio::time::timeout(FINAL_ERROR_WITHIN, reading).await.ok().flatten()
     }
 
-    fn take(&mut self, message: Message) -> Result<Taken, StreamError> {
+    fn take(&mut self, message: Message) -> Result<StreamMessage, StreamError> {
         match message.tag {
             b'd' => {
                 let frame = Frame::parse(message.body)?;
                 self.received = self.received.max(frame.received());
-                Ok(Taken::Frame(frame))
+                Ok(StreamMessage::Frame(frame))
             }
-            b'c' => Ok(Taken::CopyDone),
-            b'C' => Ok(Taken::CommandComplete),
-            b'Z' => Ok(Taken::Ready),
+            b'c' | b'C' => Ok(StreamMessage::End),
+            b'Z' => Ok(StreamMessage::Ready),
             b'E' => Err(StreamError::Server(Box::new(ServerError::parse(&message.body)))),
             b'N' => {
                 let notice = ServerError::parse(&message.body);
-                if is_warning(&notice) && is_unknown_publication(&notice) {
+                if notice.severity == "WARNING" && notice.is_unknown_publication() {
                     // Up to 17 it is an error. Rows that follow would be left out in silence.
                     return Err(StreamError::Server(Box::new(notice)));
                 }
                 tracing::debug!(sqlstate = notice.sqlstate, "Postgres says: {}", notice.message);
-                Ok(Taken::ParkedMessage)
+                Ok(StreamMessage::Ignored)
             }
             // A setting was reloaded.
-            b'S' => Ok(Taken::ParkedMessage),
+            b'S' => Ok(StreamMessage::Ignored),
             tag => Err(ProtocolError::Unexpected { tag, during: "in the replication stream" }.into()),
         }
     }
@@ -291,11 +289,11 @@ impl<S> std::fmt::Debug for Stream<S> {
 }
 
 /// What a message was.
-enum Taken {
+enum StreamMessage {
     Frame(Frame),
-    ParkedMessage,
-    CopyDone,
-    CommandComplete,
+    Ignored,
+    /// CopyDone or CommandComplete.
+    End,
     Ready,
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tokio::io::{DuplexStream, duplex};
 
 use super::*;
-use crate::postgres::socket::{RawSocket, Socket};
+use crate::postgres::socket::Socket;
 
 /// A stream whose other end the test plays. The pipe takes `pipe_bytes` before a writer has to wait.
 fn stream(pipe_bytes: usize) -> (Stream<DuplexStream>, DuplexStream) {
@@ -237,7 +237,7 @@ async fn what_came_while_nobody_listened_is_there_when_somebody_does() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let ours = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (mut server, _) = listener.accept().await.unwrap();
-    let mut stream = Stream::new(Socket::Plain(RawSocket::Tcp(ours)), BytesMut::new());
+    let mut stream = Stream::new(Socket::tcp(ours), BytesMut::new());
     for count in 1..=100 {
         // So that the socket is known to be empty, and an event has to tell of more.
         assert!(tokio::time::timeout(Duration::ZERO, stream.readable()).await.is_err());
