@@ -21,7 +21,7 @@ use openssl::x509::{X509, X509Ref, X509VerifyResult};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_openssl::SslStream;
 
-use crate::config::Secret;
+use crate::config::{Secret, redact};
 
 /// libpq's `sslmode`, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,13 +95,13 @@ pub enum TlsError {
     Untrusted { reason: String, authorities: String },
     #[error("the server's certificate is for {}, not for {host:?}", names(.found))]
     Name { host: String, found: Vec<String> },
-    #[error("sslmode={mode} needs a file of certificate authorities, and {} does not exist", path.display())]
+    #[error("sslmode={mode} needs a file of certificate authorities, and {} does not exist", redact::path(path))]
     NoRoot { mode: SslMode, path: PathBuf },
     #[error("sslmode={0} needs a host name, and the address has none")]
     NoHost(SslMode),
     #[error("no certificate authorities of this machine were found")]
     NoSystemRoots,
-    #[error("{what} {} cannot be used ({cause})", path.display())]
+    #[error("{what} {} cannot be used ({cause})", redact::path(path))]
     File { what: &'static str, path: PathBuf, cause: String },
     #[error("the server does not speak direct TLS for PostgreSQL (17 and later do)")]
     NotDirect,

@@ -127,3 +127,14 @@ fn a_client_certificate_needs_a_key_that_opens_and_fits() {
     let text = format!("sslcert={} sslcertmode=disable", path("none"));
     assert!(Tls::new(&settings(&text, home.path()), Some(home.path())).is_ok());
 }
+
+#[test]
+fn a_password_in_the_place_of_a_path_is_not_shown() {
+    let home = tempfile::tempdir().unwrap();
+    for key in ["sslmode=verify-ca sslrootcert", "sslcert"] {
+        let error =
+            |value| Tls::new(&settings(&format!("{key}={value}"), home.path()), None).err().unwrap().to_string();
+        assert!(!error("hunter2").contains("hunter2"), "{key}");
+        assert!(error("missing.crt").contains("missing.crt"), "{key}");
+    }
+}
