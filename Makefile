@@ -1,6 +1,6 @@
 # `make demo` and `make test` install what they need on Debian and Ubuntu, and name what is missing elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps programs build package check lint deny unit test postgres end-to-end packages packaging examples torture torture-short fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit test postgres end-to-end packages packaging examples torture torture-short fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18
 
@@ -50,7 +50,11 @@ unit:
 	cargo test --locked --features simulation --test simulation
 	cargo test --locked --doc
 
-test: deps programs unit packages postgres end-to-end torture-short ## every test, on real servers
+test-deps:
+	@scripts/deps examples
+	@scripts/deps browser
+
+test: test-deps programs unit packages postgres end-to-end torture-short ## every test, on real servers
 
 # Our side of the wire and every statement of sql/, on every major version.
 postgres:
@@ -69,7 +73,7 @@ packages:
 
 packaging: ## every way to install, with the binary as it is handed out, and the Helm chart; builds for minutes the first time
 	cargo test --locked --no-default-features --features vendored --test packaging -- --include-ignored
-	cargo test --locked --no-default-features --features vendored --test end_to_end -- installed::
+	cargo test --locked --no-default-features --features vendored --test end_to_end -- --include-ignored installed::
 
 # Everything that reads bytes from outside, and every rule that is stated as a property.
 cases ?= 1000000
