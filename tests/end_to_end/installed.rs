@@ -1,5 +1,6 @@
 //! What somebody installs does the main job away from the repository.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::kit::*;
@@ -7,23 +8,53 @@ use crate::kit::*;
 #[test]
 fn the_unpacked_archive_publishes_the_first_row() {
     let folder = tempfile::tempdir().expect("a folder");
-    let package = repository().join("scripts/package");
-    let made = Command::new(package)
-        .args(["release", "--binary", env!("CARGO_BIN_EXE_walpost"), "--into"])
-        .arg(folder.path())
-        .output()
-        .expect("scripts/package");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let made = String::from_utf8(made.stdout).expect("text");
-    let archive = made.lines().next().expect("the archive's path");
-    let unpack = ["-xzf", archive, "--strip-components=1", "-C"];
-    assert!(Command::new("tar").args(unpack).arg(folder.path()).status().expect("tar").success());
+    let archive = package("release", folder.path());
+    run(Command::new("tar").args(["-xzf", &archive, "--strip-components=1", "-C"]).arg(folder.path()));
+    assert_publishes(folder.path().join("bin/walpost"));
+}
 
+/// tests/packaging installs the package and starts its service.
+#[test]
+fn the_binary_of_the_debian_package_publishes_the_first_row() {
+    if !Path::new("/etc/debian_version").exists() {
+        return println!("left out, because this is neither Debian nor Ubuntu");
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    run(Command::new("dpkg-deb").args(["--extract", &package("deb", folder.path())]).arg(folder.path()));
+    assert_publishes(folder.path().join("usr/bin/walpost"));
+}
+
+#[test]
+#[ignore = "compiles for minutes: `make packaging`"]
+fn what_cargo_installs_from_the_repository_s_address_publishes_the_first_row() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let address = format!("file://{}", repository().display());
+    let mut install = Command::new("cargo");
+    install.args(["install", "--debug", "--locked", "--git", &address, "--root"]).arg(folder.path());
+    // Shares the compiled dependencies, but does not replace the binary that other tests are running.
+    let build_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("the target directory");
+    install.env("CARGO_BUILD_BUILD_DIR", build_dir).env("CARGO_TARGET_DIR", folder.path().join("target"));
+    run(install.current_dir(folder.path()));
+    assert_publishes(folder.path().join("bin/walpost"));
+}
+
+fn run(command: &mut Command) -> String {
+    let output = command.output().expect("the program starts");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// Returns the path of the package.
+fn package(kind: &str, folder: &Path) -> String {
+    let mut script = Command::new(repository().join("scripts/package"));
+    let paths = run(script.args([kind, "--binary", env!("CARGO_BIN_EXE_walpost"), "--into"]).arg(folder));
+    paths.lines().next().expect("a path").to_owned()
+}
+
+fn assert_publishes(binary: PathBuf) {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let scene = Scene::without_setup(&postgres, kafka, Table::Walpost);
-    let installed = |arguments: &str| {
-        scene.walpost(arguments).installed_at(folder.path().join("bin/walpost")).succeeds(seconds(60))
-    };
+    let installed = |arguments: &str| scene.walpost(arguments).installed_at(binary.clone()).succeeds(seconds(60));
     installed("setup");
     let workload = scene.workload().rows(10);
     let expected = workload.run();

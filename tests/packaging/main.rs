@@ -11,7 +11,6 @@ mod deb;
 mod image;
 mod release;
 mod shell;
-mod source;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
