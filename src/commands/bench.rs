@@ -20,6 +20,7 @@ use crate::commands::cli::exit;
 use crate::commands::progress::bar;
 use crate::commands::setup::SetupError;
 use crate::commands::teardown::TeardownError;
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::{KafkaSink, SettingsRefused};
@@ -43,24 +44,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(5);
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// Before the steady load counts: topics are opened, caches are warm.
 const WARM_UP: Duration = Duration::from_secs(3);
-
-/// What the command line asks for.
-#[derive(Clone, Copy, Debug)]
-pub struct BenchOptions {
-    /// Rows of the backlog; 0 leaves that part out.
-    pub rows: u32,
-    pub rows_per_commit: u32,
-    pub payload_bytes: u32,
-    pub keys: u32,
-    /// Commits a second of the steady load; 0 leaves that part out.
-    pub rate: u32,
-    pub seconds: u32,
-    /// Connections that write the steady load.
-    pub writers: u32,
-    /// Of the scratch topic, where `topics.create` does not say.
-    pub partitions: u16,
-    pub json: bool,
-}
 
 /// Why nothing could be measured.
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +118,7 @@ impl BenchError {
 }
 
 /// Measures, prints, cleans up.
-pub async fn run(config: &Config, options: BenchOptions, out: &mut (dyn Write + Send)) -> Result<(), BenchError> {
+pub async fn run(config: &Config, options: BenchArgs, out: &mut (dyn Write + Send)) -> Result<(), BenchError> {
     let listen = |kind| signal(kind).map_err(BenchError::Signals);
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let connector = Connector::new(&config.postgres)?;
@@ -174,7 +157,7 @@ pub async fn run(config: &Config, options: BenchOptions, out: &mut (dyn Write + 
     cleaned
 }
 
-async fn measure(scratch: &Scratch, connector: &Connector, options: BenchOptions) -> Result<Report, BenchError> {
+async fn measure(scratch: &Scratch, connector: &Connector, options: BenchArgs) -> Result<Report, BenchError> {
     scratch.make(connector).await?;
     let load = Load { connector, table: scratch.name(), row: Row { bytes: options.payload_bytes, keys: options.keys } };
     let mut report = Report { payload_bytes: options.payload_bytes, ..Report::default() };
@@ -188,7 +171,7 @@ async fn measure(scratch: &Scratch, connector: &Connector, options: BenchOptions
 }
 
 /// How fast rows go through that are there already.
-async fn backlog(scratch: &Scratch, load: &Load<'_>, options: BenchOptions) -> Result<Backlog, BenchError> {
+async fn backlog(scratch: &Scratch, load: &Load<'_>, options: BenchArgs) -> Result<Backlog, BenchError> {
     let wanted = u64::from(options.rows);
     let bar = bar("backlog", wanted);
     let written = load.backlog(options.rows, options.rows_per_commit, |rows| bar.set_position(rows)).await?;
@@ -227,7 +210,7 @@ async fn backlog(scratch: &Scratch, load: &Load<'_>, options: BenchOptions) -> R
 }
 
 /// How soon a row is acknowledged while rows come at a steady rate.
-async fn steady(scratch: &Scratch, load: &Load<'_>, options: BenchOptions) -> Result<Steady, BenchError> {
+async fn steady(scratch: &Scratch, load: &Load<'_>, options: BenchArgs) -> Result<Steady, BenchError> {
     let mut relay = Running::start(scratch)?;
     relay.until(|telemetry| telemetry.status().state == State::Streaming).await?;
     let metrics = &relay.telemetry.metrics;
@@ -351,5 +334,42 @@ impl Drop for Running {
     fn drop(&mut self) {
         // Whoever cleans up waits until the slot is free.
         let _ = self.stop.send(true);
+    }
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct BenchArgs {
+    /// Rows of the backlog; 0 leaves it out
+    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(..=1_000_000_000))]
+    pub rows: u32,
+    /// Rows of the backlog in one transaction
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub rows_per_commit: u32,
+    /// Bytes of a payload, about
+    #[arg(long, value_name = "BYTES", default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    pub payload_bytes: u32,
+    /// Different keys
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub keys: u32,
+    /// Commits a second of the steady load, one row each; 0 leaves it out
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
+    pub rate: u32,
+    /// Seconds of the steady load, after three that do not count
+    #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    pub seconds: u32,
+    /// Connections that write the steady load
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub writers: u32,
+    /// Partitions of the scratch topic; topics.create wins where it has a number
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
+    pub partitions: u16,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl BenchArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        run(config, *self, console).await.map_err(|error| CommandError::caused_by(error.exit_code(), error))
     }
 }

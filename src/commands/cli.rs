@@ -3,55 +3,21 @@
 
 use std::ffi::OsString;
 
-use clap::builder::PossibleValuesParser;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::commands::setup::Piece;
+use super::config::ConfigCommand;
+use super::{
+    bench, completions, doctor, hand_back, man, parked, prune, recover, replay, run, setup, status, tail, teardown,
+    version,
+};
 use crate::config::settings::{self, Kind};
 use crate::config::{self, ConfigErrors, Environment, Given, Loaded, Needs, Secret};
 
-mod backfill;
-mod bench;
 mod flags;
-mod packaged;
-mod parked;
-mod prune;
-mod recover;
-mod replay;
 mod spelling;
-mod tail;
 
-pub use backfill::BackfillArgs;
-pub use bench::BenchArgs;
+pub use super::exit;
 pub use flags::{PropertyFlag, SettingFlags};
-pub use packaged::{CompletionsArgs, ManArgs};
-pub use parked::{ParkedArgs, ParkedCommand, WhichParked};
-pub use prune::{HandBackArgs, PruneArgs};
-pub use recover::RecoverArgs;
-pub use replay::ReplayArgs;
-pub use tail::TailArgs;
-
-/// What the process ends with.
-pub mod exit {
-    /// Done, or drained.
-    pub const DONE: u8 = 0;
-    /// A check found problems.
-    pub const FOUND: u8 = 1;
-    /// The command line is wrong.
-    pub const USAGE: u8 = 2;
-    /// A dependency cannot be reached (one-shot commands).
-    pub const UNREACHABLE: u8 = 69;
-    /// Our bug.
-    pub const BUG: u8 = 70;
-    /// A temporary failure: try again.
-    pub const TEMPORARY: u8 = 75;
-    /// Not permitted.
-    pub const NOT_PERMITTED: u8 = 77;
-    /// The configuration is wrong.
-    pub const CONFIGURATION: u8 = 78;
-    /// A person must decide: the slot is lost, there is a gap, poison under `stop`.
-    pub const DECISION: u8 = 100;
-}
 
 /// A parsed command line.
 #[derive(Clone, Debug)]
@@ -108,18 +74,18 @@ struct Shape {
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Relay until told to stop
-    Run(RunArgs),
+    Run(run::RunArgs),
     /// Create what is missing in the database: publication, slot, walpost's own schema
-    Setup(SetupArgs),
+    Setup(setup::SetupArgs),
     /// Check every precondition: what was seen, why it matters, the remedy
-    Doctor(DoctorArgs),
+    Doctor(doctor::DoctorArgs),
     /// Show where the relay stands, with or without a running one
-    Status(StatusArgs),
+    Status(status::StatusArgs),
     /// Watch where the running relay stands, in this terminal; q ends it
     ///
     /// The page at the admin server for those who have no browser at hand: state and remedy, lag, rates, topics and what happened
     /// lately, anew each second.
-    Top(TopArgs),
+    Top,
     /// Heal a lost slot: publish again from the table what may be missing, and stream on without a gap
     ///
     /// For when the slot was dropped, lost, moved or made again, or the publication was changed. The rows that may not have
@@ -128,20 +94,20 @@ pub enum Command {
     /// ids, marked by the header `origin`, and without a token. A new slot takes over at exactly the point up to which the
     /// table was read. Cut off at any moment, it starts over when it is run again. Rows that were deleted from the table
     /// before cannot be healed.
-    Recover(RecoverArgs),
+    Recover(recover::RecoverArgs),
     /// Messages that could not be sent: list them, show one, publish or discard them
     ///
     /// What cannot be sent as it is (too large, refused by the topic, a row that makes no record) is set aside in
     /// walpost.parked_messages, and later messages of the same topic and key wait behind it. `retry` and `discard` leave a
     /// wish there, which the running relay follows within a second or two: it alone publishes, in order.
     #[command(subcommand_required = true, arg_required_else_help = true)]
-    Parked(ParkedArgs),
+    Parked(parked::ParkedArgs),
     /// Show what would be published, live, and publish nothing
     ///
     /// Reads through a slot of its own, which the server drops when this ends, whatever happens. Needs the publication that
     /// `walpost setup` makes, and no broker. `--compare` sets what it sees beside the marks (`published_at`) of the polling relay
     /// that is still at work: exit code 1 where the two differ.
-    Tail(TailArgs),
+    Tail(tail::TailArgs),
     /// Publish what a polling relay has left unpublished, then let walpost take over without a gap
     ///
     /// For the day on which the polling relay is stopped for good. The rows that it has not marked (`published_at` is null) are
@@ -149,31 +115,31 @@ pub enum Command {
     /// which the table was read: what commits later streams. Best before the first `walpost run`. After it, only rows from before the slot
     /// are published, behind newer messages of their keys, and the slot stays as it is. Cut off at any moment, it starts over when it
     /// is run again.
-    Backfill(BackfillArgs),
+    Backfill(recover::BackfillArgs),
     /// Drop slot and publication; refuses while a relay uses the slot
-    Teardown(TeardownArgs),
+    Teardown(teardown::TeardownArgs),
     /// Publish rows once more that are in Kafka already
     ///
     /// From the table, in the order of their ids, with their message ids and the header `origin: replay`. To their own topics only while
     /// no relay runs, and with all that came later for the same keys: so old records are never mixed with new ones, and the last
     /// one of a key is its latest. With `--to` a relay may run, and only what was asked for is published. Consumers that
     /// remember message ids drop these records, unless they look at `origin`.
-    Replay(ReplayArgs),
+    Replay(replay::ReplayArgs),
     /// Delete rows of the outbox that are old and in Kafka
     ///
     /// A few thousand at a time, with a pause. Which rows are in Kafka follows from the relay's record: those of transactions that
     /// are still open, parked ones, and rows that were there before walpost stay. `prune.older_than` has a running relay do the same
     /// once a minute.
-    Prune(PruneArgs),
+    Prune(prune::PruneArgs),
     /// Give the outbox back to a polling relay, at one point of the log
     ///
     /// For a table with published_at. Stop `walpost run` first; the application writes on. What committed before that point is published
     /// and marked, so that the polling relay goes on exactly behind it. Then the slot, its record and the publication are dropped,
     /// as by `teardown`. Start the polling relay when this has ended.
-    HandBack(HandBackArgs),
+    HandBack(hand_back::HandBackArgs),
     /// Check, show or print the settings, without connecting to anything
-    #[command(subcommand_required = true, arg_required_else_help = true)]
-    Config(ConfigArgs),
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Watch rows arrive in Kafka, on servers of its own that it stops again
     ///
     /// Starts a Postgres and a Kafka on free ports of 127.0.0.1 with their data in a temporary folder, runs the relay on
@@ -187,149 +153,20 @@ pub enum Command {
     /// a Kafka, and the demo says so.
     ///
     /// Exit code 0: everything that was committed arrived, in order, and nothing else did.
-    Demo(DemoArgs),
+    Demo,
     /// Measure how fast these servers and walpost are together, with a load of its own
     ///
     /// Makes a scratch table with a slot, a publication and a topic of its own, writes a backlog and drains it, then writes
     /// at a steady rate; prints rates and percentiles, says which of Postgres, walpost and Kafka was the limit, and deletes
     /// all that it made. It uses the settings that `walpost run` would use, and needs the rights of `walpost setup`. It puts
     /// load on both servers: about 600 bytes of write-ahead log a row.
-    Bench(BenchArgs),
+    Bench(bench::BenchArgs),
     /// Print the script with which a shell completes walpost's commands and flags
-    Completions(CompletionsArgs),
+    Completions(completions::CompletionsArgs),
     /// Print a manual page, or write all of them to a folder
-    Man(ManArgs),
+    Man(man::ManArgs),
     /// Show the version
-    Version(VersionArgs),
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct RunArgs {
-    /// Create what is missing first, as `walpost setup` does
-    #[arg(long)]
-    pub setup: bool,
-    /// End with 0 once everything that was committed before the start is confirmed
-    #[arg(long)]
-    pub until_caught_up: bool,
-    /// For tests without a Kafka: print the records as JSON, a line each, when all are there; the slot moves on
-    #[arg(long, requires = "until_caught_up")]
-    pub to_stdout: bool,
-}
-
-/// How long a partition is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum PartitionBy {
-    Day,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct SetupArgs {
-    /// Write SQL for a migration to standard output and touch nothing
-    #[arg(long)]
-    pub print: bool,
-    /// Create the outbox table as well
-    #[arg(long)]
-    pub create_table: bool,
-    /// With a partition for each day, which is dropped whole when it is old (prune.older_than)
-    #[arg(long, value_name = "UNIT", requires = "create_table", conflicts_with = "preset")]
-    pub partition_by: Option<PartitionBy>,
-    /// Table layout to create or to expect; also in the configuration as `preset`
-    #[arg(long, value_name = "PRESET", value_parser = PossibleValuesParser::new(choices("preset")))]
-    pub preset: Option<String>,
-    /// Grant what the relay needs, and no more, to this role
-    #[arg(long, value_name = "ROLE")]
-    pub grants: Option<String>,
-    /// Take over a record that another Kafka cluster or relay left
-    #[arg(long)]
-    pub adopt: bool,
-    /// Go on after a lost slot or a gap without healing it; says what may be missing
-    #[arg(long)]
-    pub accept_gap: bool,
-    /// Have the slot copied to standbys, so that a failover keeps it (PostgreSQL 17+), and say what else that needs
-    ///
-    /// The relay has to be stopped where the slot is not marked yet; one that `setup` makes is marked from the beginning.
-    #[arg(long, conflicts_with = "print")]
-    pub failover: bool,
-    /// Also make these for the application
-    #[arg(long, value_name = "PIECE", value_delimiter = ',')]
-    pub install: Vec<Piece>,
-    /// Divide the outbox among N slots by its keys (PostgreSQL 15+), or anew; relays go on meanwhile
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64),
-          conflicts_with_all = ["print", "adopt", "accept_gap"])]
-    pub shards: Option<u32>,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct DoctorArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct StatusArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct TopArgs {}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct TeardownArgs {
-    /// Do not ask
-    #[arg(long)]
-    pub yes: bool,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct ConfigArgs {
-    #[command(subcommand)]
-    pub command: ConfigCommand,
-}
-
-#[derive(Clone, Debug, Subcommand)]
-pub enum ConfigCommand {
-    /// Say OK, or everything that is wrong (exit code 78)
-    Check(ConfigCheckArgs),
-    /// Print the settings that count and where each comes from; secrets are not shown
-    Show(ConfigShowArgs),
-    /// Print a file with every setting, its default and its help
-    Template(ConfigTemplateArgs),
-    /// Print the JSON Schema of the file, for editors and checks
-    Schema,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct ConfigCheckArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct ConfigShowArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct ConfigTemplateArgs {
-    /// Print a page for people instead
-    #[arg(long)]
-    pub markdown: bool,
-}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct DemoArgs {}
-
-#[derive(Clone, Debug, Default, Args)]
-pub struct VersionArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
+    Version(version::VersionArgs),
 }
 
 impl Cli {
@@ -396,14 +233,14 @@ impl Cli {
             Command::Status(_) | Command::Parked(_) | Command::Tail(_) | Command::Prune(_) | Command::Teardown(_) => {
                 Needs { postgres: true, kafka: false }
             }
-            Command::Config(args) => match args.command {
-                // As `run` would need them.
-                ConfigCommand::Check(_) => Needs { postgres: true, kafka: true },
-                ConfigCommand::Show(_) | ConfigCommand::Template(_) | ConfigCommand::Schema => Needs::default(),
-            },
-            Command::Demo(_) | Command::Completions(_) | Command::Man(_) | Command::Version(_) | Command::Top(_) => {
-                Needs::default()
-            }
+            // As `run` would need them.
+            Command::Config(ConfigCommand::Check { .. }) => Needs { postgres: true, kafka: true },
+            Command::Config(_)
+            | Command::Demo
+            | Command::Completions(_)
+            | Command::Man(_)
+            | Command::Version(_)
+            | Command::Top => Needs::default(),
         }
     }
 }
@@ -428,7 +265,7 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors
             given.settings.push((key, format!("--{flag}"), value));
         }
     }
-    if let Command::Setup(SetupArgs { preset: Some(preset), .. }) = &cli.command {
+    if let Command::Setup(setup::SetupArgs { preset: Some(preset), .. }) = &cli.command {
         given.settings.push(("preset", "--preset".to_owned(), Secret::new(preset)));
     }
     given.properties = cli.settings.kafka.iter().flat_map(PropertyFlag::each).collect();
@@ -436,7 +273,7 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors
 }
 
 /// The names of a setting that is a choice.
-fn choices(key: &str) -> Vec<&'static str> {
+pub(super) fn choices(key: &str) -> Vec<&'static str> {
     match settings::find(key).map(|setting| &setting.kind) {
         Some(Kind::Choice(choices)) => choices.iter().map(|(name, _)| *name).collect(),
         _ => Vec::new(),

@@ -3,7 +3,14 @@
 
 use std::io::{self, Write};
 
-use crate::commands::cli::{Cli, CompletionsArgs};
+use crate::commands::cli::Cli;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct CompletionsArgs {
+    /// The shell that reads it
+    #[arg(value_name = "SHELL")]
+    pub shell: clap_complete::Shell,
+}
 
 /// Prints the script of one shell.
 pub fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {

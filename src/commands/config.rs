@@ -1,8 +1,9 @@
 //! `walpost config check | show | template | schema`: what walpost understood of its settings, without connecting to anything.
 
-use std::io::{self, Write};
+use std::io::Write;
 
-use crate::commands::cli::{self, Cli, ConfigCommand, exit};
+use crate::commands::cli::{self, Cli};
+use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, Loaded, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorText as _;
@@ -10,7 +11,31 @@ use crate::kafka::properties::{self, Refused};
 use crate::message::router::Router;
 use crate::postgres::Connector;
 
-/// Prints what was asked for and returns the exit code. Problems are the result of `check` and go to `out`; for `show`
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum ConfigCommand {
+    /// Say OK, or everything that is wrong (exit code 78)
+    Check {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print the settings that count and where each comes from; secrets are not shown
+    Show {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print a file with every setting, its default and its help
+    Template {
+        /// Print a Markdown reference instead
+        #[arg(long)]
+        markdown: bool,
+    },
+    /// Print the JSON Schema of the file, for editors and checks
+    Schema,
+}
+
+/// Prints what was asked for. Problems are the result of `check` and go to `out`; for `show`
 /// they are an error and go to `err`.
 pub fn run(
     cli: &Cli,
@@ -18,39 +43,29 @@ pub fn run(
     environment: &Environment,
     out: &mut dyn Write,
     err: &mut dyn Write,
-) -> io::Result<u8> {
-    match command {
-        ConfigCommand::Check(args) => check(cli, args.json, environment, out),
-        ConfigCommand::Show(args) => match cli::load(cli, environment) {
-            Ok(loaded) => {
-                for warning in &loaded.warnings {
-                    writeln!(err, "warning: {warning}")?;
-                }
-                if args.json {
-                    writeln!(out, "{:#}", show::json(&loaded))?;
-                } else {
-                    out.write_all(show::toml(&loaded).as_bytes())?;
-                }
-                Ok(exit::DONE)
+) -> CommandResult {
+    let text = match *command {
+        ConfigCommand::Check { json } => return check(cli, json, environment, out),
+        ConfigCommand::Show { json } => {
+            let loaded = cli::load(cli, environment).map_err(|errors| report(&errors, err))?;
+            for warning in &loaded.warnings {
+                writeln!(err, "warning: {warning}")?;
             }
-            Err(errors) => {
-                writeln!(err, "{errors}")?;
-                Ok(exit::CONFIGURATION)
-            }
-        },
-        ConfigCommand::Template(args) => {
-            let text = if args.markdown { reference::markdown() } else { template::template() };
-            out.write_all(text.as_bytes())?;
-            Ok(exit::DONE)
+            if json { format!("{:#}\n", show::json(&loaded)) } else { show::toml(&loaded) }
         }
-        ConfigCommand::Schema => {
-            writeln!(out, "{:#}", schema::schema())?;
-            Ok(exit::DONE)
-        }
-    }
+        ConfigCommand::Template { markdown: true } => reference::markdown(),
+        ConfigCommand::Template { markdown: false } => template::template(),
+        ConfigCommand::Schema => format!("{:#}\n", schema::schema()),
+    };
+    Ok(out.write_all(text.as_bytes())?)
 }
 
-fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) -> io::Result<u8> {
+pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> CommandError {
+    let _ = writeln!(err, "{errors}");
+    CommandError::reported(exit::CONFIGURATION)
+}
+
+fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) -> CommandResult {
     let (warnings, errors) = match load(cli, environment) {
         Ok(loaded) => {
             let problems = refused_by_its_user(&loaded);
@@ -69,7 +84,7 @@ fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) 
             Some(errors) => writeln!(out, "{errors}")?,
         }
     }
-    Ok(if errors.is_some() { exit::CONFIGURATION } else { exit::DONE })
+    if errors.is_some() { Err(CommandError::reported(exit::CONFIGURATION)) } else { Ok(()) }
 }
 
 /// The settings of a command. What librdkafka refuses is found here, before any client is made.
@@ -122,9 +137,10 @@ mod tests {
 
     fn run_line(line: &str, environment: &Environment) -> (u8, String, String) {
         let cli = Cli::try_parse_from(line.split_ascii_whitespace()).unwrap();
-        let Command::Config(args) = &cli.command else { panic!("{line}") };
+        let Command::Config(command) = &cli.command else { panic!("{line}") };
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let code = run(&cli, &args.command, environment, &mut out, &mut err).unwrap();
+        let code =
+            run(&cli, command, environment, &mut out, &mut err).map_or_else(|error| error.exit_code(), |()| exit::DONE);
         (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }
 

@@ -19,6 +19,7 @@ use crate::commands::prune::{self, PruneError};
 use crate::commands::run::by_end;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::teardown::{self, TeardownError, TeardownOptions};
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, OnPoison};
 use crate::kafka::{KafkaSink, SettingsRefused};
 use crate::message::router::{Router, TemplateError};
@@ -300,4 +301,24 @@ fn confirm(
         "What has committed by now is published and marked, and slot {slot} is dropped. A polling relay can then go on."
     )?;
     if names_slot(slot, ask, out)? { Ok(()) } else { Err(HandBackError::Declined) }
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct HandBackArgs {
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+}
+
+impl HandBackArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        run(
+            config,
+            self.yes,
+            console.answers.as_mut().map(|answers| answers as _),
+            &mut Console { out: console.out, answers: None },
+        )
+        .await
+        .map_err(|error| CommandError::caused_by(error.exit_code(), error))
+    }
 }

@@ -1,36 +1,38 @@
 //! `walpost man`: manual pages, one for walpost and one for each command, made from the command line's own description.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap_mangen::Man;
 
-use crate::commands::cli::{Cli, ManArgs, exit};
+use crate::commands::cli::Cli;
+use crate::commands::{CommandError, CommandResult, exit};
 
-/// Prints the page that was asked for, or writes all of them to a folder. Returns the exit code.
-pub fn run(args: &ManArgs, out: &mut dyn Write, err: &mut dyn Write) -> io::Result<u8> {
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct ManArgs {
+    /// The command whose page is printed, such as `run` or `parked retry`; none: the page of walpost itself
+    #[arg(value_name = "COMMAND", conflicts_with = "folder")]
+    pub command: Vec<String>,
+    /// Write every page to this folder, which is made if it is missing
+    #[arg(long, value_name = "FOLDER")]
+    pub folder: Option<PathBuf>,
+}
+
+/// Prints the page that was asked for, or writes all of them to a folder.
+pub fn run(args: &ManArgs, out: &mut dyn Write) -> CommandResult {
     let mut manual = Cli::manual().disable_help_subcommand(true);
     // Gives each command its full name.
     manual.build();
     if let Some(folder) = &args.folder {
-        return match write_all(&manual, folder) {
-            Ok(()) => Ok(exit::DONE),
-            Err(error) => {
-                writeln!(err, "walpost: the manual pages cannot be written to {}: {error}", folder.display())?;
-                Ok(exit::TEMPORARY)
-            }
-        };
+        let what = format!("the manual pages cannot be written to {}", folder.display());
+        return write_all(&manual, folder)
+            .map_err(|error| CommandError::caused_by(exit::TEMPORARY, error).context(what));
     }
-    let mut command = &manual;
-    for name in &args.command {
-        let Some(below) = command.find_subcommand(name) else {
-            writeln!(err, "walpost: there is no command `{}`; `walpost --help` lists them", args.command.join(" "))?;
-            return Ok(exit::USAGE);
-        };
-        command = below;
-    }
-    out.write_all(&page(command)?.1)?;
-    Ok(exit::DONE)
+    let Some(command) = args.command.iter().try_fold(&manual, |command, name| command.find_subcommand(name)) else {
+        let reason = format!("there is no command `{}`", args.command.join(" "));
+        return Err(CommandError::new(exit::USAGE, reason, "`walpost --help` lists them"));
+    };
+    Ok(out.write_all(&page(command)?.1)?)
 }
 
 fn write_all(command: &clap::Command, folder: &Path) -> io::Result<()> {

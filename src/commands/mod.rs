@@ -1,5 +1,4 @@
-//! One file per command. A command takes the configuration and its own options, writes results to standard output, and
-//! says with its exit code how it went.
+//! One file per command, with its arguments. To add one, name it in [`cli::Command`] and in `dispatch` below.
 
 pub mod bench;
 mod certificates;
@@ -7,6 +6,8 @@ pub mod cli;
 pub mod completions;
 pub mod config;
 mod confirm;
+mod console;
+mod error;
 pub mod demo;
 pub mod doctor;
 pub mod hand_back;
@@ -24,3 +25,79 @@ pub mod tail;
 pub mod teardown;
 pub mod top;
 pub mod version;
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+use cli::{Cli, Command};
+pub use console::Console;
+pub use error::{CommandError, CommandResult, exit};
+
+use crate::config::{Config, Environment, LogFormat};
+use crate::status::{Events, logging};
+
+/// Runs the command, prints its error if it has one, and returns the exit code.
+pub fn execute(cli: &Cli) -> u8 {
+    let (mut out, mut answers) = (io::stdout(), io::BufReader::new(io::stdin()));
+    let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
+    // One thread for the loop and what wakes it: each hop to another one costs more than the work on a row.
+    let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        // Never dropped: that would wait for blocking tasks, such as a name lookup that hangs.
+        Ok(runtime) => std::mem::ManuallyDrop::new(runtime).block_on(dispatch(cli, &mut console)),
+        Err(error) => Err(CommandError::thread(error).with_exit_code(exit::TEMPORARY)),
+    };
+    let Err(error) = result.and(console.flush().map_err(CommandError::from)) else { return exit::DONE };
+    if !error.diagnosis.reason.is_empty() {
+        let _ = writeln!(io::stderr(), "walpost: {error}");
+    }
+    error.exit_code()
+}
+
+async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
+    let (environment, events) = (Environment::from_process(), Events::default());
+    let config = || configure(cli, &environment, events.clone());
+    match &cli.command {
+        Command::Run(args) => args.run(&config()?, events.clone(), console).await,
+        Command::Setup(args) => args.run(&config()?, console).await,
+        Command::Doctor(args) => args.run(&config()?, console).await,
+        Command::Status(args) => args.run(&config()?, console).await,
+        Command::Recover(args) => args.run(&config()?, console).await,
+        Command::Backfill(args) => args.run(&config()?, console).await,
+        Command::Parked(args) => args.run(&config()?, console).await,
+        Command::Teardown(args) => args.run(&config()?, console).await,
+        Command::Replay(args) => args.run(&config()?, console).await,
+        Command::Prune(args) => args.run(&config()?, console).await,
+        Command::HandBack(args) => args.run(&config()?, console).await,
+        Command::Bench(args) => args.run(&config()?, console).await,
+        Command::Tail(args) => args.run(&config()?).await,
+        Command::Top => top::run(&config()?).await.map_err(|error| CommandError::caused_by(error.exit_code(), error)),
+        Command::Demo => {
+            config().map(|_| demo::run())?.await.map_err(|error| CommandError::caused_by(error.exit_code(), error))
+        }
+        Command::Config(command) => config::run(cli, command, &environment, console, &mut io::stderr()),
+        Command::Completions(args) => Ok(completions::run(args, console)?),
+        Command::Man(args) => man::run(args, console),
+        Command::Version(args) => Ok(version::run(args, console)?),
+    }
+}
+
+/// Loads the configuration and starts logging.
+fn configure(cli: &Cli, environment: &Environment, events: Events) -> CommandResult<Config> {
+    let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
+    let mut log = loaded.config.log.clone();
+    // The log of a one-shot command on a terminal is not meant for a collector.
+    if !matches!(cli.command, Command::Run(_)) && io::stdout().is_terminal() {
+        log.format.get_or_insert(LogFormat::Pretty);
+    }
+    match cli.command {
+        // The relay's log would bury the progress bars.
+        Command::Bench(_) if log.level == Config::default().log.level => log.level = "error".to_owned(),
+        // A log line would garble the screen.
+        Command::Top => log.level = "off".to_owned(),
+        _ => {}
+    }
+    logging::init(&log, events).map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
+    for warning in loaded.warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(loaded.config)
+}

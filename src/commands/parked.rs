@@ -8,6 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::catalog::CatalogError;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::shards;
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{PoisonReason, Shown};
@@ -282,5 +283,87 @@ fn text_of(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),
         Err(_) => format!("\\x{}", hex::encode(bytes)).into(),
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ParkedArgs {
+    #[command(subcommand)]
+    pub command: ParkedCommand,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum ParkedCommand {
+    /// What waits for a decision, oldest first
+    List {
+        /// Also what waits behind another message
+        #[arg(long)]
+        all: bool,
+        /// At most so many
+        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(i64).range(1..))]
+        limit: i64,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// One message, whole
+    Show {
+        #[arg(value_name = "ID")]
+        id: i64,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Publish messages after all, each with what waits behind it
+    Retry {
+        #[command(flatten)]
+        which: WhichParked,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Give messages up; what waits behind them is published
+    Discard {
+        #[command(flatten)]
+        which: WhichParked,
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub struct WhichParked {
+    /// The messages' ids, as `walpost parked list` shows them
+    #[arg(value_name = "ID")]
+    pub ids: Vec<i64>,
+    /// All that wait for a decision
+    #[arg(long)]
+    pub all: bool,
+}
+
+impl ParkedArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let which = |which: &WhichParked| if which.all { Which::All } else { Which::These(which.ids.clone()) };
+        let options = match &self.command {
+            ParkedCommand::List { all, limit, json } => ParkedOptions::List { all: *all, limit: *limit, json: *json },
+            ParkedCommand::Show { id, json } => ParkedOptions::Show { id: *id, json: *json },
+            ParkedCommand::Retry { which: these, json } => ParkedOptions::Retry { which: which(these), json: *json },
+            ParkedCommand::Discard { which: these, yes, json } => {
+                ParkedOptions::Discard { which: which(these), yes: *yes, json: *json }
+            }
+        };
+        run(
+            config,
+            options,
+            console.answers.as_mut().map(|answers| answers as _),
+            &mut Console { out: console.out, answers: None },
+        )
+        .await
+        .map_err(|error| CommandError::caused_by(error.exit_code(), error))
     }
 }

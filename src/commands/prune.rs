@@ -11,6 +11,7 @@ use crate::catalog::{self, CatalogError};
 use crate::commands::cli::exit;
 use crate::commands::progress::bar;
 use crate::commands::setup::{by_kind, by_sqlstate};
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::message::outbox::{Mapping, MappingError};
 use crate::names::{TableName, TableNameError};
@@ -249,4 +250,56 @@ fn confirm(ask: Option<&mut (dyn BufRead + Send)>, out: &mut (dyn Write + Send))
     let mut answer = String::new();
     ask.read_line(&mut answer)?;
     if answer.trim() == "yes" { Ok(()) } else { Err(PruneError::Declined) }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct PruneArgs {
+    /// Only rows that were created so long ago, such as 7d or 12h [default: prune.older_than]
+    #[arg(long, value_name = "AGE", value_parser = crate::config::duration)]
+    pub older_than: Option<Duration>,
+    /// Of several tables (`[tables]` in the settings), the one that is meant; else each that has an age in the settings
+    #[arg(long, value_name = "TABLE")]
+    pub in_table: Option<String>,
+    /// Also rows that were there before walpost, or that a gap may have cost: nobody knows whether they were published
+    #[arg(long)]
+    pub include_earlier: bool,
+    /// Between two deletions of a few thousand rows
+    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = crate::config::duration)]
+    pub pause: Duration,
+    /// Count, and delete nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl PruneArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let PruneArgs { older_than, include_earlier, pause, dry_run, yes, json, .. } = *self;
+        let options = PruneOptions { older_than, include_earlier, pause, dry_run, yes, json };
+        let tables: Vec<&Config> = match &self.in_table {
+            Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
+            // An age on the command line applies to the main table only.
+            None if older_than.is_some() || config.further.is_empty() => vec![config],
+            None => config.tables().filter(|config| config.prune.older_than.is_some()).collect(),
+        };
+        if tables.is_empty() {
+            return Err(CommandError::caused_by(exit::USAGE, PruneError::NoAge));
+        }
+        for config in tables {
+            run(
+                config,
+                options,
+                console.answers.as_mut().map(|answers| answers as _),
+                &mut Console { out: console.out, answers: None },
+            )
+            .await
+            .map_err(|error| CommandError::caused_by(error.exit_code(), error))?;
+        }
+        Ok(())
+    }
 }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, fingerprint};
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::kafka::KafkaSink;
 use crate::message::router::Origin;
@@ -442,5 +443,82 @@ impl Recovery<'_> {
         };
         let begun = self.patiently("for a lock on walpost.checkpoint", recovery::finish(control, new)).await?;
         begun.ok_or_else(|| RecoverError::Changed { slot: postgres.slot.clone() })
+    }
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct RecoverArgs {
+    /// Show what would be published, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+    /// Publish every row of the table, where nothing tells which are at risk
+    #[arg(long)]
+    pub all_rows: bool,
+    /// This cluster was made of the recorded one by pg_upgrade: its transaction ids go on
+    #[arg(long)]
+    pub after_pg_upgrade: bool,
+    /// Leave out rows whose published_at is set; only where nothing but a relay sets it
+    #[arg(long)]
+    pub unmarked_only: bool,
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct BackfillArgs {
+    /// The rows whose published_at is null
+    #[arg(long, required = true)]
+    pub where_unpublished: bool,
+    /// Show what would be published, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Each shard in turn, until one fails.
+async fn run_on_shards(config: &Config, options: RecoverOptions, console: &mut Console<'_>) -> CommandResult {
+    for config in super::shards::each(config).await {
+        run(
+            config,
+            options,
+            console.answers.as_mut().map(|answers| answers as _),
+            &mut Console { out: console.out, answers: None },
+        )
+        .await
+        .map_err(|error| CommandError::caused_by(error.exit_code(), error))?;
+    }
+    Ok(())
+}
+
+impl RecoverArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let RecoverArgs { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only } = *self;
+        let options = RecoverOptions { dry_run, yes, json, all_rows, after_pg_upgrade, unmarked_only, backfill: false };
+        run_on_shards(config, options, console).await
+    }
+}
+
+impl BackfillArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let BackfillArgs { dry_run, yes, json, .. } = *self;
+        let options = RecoverOptions {
+            dry_run,
+            yes,
+            json,
+            all_rows: true,
+            after_pg_upgrade: false,
+            unmarked_only: true,
+            backfill: true,
+        };
+        run_on_shards(config, options, console).await
     }
 }

@@ -10,99 +10,68 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::catalog::slot;
 use crate::commands::certificates;
-use crate::commands::cli::exit;
 use crate::commands::setup::{self, SetupError, SetupOptions};
 use crate::commands::shards;
+use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::{Config, Http};
 use crate::diagnosis::ErrorText as _;
-use crate::kafka::reader::ReadError;
-use crate::kafka::stand_in::StandInError;
-use crate::kafka::{KafkaSink, SettingsRefused};
-use crate::message::router::{Router, TemplateError};
-use crate::postgres::{AddressError, Connector, ErrorKind, Session};
+use crate::kafka::KafkaSink;
+use crate::message::router::Router;
+use crate::postgres::{Connector, ErrorKind, Session};
 use crate::relay::session::slot_status;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{Prepare, StartBlocked, held, split_remedy};
-use crate::relay::{GaveUp, Relay, RunOptions};
-use crate::status::server::{self, ServeError, Server};
-use crate::status::{Events, ProcessStatus, SlotStatus, Target, Telemetry, Traces, TracesError};
+use crate::relay::{Relay, RunOptions};
+use crate::status::server::{self, Server};
+use crate::status::{Events, ProcessStatus, SlotStatus, Target, Telemetry, Traces};
 
 mod fleet;
 mod sweeper;
 mod systemd;
 pub mod to_stdout;
 
-/// What keeps a run from starting, or ended it.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error("the address of Postgres cannot be used")]
-    Address(#[from] AddressError),
-    #[error("route.topic cannot be used")]
-    Template(#[from] TemplateError),
-    #[error(transparent)]
-    Kafka(#[from] SettingsRefused),
-    #[error(transparent)]
-    Http(#[from] ServeError),
-    #[error("signals cannot be listened for")]
-    Signals(#[source] std::io::Error),
-    #[error("no thread could be started")]
-    Thread(#[source] std::io::Error),
-    #[error(
-        "--to-stdout is for where there is no Kafka, and kafka.brokers names {0}: what is printed here would not go there. Leave the \
-         brokers out, also KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS, or leave out --to-stdout"
-    )]
-    HasBrokers(String),
-    #[error(transparent)]
-    StandIn(#[from] StandInError),
-    #[error("the records cannot be read back")]
-    Read(#[from] ReadError),
-    #[error("could not write the output")]
-    Output(#[from] io::Error),
-    #[error(transparent)]
-    GaveUp(#[from] GaveUp),
-    #[error("traces.endpoint cannot be used")]
-    Traces(#[from] TracesError),
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct RunArgs {
+    /// Create what is missing first, as `walpost setup` does
+    #[arg(long)]
+    pub setup: bool,
+    /// End with 0 once everything that was committed before the start is confirmed
+    #[arg(long)]
+    pub until_caught_up: bool,
+    /// For tests without a Kafka: print the records as JSON, a line each, when all are there; the slot moves on
+    #[arg(long, requires = "until_caught_up")]
+    pub to_stdout: bool,
 }
 
-impl RunError {
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            RunError::Traces(_)
-            | RunError::Address(_)
-            | RunError::Template(_)
-            | RunError::Kafka(_)
-            | RunError::Http(_) => exit::CONFIGURATION,
-            RunError::Signals(_) | RunError::Thread(_) | RunError::StandIn(_) | RunError::Read(_) => exit::BUG,
-            RunError::HasBrokers(_) => exit::USAGE,
-            RunError::Output(_) => exit::TEMPORARY,
-            RunError::GaveUp(why) => by_end(why),
+impl RunArgs {
+    /// `events`: logged warnings and errors, for the status.
+    pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> CommandResult {
+        let prepare = self.setup.then(|| setup(config));
+        let options = RunOptions { prepare, until_caught_up: self.until_caught_up, ..RunOptions::default() };
+        match self.to_stdout {
+            // The slot has advanced, so a closed pipe is a failure here.
+            true => to_stdout::run(config.clone(), options, console.out).await,
+            false => run(config.clone(), options, events).await,
         }
     }
 }
 
-/// The exit code for a relay that ended before it was done.
-pub(crate) fn by_end(why: &GaveUp) -> u8 {
-    match why {
-        GaveUp::Unreachable { .. } => exit::UNREACHABLE,
-        GaveUp::NotPermitted { .. } => exit::NOT_PERMITTED,
-        GaveUp::Temporary { .. } => exit::TEMPORARY,
-        GaveUp::Blocked { .. } => exit::CONFIGURATION,
-        GaveUp::Decision { .. } => exit::DECISION,
-    }
-}
+pub(super) use super::error::by_end;
 
 /// The last words to Postgres and Kafka take no longer, where both answer.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one for each shard. `events`: what is logged, for the status.
-pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Result<(), RunError> {
+pub async fn run(mut config: Config, options: RunOptions, events: Events) -> CommandResult {
     let limit = config.shutdown.timeout;
-    let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1))).map_err(RunError::Signals)?;
+    let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1))).map_err(CommandError::signals)?;
     // What is left of it belongs to the last words.
     config.shutdown.timeout = limit - LAST_WORDS_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
-        Some(endpoint) => Some(Arc::new(Traces::to(endpoint, &config.name)?)),
+        Some(endpoint) => Some(Arc::new(Traces::to(endpoint, &config.name).map_err(|error| {
+            CommandError::caused_by(exit::CONFIGURATION, error).context("traces.endpoint cannot be used")
+        })?)),
         None => None,
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
@@ -158,12 +127,12 @@ impl Prepared {
         options: RunOptions,
         telemetry: Arc<Telemetry>,
         shutdown: Shutdown,
-    ) -> Result<Prepared, RunError> {
+    ) -> CommandResult<Prepared> {
         let (connector, router) = (Connector::new(&config.postgres)?, Router::new(&config)?);
         Ok(Prepared { config, options, connector, router, telemetry, shutdown })
     }
 
-    fn relay(self) -> Result<Relay, RunError> {
+    fn relay(self) -> CommandResult<Relay> {
         let Prepared { config, options, connector, router, telemetry, shutdown } = self;
         let config = Arc::new(config);
         let sink = KafkaSink::start(config.clone())?;
@@ -180,17 +149,17 @@ struct Admin {
 }
 
 impl Admin {
-    async fn start(http: &Http, board: Arc<ProcessStatus>) -> Result<Admin, RunError> {
+    async fn start(http: &Http, board: Arc<ProcessStatus>) -> CommandResult<Admin> {
         if http.listen.is_none() {
             return Ok(Admin::default());
         }
         let http = http.clone();
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("admin").enable_all().build();
-        let mut admin = Admin { runtime: Some(runtime.map_err(RunError::Thread)?), server: None };
+        let mut admin = Admin { runtime: Some(runtime.map_err(CommandError::thread)?), server: None };
         if let Some(runtime) = &admin.runtime {
             // A panic ends the process, so the task ends by itself.
             if let Ok(served) = runtime.spawn(async move { server::serve(&http, board).await }).await {
-                admin.server = served?;
+                admin.server = served.map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
             }
         }
         Ok(admin)

@@ -11,6 +11,7 @@ use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::steps::{self, Follow};
 use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, Preset};
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::{Field, Mapping};
@@ -457,4 +458,69 @@ async fn begin_record(
         postgres.slot, config.name, begun.epoch, begun.confirmed_lsn
     )?;
     Ok(())
+}
+
+/// How long a partition is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum PartitionBy {
+    Day,
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct SetupArgs {
+    /// Write SQL for a migration to standard output and touch nothing
+    #[arg(long)]
+    pub print: bool,
+    /// Create the outbox table as well
+    #[arg(long)]
+    pub create_table: bool,
+    /// With a partition for each day, which is dropped whole when it is old (prune.older_than)
+    #[arg(long, value_name = "UNIT", requires = "create_table", conflicts_with = "preset")]
+    pub partition_by: Option<PartitionBy>,
+    /// Table layout to create or to expect; also in the configuration as `preset`
+    #[arg(long, value_name = "PRESET", value_parser = super::cli::choices("preset"))]
+    pub preset: Option<String>,
+    /// Grant what the relay needs, and no more, to this role
+    #[arg(long, value_name = "ROLE")]
+    pub grants: Option<String>,
+    /// Take over a record that another Kafka cluster or relay left
+    #[arg(long)]
+    pub adopt: bool,
+    /// Go on after a lost slot or a gap without healing it; says what may be missing
+    #[arg(long)]
+    pub accept_gap: bool,
+    /// Have the slot copied to standbys, so that a failover keeps it (PostgreSQL 17+), and say what else that needs
+    ///
+    /// The relay has to be stopped where the slot is not marked yet; one that `setup` makes is marked from the beginning.
+    #[arg(long, conflicts_with = "print")]
+    pub failover: bool,
+    /// Also make these for the application
+    #[arg(long, value_name = "PIECE", value_delimiter = ',')]
+    pub install: Vec<Piece>,
+    /// Divide the outbox among N slots by its keys (PostgreSQL 15+), or anew; relays go on meanwhile
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64),
+          conflicts_with_all = ["print", "adopt", "accept_gap"])]
+    pub shards: Option<u32>,
+}
+
+impl SetupArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let SetupArgs {
+            print, create_table, partition_by, grants, adopt, accept_gap, failover, install, shards, ..
+        } = self.clone();
+        let by_day = partition_by.is_some();
+        let options = SetupOptions {
+            print,
+            create_table,
+            by_day,
+            grants,
+            adopt,
+            accept_gap,
+            failover,
+            shards,
+            install,
+            row_filter: None,
+        };
+        run(config, &options, console).await.map_err(|error| CommandError::caused_by(error.exit_code(), error))
+    }
 }

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use crate::commands::{CommandResult, Console};
 use crate::config::Config;
 use crate::status::client::{Answer, Silence, ask};
 use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text};
@@ -124,6 +125,19 @@ fn print_text(status: &Status, notes: &[String], out: &mut dyn Write) -> io::Res
         }
     }
     Ok(())
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct StatusArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl StatusArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        Ok(run(config, self.json, super::run::look_at_slot(config), console).await?)
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, CatalogError};
 use crate::commands::setup::{by_kind, by_sqlstate};
+use crate::commands::{CommandError, CommandResult};
 use crate::config::Config;
 use crate::message::outbox::MappingError;
 use crate::message::router::TemplateError;
@@ -388,5 +389,36 @@ impl Tail {
         let report = comparison.report(control, ended).await?;
         printer.print_all(if options.json { report.json() } else { report.text() }).await;
         Ok(report.is_equal())
+    }
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct TailArgs {
+    /// End after so many messages
+    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub messages: Option<u64>,
+    /// End after so many seconds
+    #[arg(long, value_name = "N", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
+    pub seconds: u64,
+    /// End when the server keeps more than so many MiB of log for this
+    #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
+    pub max_wal: u64,
+    /// Do not print the messages, but at the end which of them the polling relay has not marked as published, and the reverse
+    #[arg(long, conflicts_with = "messages")]
+    pub compare: bool,
+    /// Print JSON, an object a line
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl TailArgs {
+    pub async fn run(&self, config: &Config) -> CommandResult {
+        let TailArgs { messages, seconds, max_wal, compare, json } = self.clone();
+        let (time, wal_bytes_max) = (Duration::from_secs(seconds), max_wal << 20);
+        let options = TailOptions { messages, time, wal_bytes_max, compare, json };
+        let equal = run(config, options, Box::new(std::io::stdout()))
+            .await
+            .map_err(|error| CommandError::caused_by(error.exit_code(), error))?;
+        if equal { Ok(()) } else { Err(CommandError::reported(super::exit::FOUND)) }
     }
 }

@@ -10,6 +10,7 @@ use crate::catalog::steps;
 use crate::catalog::{self, CatalogError, PublicationFacts, TableLookup};
 use crate::commands::confirm::names_slot;
 use crate::commands::setup::{by_kind, by_sqlstate};
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::names::{TableName, TableNameError, quote_ident};
 use crate::postgres::{AddressError, Client, ConnectError, Connector, SqlError};
@@ -282,4 +283,24 @@ async fn drop_publication(
     })?;
     writeln!(out, "publication {name}: dropped")?;
     Ok(())
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct TeardownArgs {
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+}
+
+impl TeardownArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        run(
+            config,
+            TeardownOptions { yes: self.yes, handed_back: false },
+            console.answers.as_mut().map(|answers| answers as _),
+            &mut Console { out: console.out, answers: None },
+        )
+        .await
+        .map_err(|error| CommandError::caused_by(error.exit_code(), error))
+    }
 }

@@ -2,7 +2,12 @@
 
 use std::io::{self, Write};
 
-use crate::commands::cli::VersionArgs;
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct VersionArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
 
 /// Prints the version; `--json` as an object to which members may be added.
 pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {

@@ -50,18 +50,6 @@ pub enum LoggingError {
 /// Of the process, once logging has started.
 static LINES: OnceLock<Queue> = OnceLock::new();
 
-/// Logging has started.
-pub struct LogGuard {
-    events: Events,
-}
-
-impl LogGuard {
-    /// Warnings and errors among the lines, for the status.
-    pub fn events(&self) -> Events {
-        self.events.clone()
-    }
-}
-
 /// Waits a moment until the lines that were logged are written.
 pub fn flush() {
     if let Some(lines) = LINES.get() {
@@ -69,20 +57,20 @@ pub fn flush() {
     }
 }
 
-/// Starts logging for the whole process: what is logged with `tracing`, and by libraries with `log`.
-pub fn init(log: &Log) -> Result<LogGuard, LoggingError> {
+/// Starts logging for the whole process: what is logged with `tracing`, and by libraries with `log`. `events` receives
+/// the warnings and errors.
+pub fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
     let filter = parse_filter(&log.level)?;
     let terminal = io::stderr().is_terminal();
     let format = log.format.unwrap_or(if terminal { LogFormat::Pretty } else { LogFormat::Json });
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let colour = terminal && !set("NO_COLOR");
     let queue = Queue::start(io::stderr()).map_err(LoggingError::Thread)?;
-    let events = Events::default();
     let lines = subscriber(queue.clone(), filter, format, colour);
-    lines.with(events.clone()).try_init().map_err(LoggingError::Twice)?;
+    lines.with(events).try_init().map_err(LoggingError::Twice)?;
     // Nobody else has set it: logging starts once.
     let _ = LINES.set(queue);
-    Ok(LogGuard { events })
+    Ok(())
 }
 
 /// Reads `log.level`. A word that is no level would be taken for a target, and `verbose` would silence all the others:

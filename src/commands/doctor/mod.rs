@@ -19,6 +19,7 @@ use crate::catalog::slot as slot_facts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts};
 use crate::catalog::{self, CatalogError, Identity, PublicationFacts, TableFacts, TableLookup};
 use crate::commands::shards;
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
@@ -431,6 +432,20 @@ pub(crate) fn size(bytes: u64) -> String {
         b => return format!("{b} bytes"),
     };
     format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64)
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct DoctorArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl DoctorArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        let passed = run(config, DoctorOptions { json: self.json }, kafka::look(config), console).await?;
+        if passed { Ok(()) } else { Err(CommandError::reported(super::exit::FOUND)) }
+    }
 }
 
 #[cfg(test)]

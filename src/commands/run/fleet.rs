@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
-use super::{Prepared, RunError, telemetry_of};
+use super::{CommandError, Prepared, telemetry_of};
 use crate::config::Config;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{GaveUp, Outcome, RunOptions};
@@ -27,7 +27,7 @@ pub(super) async fn run(
     until_caught_up: bool,
     board: &ProcessStatus,
     shutdown: Shutdown,
-) -> Result<(), RunError> {
+) -> Result<(), CommandError> {
     let telemetry = whole.telemetry.clone();
     let mut whole = Some(whole);
     loop {
@@ -58,7 +58,7 @@ async fn shards(
     board: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<Traces>>,
-) -> Result<bool, RunError> {
+) -> Result<bool, CommandError> {
     let places = division.served_by(config.shard);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is divided: this process relays the slots {}", names.join(", "));
@@ -121,17 +121,17 @@ fn share(mut config: Config, relays: usize) -> Config {
     config
 }
 
-fn spawn(relay: Prepared) -> Result<oneshot::Receiver<Result<Outcome, GaveUp>>, RunError> {
+fn spawn(relay: Prepared) -> Result<oneshot::Receiver<Result<Outcome, GaveUp>>, CommandError> {
     let slot = relay.config.postgres.slot.clone();
     let relay = relay.relay()?;
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(RunError::Thread)?;
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
     let (told, ended) = oneshot::channel();
     let run = move || {
         // Nobody listens any more where another relay could not be started.
         let _ = told.send(runtime.block_on(relay.run()));
         runtime.shutdown_background();
     };
-    thread::Builder::new().name(slot).spawn(run).map_err(RunError::Thread)?;
+    thread::Builder::new().name(slot).spawn(run).map_err(CommandError::thread)?;
     Ok(ended)
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
-use super::RunError;
+use super::CommandError;
 use crate::catalog::setup_plan;
 use crate::catalog::{self, TableFacts};
 use crate::commands::prune::{self, PruneError};
@@ -39,11 +39,11 @@ const SAY_AGAIN_EVERY: Duration = Duration::from_secs(600);
 
 /// Begins to sweep each table, if its settings ask for it or it has a partition for each day. Ends with the process, or when `shutdown` asks
 /// for it.
-pub(super) fn start(config: &Config, board: &Arc<ProcessStatus>, shutdown: &Shutdown) -> Result<(), RunError> {
+pub(super) fn start(config: &Config, board: &Arc<ProcessStatus>, shutdown: &Shutdown) -> Result<(), CommandError> {
     config.tables().try_for_each(|config| start_one(config, board.clone(), shutdown.clone()))
 }
 
-fn start_one(config: &Config, board: Arc<ProcessStatus>, mut shutdown: Shutdown) -> Result<(), RunError> {
+fn start_one(config: &Config, board: Arc<ProcessStatus>, mut shutdown: Shutdown) -> Result<(), CommandError> {
     let sweeps = CleanupMode::asked_for(config);
     let connector = Connector::new(&config.postgres)?;
     if sweeps.iter().any(|sweep| matches!(sweep, CleanupMode::Delete { .. })) {
@@ -57,7 +57,7 @@ fn start_one(config: &Config, board: Arc<ProcessStatus>, mut shutdown: Shutdown)
         of_sweeps: Said::default(),
         of_days: Said::default(),
     };
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(RunError::Thread)?;
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
     let run = move || {
         runtime.block_on(async {
             tokio::select! {
@@ -68,7 +68,7 @@ fn start_one(config: &Config, board: Arc<ProcessStatus>, mut shutdown: Shutdown)
         // A look-up of a name may take its time.
         runtime.shutdown_background();
     };
-    thread::Builder::new().name("sweeper".to_owned()).spawn(run).map(|_| ()).map_err(RunError::Thread)
+    thread::Builder::new().name("sweeper".to_owned()).spawn(run).map(|_| ()).map_err(CommandError::thread)
 }
 
 struct Sweeper {

@@ -10,7 +10,7 @@ use sd_notify::NotifyState;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
-use super::RunError;
+use super::CommandError;
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 
@@ -19,13 +19,13 @@ const LOOK_EVERY_FIRST: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Begins to tell, if somebody listens. Ends with the process.
-pub(super) fn start(board: Arc<ProcessStatus>, shutdown: Shutdown) -> Result<(), RunError> {
+pub(super) fn start(board: Arc<ProcessStatus>, shutdown: Shutdown) -> Result<(), CommandError> {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(RunError::Thread)?;
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
     let run = move || runtime.block_on(tell(&board, shutdown));
-    thread::Builder::new().name("systemd".to_owned()).spawn(run).map(|_| ()).map_err(RunError::Thread)
+    thread::Builder::new().name("systemd".to_owned()).spawn(run).map(|_| ()).map_err(CommandError::thread)
 }
 
 /// Says that the process ends. Once more does no harm.

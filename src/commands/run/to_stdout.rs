@@ -8,7 +8,7 @@ use std::io::Write;
 
 use serde_json::{Map, json};
 
-use super::RunError;
+use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::reader::{self, Arrival};
 use crate::kafka::stand_in::StandIn;
@@ -17,11 +17,17 @@ use crate::relay::RunOptions;
 use crate::status::Events;
 
 /// Relays, then prints.
-pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write + Send)) -> Result<(), RunError> {
+pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write + Send)) -> CommandResult {
     if let Some(brokers) = &config.kafka.brokers {
-        return Err(RunError::HasBrokers(brokers.clone()));
+        return Err(CommandError::new(
+            exit::USAGE,
+            format!(
+                "--to-stdout is for use without Kafka, and kafka.brokers names {brokers}, which would miss these records"
+            ),
+            "unset the brokers (also KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or leave out --to-stdout",
+        ));
     }
-    let broker = StandIn::start()?;
+    let broker = StandIn::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;
     config.kafka.brokers = Some(broker.brokers());
     config.kafka.properties.clear();
     config.topics.create = TopicsCreate::Broker;
@@ -29,7 +35,9 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     let (token, brokers) = (config.headers.token.clone(), broker.brokers());
     super::run(config, options, Events::default()).await?;
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
-    let mut records = read.expect("reading does not panic")?;
+    let mut records = read
+        .expect("reading does not panic")
+        .map_err(|error| CommandError::caused_by(exit::BUG, error).context("cannot read the records back"))?;
     // Between topics and partitions only the token tells the order.
     records.sort_by(|a, b| a.header(&token).cmp(&b.header(&token)));
     for record in &records {

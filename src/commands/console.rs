@@ -1,0 +1,76 @@
+//! A command's standard output, and the one place that asks for confirmation.
+
+use std::io::{self, BufRead, Write};
+
+use super::{CommandError, CommandResult, exit};
+
+/// Where a command prints and asks. A closed pipe is ignored: a reader that leaves must not stop a change half way.
+pub struct Console<'a> {
+    pub out: &'a mut (dyn Write + Send),
+    /// None if standard input is not a terminal.
+    pub answers: Option<&'a mut (dyn BufRead + Send)>,
+}
+
+impl Console<'_> {
+    /// Asks `Type <word> to <action>: `. The caller skips this under `--yes`.
+    pub fn confirm(&mut self, word: &str, action: &str) -> CommandResult {
+        self.ask(&format!("Type {word} to {action}: "), &[word], action)
+    }
+
+    /// The same with any prompt, and the answers that mean yes.
+    pub fn ask(&mut self, prompt: &str, accepted: &[&str], action: &str) -> CommandResult {
+        let Some(answers) = &mut self.answers else {
+            let reason = "confirmation is required, and there is no terminal to ask on";
+            return Err(CommandError::new(exit::USAGE, reason, format!("pass --yes to {action}")));
+        };
+        write!(self.out, "{prompt}")?;
+        self.out.flush()?;
+        let mut answer = String::new();
+        answers.read_line(&mut answer)?;
+        if !accepted.contains(&answer.trim()) {
+            let reason = format!("the answer was not {}, so nothing was changed", accepted.join(" or "));
+            return Err(CommandError::new(exit::FOUND, reason, ""));
+        }
+        Ok(())
+    }
+}
+
+impl Write for Console<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes).or_else(|error| ignore_broken_pipe(error).map(|()| bytes.len()))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush().or_else(ignore_broken_pipe)
+    }
+}
+
+fn ignore_broken_pipe(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn confirm(answer: Option<&str>) -> (Result<(), u8>, String) {
+        let (mut out, mut answer) = (Vec::new(), answer.map(str::as_bytes));
+        let mut console = Console { out: &mut out, answers: answer.as_mut().map(|answer| answer as _) };
+        (console.confirm("orders", "drop it").map_err(|error| error.exit_code()), String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn only_the_word_confirms() {
+        assert_eq!(confirm(Some(" orders\n")), (Ok(()), "Type orders to drop it: ".to_owned()));
+        assert_eq!(confirm(Some("yes\n")).0, Err(exit::FOUND));
+        assert_eq!(confirm(Some("")).0, Err(exit::FOUND));
+        assert_eq!(confirm(None), (Err(exit::USAGE), String::new()));
+    }
+
+    #[test]
+    fn a_closed_pipe_is_ignored_and_a_full_output_is_not() {
+        let (_, mut closed) = io::pipe().unwrap();
+        assert!(writeln!(Console { out: &mut closed, answers: None }, "line").is_ok());
+        assert!(writeln!(Console { out: &mut [0_u8; 2].as_mut_slice(), answers: None }, "line").is_err());
+    }
+}

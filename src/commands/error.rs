@@ -1,0 +1,215 @@
+//! How a command fails: a text for the user, and an exit code.
+
+use std::error::Error;
+use std::{fmt, io};
+
+use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::kafka::SettingsRefused;
+use crate::message::outbox::MappingError;
+use crate::message::router::TemplateError;
+use crate::names::TableNameError;
+use crate::postgres::error::may_pass;
+use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
+use crate::relay::GaveUp;
+use crate::relay::republish::PublishError;
+
+/// The exit codes of the process.
+pub mod exit {
+    /// Done, or drained.
+    pub const DONE: u8 = 0;
+    /// A check found problems.
+    pub const FOUND: u8 = 1;
+    /// The command line is wrong.
+    pub const USAGE: u8 = 2;
+    /// A dependency cannot be reached (one-shot commands).
+    pub const UNREACHABLE: u8 = 69;
+    /// A bug in walpost.
+    pub const BUG: u8 = 70;
+    /// A temporary failure: try again.
+    pub const TEMPORARY: u8 = 75;
+    /// Not permitted.
+    pub const NOT_PERMITTED: u8 = 77;
+    /// The configuration is wrong.
+    pub const CONFIGURATION: u8 = 78;
+    /// Manual decision required: the slot is lost, there is a gap, a poison message under `stop`.
+    pub const DECISION: u8 = 100;
+}
+
+pub type CommandResult<T = ()> = Result<T, CommandError>;
+
+/// The failure of any command. `?` converts the errors of the lower layers, each with its exit code.
+#[derive(Debug, thiserror::Error)]
+#[error("{diagnosis}")]
+pub struct CommandError {
+    exit_code: u8,
+    /// The reason includes the text of all causes.
+    pub diagnosis: Diagnosis,
+    cause: Option<Box<dyn Error + Send + Sync>>,
+}
+
+impl CommandError {
+    pub fn new(exit_code: u8, reason: impl Into<String>, remedy: impl Into<String>) -> CommandError {
+        CommandError::diagnosed(exit_code, Diagnosis::new(reason, remedy))
+    }
+
+    pub fn diagnosed(exit_code: u8, diagnosis: Diagnosis) -> CommandError {
+        CommandError { exit_code, diagnosis, cause: None }
+    }
+
+    /// Keeps `cause`, so that a caller can branch on it with [`CommandError::cause`].
+    pub fn caused_by(exit_code: u8, cause: impl Error + Send + Sync + 'static) -> CommandError {
+        CommandError { exit_code, diagnosis: Diagnosis::new(cause.text(), ""), cause: Some(Box::new(cause)) }
+    }
+
+    /// The command has printed its findings; only the exit code is left.
+    pub fn reported(exit_code: u8) -> CommandError {
+        CommandError::new(exit_code, "", "")
+    }
+
+    pub fn signals(error: io::Error) -> CommandError {
+        CommandError::caused_by(exit::BUG, error).context("cannot install the signal handlers")
+    }
+
+    pub fn thread(error: io::Error) -> CommandError {
+        CommandError::caused_by(exit::BUG, error).context("cannot start a thread")
+    }
+
+    pub fn no_broker(error: impl fmt::Display) -> CommandError {
+        let remedy = "start the brokers, or fix kafka.brokers (--brokers) or what the error names";
+        CommandError::new(exit::UNREACHABLE, format!("no broker answers: {error}"), remedy)
+    }
+
+    pub fn unknown_table(table: &str) -> CommandError {
+        let reason = format!("--in-table {table:?} is none of the relay's tables");
+        CommandError::new(exit::USAGE, reason, "write it as the settings do")
+    }
+
+    /// Puts what failed before the reason.
+    pub fn context(mut self, what: impl fmt::Display) -> CommandError {
+        self.diagnosis.reason = format!("{what}: {}", self.diagnosis.reason);
+        self
+    }
+
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> CommandError {
+        self.diagnosis.remedy = remedy.into();
+        self
+    }
+
+    pub fn with_exit_code(self, exit_code: u8) -> CommandError {
+        CommandError { exit_code, ..self }
+    }
+
+    pub fn exit_code(&self) -> u8 {
+        self.exit_code
+    }
+
+    /// The error that this was made from, if it is an `E`.
+    pub fn cause<E: Error + 'static>(&self) -> Option<&E> {
+        self.cause.as_ref()?.downcast_ref()
+    }
+}
+
+/// `ErrorType => exit code`, optionally with a context or a remedy.
+macro_rules! conversions {
+    ($error:ident: $($source:ty => $code:expr $(, $method:ident($text:expr))?;)*) => {$(
+        impl From<$source> for CommandError {
+            fn from($error: $source) -> CommandError {
+                $(let $method = $text;)?
+                CommandError::caused_by($code, $error)$(.$method($method))?
+            }
+        }
+    )*};
+}
+
+conversions! { error:
+    io::Error => exit::TEMPORARY, context("could not write the output");
+    AddressError => exit::CONFIGURATION, with_remedy(error.remedy());
+    ConnectError => by_kind(error.kind()), with_remedy(error.remedy());
+    SqlError => by_sqlstate(error.code().map(|code| code.code()));
+
+    QueryError => by_sqlstate(error.sqlstate());
+    crate::catalog::slot::SlotError => by_sqlstate(error.sqlstate());
+    crate::catalog::steps::StepError => by_sqlstate(error.sqlstate());
+
+    crate::store::parked::ParkedError => by_sqlstate(error.sqlstate());
+
+    crate::table::cleanup::CleanupError => by_sqlstate(error.sqlstate());
+
+    TableNameError => exit::CONFIGURATION, context("postgres.table cannot be used");
+    TableProblem => exit::CONFIGURATION;
+    ColumnsError => exit::CONFIGURATION, context("the settings do not fit the table");
+    MappingError => exit::CONFIGURATION, context("the columns of the table cannot be read as an outbox");
+    TemplateError => exit::CONFIGURATION, context("route.topic cannot be used");
+    SettingsRefused => exit::CONFIGURATION;
+    GaveUp => by_end(&error);
+    PublishError => by_publishing(&error);
+}
+
+/// The exit code for a connection that could not be opened.
+pub(super) fn by_kind(kind: ErrorKind) -> u8 {
+    match kind {
+        ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly => exit::UNREACHABLE,
+        ErrorKind::TooManyConnections | ErrorKind::SlotInUse => exit::TEMPORARY,
+        ErrorKind::Auth | ErrorKind::NotPermitted => exit::NOT_PERMITTED,
+        ErrorKind::NoDatabase
+        | ErrorKind::Tls
+        | ErrorKind::Pooler
+        | ErrorKind::UndefinedObject
+        | ErrorKind::ObjectNotInState
+        | ErrorKind::Protocol
+        | ErrorKind::Other => exit::CONFIGURATION,
+    }
+}
+
+/// The exit code for a statement that failed.
+pub(super) fn by_sqlstate(code: Option<&str>) -> u8 {
+    match code {
+        Some("42501") => exit::NOT_PERMITTED,
+        code if may_pass(code) => exit::TEMPORARY,
+        _ => exit::CONFIGURATION,
+    }
+}
+
+/// The exit code for a connection that failed after the same settings had worked.
+pub(super) fn by_later_failure(error: &ConnectError) -> u8 {
+    match by_kind(error.kind()) {
+        code @ (exit::UNREACHABLE | exit::NOT_PERMITTED) => code,
+        _ => by_sqlstate(error.sqlstate()),
+    }
+}
+
+pub(super) fn by_end(why: &GaveUp) -> u8 {
+    match why {
+        GaveUp::Unreachable { .. } => exit::UNREACHABLE,
+        GaveUp::NotPermitted { .. } => exit::NOT_PERMITTED,
+        GaveUp::Temporary { .. } => exit::TEMPORARY,
+        GaveUp::Blocked { .. } => exit::CONFIGURATION,
+        GaveUp::Decision { .. } => exit::DECISION,
+    }
+}
+
+fn by_publishing(error: &PublishError) -> u8 {
+    match error {
+        PublishError::Read(error) => by_later_failure(error),
+        PublishError::Unsendable(_)
+        | PublishError::Refused { .. }
+        | PublishError::Topic { .. }
+        | PublishError::Full { .. } => exit::DECISION,
+        PublishError::Parked(error) => by_sqlstate(error.sqlstate()),
+        PublishError::Sink(_) => exit::TEMPORARY,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn context_and_remedy_keep_the_exit_code_and_the_cause() {
+        let error = CommandError::from(io::Error::other("disk full")).context("report").with_remedy("free space");
+        assert_eq!(error.text(), "report: could not write the output: disk full; free space");
+        assert_eq!(error.exit_code(), exit::TEMPORARY);
+        assert!(error.cause::<io::Error>().is_some() && error.cause::<GaveUp>().is_none());
+    }
+}
