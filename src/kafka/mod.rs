@@ -77,7 +77,10 @@ pub struct TopicId(pub u32);
 pub enum Waiting {
     Topic(BlockedTopic),
     /// A failed delivery is being healed: the producer is emptied and made anew.
-    Rebuild { reason: String, since: Instant },
+    Rebuild {
+        reason: String,
+        since: Instant,
+    },
 }
 
 /// A topic that cannot be written to.

@@ -191,7 +191,35 @@ fn the_table_of_contents_names_every_page() {
     none("docs/README.md names every page:", missing.collect());
 }
 
-/// Whoever grants by hand gives what `setup --grants` gives.
+#[test]
+fn table_cells_are_short() {
+    let mut violations = Vec::new();
+    for file in files(&["README.md", "docs"], &[".md"]) {
+        for cell in file.text.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split(" | ")) {
+            // A span of code counts as one word.
+            let prose = cell.trim_matches('|').split('`').step_by(2).collect::<Vec<_>>().join("code");
+            if prose.split_whitespace().count() > 15 {
+                violations.push(format!("{}: {cell}", file.path));
+            }
+        }
+    }
+    none("a cell has at most 15 words; longer text goes below the table:", violations);
+}
+
+#[test]
+fn the_documents_name_files_that_exist() {
+    let mut violations = Vec::new();
+    for file in documents() {
+        let is_path = |span: &&str| {
+            ["src/", "tests/", "sql/"].iter().any(|top| span.starts_with(top)) && !span.contains([' ', ':'])
+        };
+        let missing = file.text.split('`').filter(is_path).filter(|path| !root().join(path).exists());
+        violations.extend(missing.map(|path| format!("{}: {path}", file.path)));
+    }
+    none("a path in a document exists:", violations);
+}
+
+/// Granting by hand gives what `setup --grants` gives.
 #[test]
 fn the_documented_grants_are_those_of_setup() {
     let (document, statements) = (File::read("docs/rights.md").text, File::read("sql/003_grants.sql").text);

@@ -1,85 +1,51 @@
-//! Modules point one way: words, pure core, edges, loop, wiring. The two drivers are named only at their ends, and the two
-//! ends do not know each other.
+//! Imports point down the list of layers, so no folders form a cycle. The Postgres and Kafka sides do not know each other.
 
-use crate::{File, code_lines, files, none, words};
+use crate::{File, code_lines, files, none, production_code, words};
 
-/// The layer of a module, by the longest prefix of its path that is listed.
-const LAYERS: &[(&str, usize)] = &[
-    ("planted", 0),
-    ("error_text", 0),
-    ("lsn", 0),
-    ("names", 0),
-    ("plural", 0),
-    ("config", 0),
-    ("source", 1),
-    ("outbox", 1),
-    ("router", 1),
-    ("ack", 1),
-    ("parking", 1),
-    ("source::connection", 2),
-    ("source::stream", 2),
-    ("source::auth", 2),
-    ("source::table", 2),
-    ("sink", 2),
-    ("postgres", 2),
-    ("telemetry", 2),
-    ("relay", 3),
-    ("cli", 4),
-    ("commands", 4),
-    ("main", 4),
-    ("lib", 4),
-];
+/// Top-level modules, lowest first.
+const LAYERS: &str = "injected_bug diagnosis units sql names config pgoutput message postgres catalog store table kafka status \
+                      relay commands allocator main lib";
 
-const LAYER_NAMES: [&str; 5] = ["words", "pure core", "edges", "loop", "wiring"];
-
-/// Crates that may be named under these paths alone.
+/// Crates that may be named only under these paths.
 const DRIVERS: &[(&str, &[&str])] = &[
-    ("tokio_postgres", &["src/source/", "src/postgres/"]),
-    ("postgres_protocol", &["src/source/", "src/postgres/"]),
-    ("postgres_openssl", &["src/source/", "src/postgres/"]),
-    ("tokio_openssl", &["src/source/", "src/postgres/", "src/telemetry/"]),
-    ("rdkafka", &["src/sink/"]),
-    ("rdkafka_sys", &["src/sink/"]),
+    ("tokio_postgres", &["src/postgres/", "src/catalog/", "src/store/", "src/table/"]),
+    ("postgres_protocol", &["src/postgres/"]),
+    ("tokio_openssl", &["src/postgres/", "src/status/"]),
+    ("rdkafka", &["src/kafka/"]),
+    ("rdkafka_sys", &["src/kafka/"]),
 ];
 
-/// A module, and modules that it must never name although their layer would allow it.
-const STRANGERS: &[(&str, &[&str])] = &[
-    ("source", &["sink", "router", "outbox", "ack", "telemetry"]),
-    ("postgres", &["sink", "ack", "telemetry"]),
-    ("sink", &["source", "postgres", "outbox", "telemetry"]),
-    ("telemetry", &["source", "postgres", "sink"]),
-    ("outbox", &["router", "ack", "sink", "postgres"]),
-    ("router", &["ack", "sink", "postgres"]),
-    ("ack", &["source", "sink", "router", "outbox"]),
+/// A module, and lower modules that it must not import.
+const FORBIDDEN: &[(&str, &[&str])] = &[
+    ("postgres", &["message"]),
+    ("kafka", &["pgoutput", "message::outbox", "postgres", "catalog", "store", "table"]),
+    ("status", &["pgoutput", "postgres", "catalog", "store", "table", "kafka"]),
+    ("message::outbox", &["message::router"]),
+    ("relay::ack", &["pgoutput", "message", "postgres", "status"]),
 ];
 
 #[test]
-fn modules_point_one_way() {
+fn imports_point_down() {
     let mut violations = Vec::new();
     for file in files(&["src"], &[".rs"]) {
         let module = module(&file.path);
-        let Some(own) = layer(&module) else {
-            violations.push(format!("{}: `{module}` has no layer in this test", file.path));
-            continue;
-        };
+        let own = layer(&module).unwrap_or_else(|| panic!("`{module}` has no layer in this test"));
         for (number, target) in imports(&file) {
-            match layer(&target) {
-                Some(other) if other <= own => {}
-                Some(other) => violations.push(format!(
-                    "{}:{number}: {} must not use {} (`{target}`)",
-                    file.path, LAYER_NAMES[own], LAYER_NAMES[other]
-                )),
-                None => violations.push(format!("{}:{number}: `{target}` has no layer in this test", file.path)),
-            }
-            let top = |path: &str| path.split("::").next().unwrap_or_default().to_owned();
-            for (module_top, strangers) in STRANGERS {
-                if top(&module) == *module_top && strangers.contains(&top(&target).as_str()) {
-                    violations.push(format!("{}:{number}: {module_top} must not know `{target}`", file.path));
-                }
+            let is_forbidden =
+                |(from, to): &(&str, &[&str])| module.starts_with(from) && to.iter().any(|to| target.starts_with(to));
+            if layer(&target).is_none_or(|other| other > own) || FORBIDDEN.iter().any(is_forbidden) {
+                violations.push(format!("{}:{number}: must not use `{target}`", file.path));
             }
         }
     }
-    none("modules point one way (docs/architecture.md):", violations);
+    none("imports point down (docs/architecture.md):", violations);
+}
+
+#[test]
+fn production_code_names_what_it_imports() {
+    let sources = files(&["src"], &[".rs"]).into_iter();
+    let globs = sources.filter(|file| production_code(file).contains("super::*"));
+    none("`use super::*` is for tests:", globs.map(|file| file.path).collect());
 }
 
 #[test]
@@ -98,26 +64,19 @@ fn drivers_are_named_only_at_their_ends() {
     none("a driver is named only at its end:", violations);
 }
 
-/// `src/source/decoder.rs` and `src/source/decoder/tests.rs` are both `source::decoder...`.
+/// `src/pgoutput/decoder.rs` is `pgoutput::decoder`.
 fn module(path: &str) -> String {
     let path = path.trim_start_matches("src/").trim_end_matches(".rs").trim_end_matches("/mod");
     path.replace('/', "::")
 }
 
 fn layer(module: &str) -> Option<usize> {
-    let fits =
-        |prefix: &str| module == prefix || module.strip_prefix(prefix).is_some_and(|rest| rest.starts_with("::"));
-    let best = LAYERS.iter().filter(|(prefix, _)| fits(prefix)).max_by_key(|(prefix, _)| prefix.len());
-    best.map(|&(_, layer)| layer)
+    LAYERS.split_whitespace().position(|layer| module.split("::").next() == Some(layer))
 }
 
 /// Every path into this crate that the file's code names, outside its tests: tests may look anywhere.
 fn imports(file: &File) -> Vec<(usize, String)> {
-    if file.path.contains("tests") {
-        return Vec::new();
-    }
-    let lines = code_lines(&file.text).map(|(_, code)| code).take_while(|code| !code.contains("#[cfg(test)]"));
-    let code = lines.collect::<Vec<_>>().join("\n");
+    let code = production_code(file);
     let mut found = Vec::new();
     for root in ["crate::", "walpost::"] {
         for (at, _) in code.match_indices(root) {
@@ -132,7 +91,7 @@ fn imports(file: &File) -> Vec<(usize, String)> {
     found
 }
 
-/// `source::stream::Stream` is one target, `{lsn, config::{self, Config}}` are two. Only names of modules count, which are
+/// `postgres::socket::Socket` is one target, `{units, config::{self, Config}}` are two. Only names of modules count, which are
 /// the ones that begin with a small letter; what stands in braces below a module belongs to that module's layer or is
 /// found by the layer of its own path.
 fn targets(path: &str) -> Vec<String> {
@@ -178,18 +137,15 @@ fn items(list: &str) -> Vec<&str> {
 
 #[test]
 fn the_rule_sees_what_it_must_see() {
-    let file = |text: &str| File { path: "src/outbox.rs".into(), text: text.into() };
+    let file = |text: &str| File { path: "src/units.rs".into(), text: text.into() };
     let seen = |text: &str| imports(&file(text)).into_iter().map(|(_, target)| target).collect::<Vec<_>>();
-    assert_eq!(seen("use crate::source::stream::Stream;"), ["source::stream"]);
-    assert_eq!(seen("use crate::{lsn::Lsn, sink};"), ["lsn", "sink"]);
-    assert_eq!(
-        seen("use crate::source::{\n    self, Row,\n    stream::{Stream, x},\n};"),
-        ["source", "source::stream", "source::stream::x"]
-    );
-    assert_eq!(seen("let x = crate::postgres::slot::look();"), ["postgres::slot::look"]);
-    assert_eq!(seen("// crate::sink\nlet x = \"crate::sink\";"), Vec::<String>::new());
-    assert_eq!(layer("source::stream::tests"), Some(2));
-    assert_eq!(layer("source::decoder"), Some(1));
-    assert_eq!(layer("sources"), None);
+    assert_eq!(seen("use crate::postgres::socket::Socket;"), ["postgres::socket"]);
+    assert_eq!(seen("use crate::{units::Lsn, kafka};"), ["units", "kafka"]);
+    assert_eq!(seen("use crate::a::{\n    self, Row,\n    b::{Stream, x},\n};"), ["a", "a::b", "a::b::x"]);
+    assert_eq!(seen("let x = crate::catalog::slot::read();"), ["catalog::slot::read"]);
+    assert_eq!(seen("// crate::kafka\nlet x = \"crate::kafka\";"), Vec::<String>::new());
+    assert_eq!(seen("#[cfg(test)]\nmod a;\nuse crate::b;\n#[cfg(test)]\nmod tests {\nuse crate::c;"), ["b"]);
+    assert!(layer("pgoutput::decoder") < layer("postgres::replication"));
+    assert_eq!(layer("relays"), None);
     assert!(words("use rdkafka::x; librdkafka").any(|word| word == "rdkafka"));
 }

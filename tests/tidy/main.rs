@@ -74,6 +74,13 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, String)> {
     text.lines().enumerate().map(|(number, line)| (number + 1, without_texts(line)))
 }
 
+/// The code of a source file up to its module of tests.
+fn production_code(file: &File) -> String {
+    let lines = code_lines(&file.text).map(|(_, code)| code);
+    let lines = lines.take_while(|code| !file.path.contains("tests") && !code.ends_with("mod tests {"));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
 /// A line without its string literals and its comment. Literals over several lines are not understood; they are rare
 /// enough, and what they hold looks like no import.
 fn without_texts(line: &str) -> String {

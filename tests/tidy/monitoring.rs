@@ -166,6 +166,14 @@ fn each_exit_code_has_a_section() {
     assert_eq!(codes.last(), Some(&walpost::commands::cli::exit::DECISION.to_string()));
 }
 
+#[test]
+fn each_state_that_is_not_ready_has_a_section() {
+    let runbook = File::read(RUNBOOK).text;
+    let states = walpost::status::State::ALL.into_iter().filter(|state| !state.is_ready());
+    let sections = states.map(|state| format!("State `{state}`"));
+    none("the runbook has:", sections.filter(|title| !headings(&runbook).any(|heading| heading == title)).collect());
+}
+
 fn headings(text: &str) -> impl Iterator<Item = &str> {
     let mut in_block = false;
     text.lines().filter_map(move |line| {

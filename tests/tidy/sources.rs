@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use crate::{File, code_lines, files, none, root, words};
+use crate::{File, code_lines, files, none, production_code, root, words};
 
 const LINES_MAX: usize = 500;
 
 /// Longer already, with what they may have: these numbers only shrink.
-const LONGER: &[(&str, usize)] = &[("src/router/tests.rs", 610)];
+const LONGER: &[(&str, usize)] = &[("src/message/router/tests.rs", 610)];
 
 #[test]
 fn files_are_short() {
@@ -24,6 +24,22 @@ fn files_are_short() {
         }
     }
     none("a file has at most 500 lines:", violations);
+}
+
+#[test]
+fn structs_are_small() {
+    /// One field for each setting or metric.
+    const TABLES: [&str; 2] = ["Config", "Metrics"];
+    let mut large = Vec::new();
+    for file in files(&["src"], &[".rs"]) {
+        for item in production_code(&file).split("struct ").skip(1) {
+            let mut lines = item.lines().map(str::trim);
+            let Some(head) = lines.next().filter(|head| head.ends_with('{')) else { continue };
+            let fields = lines.take_while(|line| *line != "}").filter(|line| line.contains(": ")).count();
+            large.extend(words(head).next().filter(|_| fields > 15).map(str::to_owned));
+        }
+    }
+    assert_eq!(large, TABLES, "a struct has at most 15 fields: give state that changes together a type of its own");
 }
 
 #[test]
