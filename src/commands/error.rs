@@ -12,7 +12,7 @@ use crate::names::TableNameError;
 use crate::postgres::error::may_pass;
 use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
 use crate::relay::GaveUp;
-use crate::relay::republish::PublishError;
+use crate::relay::table_publisher::PublishError;
 
 /// The exit codes of the process.
 pub mod exit {
@@ -132,7 +132,6 @@ conversions! { error:
     crate::catalog::slot::SlotError => by_sqlstate(error.sqlstate());
     crate::catalog::steps::StepError => by_sqlstate(error.sqlstate());
 
-    crate::store::parked::ParkedError => by_sqlstate(error.sqlstate());
 
     crate::table::cleanup::CleanupError => by_sqlstate(error.sqlstate());
 
@@ -192,10 +191,7 @@ pub(super) fn by_end(why: &GaveUp) -> u8 {
 fn by_publishing(error: &PublishError) -> u8 {
     match error {
         PublishError::Read(error) => by_later_failure(error),
-        PublishError::Unsendable(_)
-        | PublishError::Refused { .. }
-        | PublishError::Topic { .. }
-        | PublishError::Full { .. } => exit::DECISION,
+        PublishError::Stopped(_) => exit::DECISION,
         PublishError::Parked(error) => by_sqlstate(error.sqlstate()),
         PublishError::Sink(_) => exit::TEMPORARY,
     }

@@ -32,7 +32,7 @@ use crate::status::Telemetry;
 use crate::store::checkpoint::{self, Checkpoint, CheckpointError, State};
 use crate::store::division;
 use crate::store::division::ShardState;
-use crate::store::parked::{self, ParkedError};
+use crate::store::parked;
 use crate::table::cleanup::{Cleaner, CleanupError, CleanupMode, Pass, ROWS_A_LOOK, RowVersion};
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -49,8 +49,6 @@ pub enum HandBackError {
     Prune(#[from] PruneError),
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    #[error(transparent)]
-    Parked(#[from] ParkedError),
     #[error(transparent)]
     CleanupMode(#[from] CleanupError),
     #[error(transparent)]
@@ -89,7 +87,6 @@ impl HandBackError {
             HandBackError::Teardown(error) => error.exit_code(),
             HandBackError::Refused { .. } | HandBackError::Kafka(_) | HandBackError::Template(_) => exit::CONFIGURATION,
             HandBackError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
-            HandBackError::Parked(error) => by_sqlstate(error.sqlstate()),
             HandBackError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             HandBackError::Read(error) => by_kind(error.kind()),
             HandBackError::Relay(why) => by_end(why),

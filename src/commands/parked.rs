@@ -14,7 +14,7 @@ use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{PoisonReason, Shown};
 use crate::postgres::{AddressError, ConnectError, Connector, Session};
 use crate::status::{human_bytes, human_seconds};
-use crate::store::parked::{self, ParkedDetails, ParkedEntry, ParkedError};
+use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::counted;
 
 /// What the command line asks for.
@@ -59,8 +59,6 @@ pub enum ParkedCommandError {
     NoTable,
     #[error(transparent)]
     Catalog(#[from] CatalogError),
-    #[error(transparent)]
-    Parked(#[from] ParkedError),
     #[error("no message with the id {id} is parked for slot {slot}; see `walpost parked list`")]
     Unknown { id: i64, slot: String },
     #[error("to discard messages is to lose them; say --yes, because there is no terminal to ask on")]
@@ -78,7 +76,6 @@ impl ParkedCommandError {
             ParkedCommandError::Address(_) | ParkedCommandError::NoTable => 78,
             ParkedCommandError::Connect(error) => by_kind(error.kind()),
             ParkedCommandError::Catalog(error) => by_sqlstate(error.sqlstate()),
-            ParkedCommandError::Parked(error) => by_sqlstate(error.sqlstate()),
             ParkedCommandError::Unknown { .. } | ParkedCommandError::Declined => 1,
             ParkedCommandError::NotConfirmed => 2,
             ParkedCommandError::Output(_) => 75,
@@ -132,7 +129,7 @@ fn named(slots: &[String]) -> String {
     slots.join(", ")
 }
 
-fn missing(error: ParkedError) -> ParkedCommandError {
+fn missing(error: crate::postgres::QueryError) -> ParkedCommandError {
     match error.sqlstate() {
         Some("42P01" | "3F000") => ParkedCommandError::NoTable,
         _ => error.into(),

@@ -25,8 +25,8 @@ use crate::config::Config;
 use crate::kafka::KafkaSink;
 use crate::message::router::Origin;
 use crate::postgres::{Client, ConnectError, Connector, ErrorKind};
-use crate::relay::republish::{Asides, Preparer, Tally};
 use crate::relay::shutdown::Shutdown;
+use crate::relay::table_publisher::{TablePublisher, TableSource, Tally};
 use crate::store::checkpoint::{self, Begun, State};
 use crate::store::division;
 use crate::table::reader::TableReader;
@@ -35,7 +35,6 @@ use crate::units::Lsn;
 
 mod error;
 mod further;
-mod parked;
 mod plan;
 mod preview;
 mod print;
@@ -139,9 +138,11 @@ pub async fn run(
             (false, None) => return Err(RecoverError::NotConfirmed),
             (_, ask) => ask,
         };
-        let parked = parked::load(&control, &parked::lot(&config, &found, &plan), None).await?;
+        let mut publisher = TablePublisher::new(options.origin());
+        publisher.load_parked(&control, publishing::parked_store(&config, &found, &plan), None).await?;
         let others = further::look(&control, &config, &options, &plan).await?;
-        let (report, first_unsendable) = preview(&connector, &config, &options, &found, &plan, &others, parked).await?;
+        let (report, first_unsendable) =
+            preview(&connector, &config, &options, &found, &plan, &others, publisher).await?;
         if options.json && options.dry_run {
             return Ok(report.json(out)?);
         }
@@ -246,10 +247,9 @@ impl Recovery<'_> {
             Outcome::Heal(plan) => plan,
             Outcome::Healthy(reason) => return Ok(Report::healthy(config, &self.options, reason)),
         };
-        let lot = parked::lot(config, &found, &plan);
-        let parked = parked::load(control, &lot, Some(config)).await?;
-        let can_park = parked.is_some();
-        let preparer = Preparer::new(config, &plan.rows.relation, self.options.origin(), parked)?;
+        let mut publisher = TablePublisher::new(self.options.origin());
+        publisher.load_parked(control, publishing::parked_store(config, &found, &plan), Some(config)).await?;
+        let source = TableSource::new(config, &plan.rows.relation)?;
         let mut reader = TableReader::connect(&self.connector, APPLICATION_NAME).await.map_err(replication)?;
         // What the role may not read, it shall not find out with the slot dropped.
         reader.begin().await.map_err(replication)?;
@@ -261,10 +261,10 @@ impl Recovery<'_> {
         }
         if plan.keeps_slot {
             plan.rows.open(&found, &mut reader).await?;
-            let asides = can_park.then(|| Asides::new(control, config, lot, plan.record.confirmed_lsn));
-            let preparer = self.publish_all(&others, &mut reader, preparer, sink, asides, None).await?;
+            publisher.park_before(plan.record.confirmed_lsn);
+            self.publish_all(&others, &mut reader, source, sink, &mut publisher, None).await?;
             self.note_that_all_rows_are_ours(&found, &others).await;
-            return Ok(Report { healed: true, ..Report::of(config, &self.options, &found, &plan, &preparer.tally) });
+            return Ok(Report { healed: true, ..Report::of(config, &self.options, &found, &plan, &publisher.tally) });
         }
         reader.end().await.map_err(replication)?;
 
@@ -313,14 +313,14 @@ impl Recovery<'_> {
             tracing::info!("waiting for requests of the slot's last holder to pass, at most {} s", QUIET.as_secs());
             sleep_until(quiet_until).await;
         }
-        let asides = can_park.then(|| Asides::new(control, config, lot, consistent_point));
-        let preparer = self.publish_all(&others, &mut reader, preparer, sink, asides, Some(consistent_point)).await?;
+        publisher.park_before(consistent_point);
+        self.publish_all(&others, &mut reader, source, sink, &mut publisher, Some(consistent_point)).await?;
         let begun = self.finish(&found, &plan, consistent_point).await?;
         if plan.at_risk == AtRisk::All {
             self.note_that_all_rows_are_ours(&found, &others).await;
         }
         self.marked.set(false);
-        Ok(self.report(&found, &plan, &preparer.tally, begun))
+        Ok(self.report(&found, &plan, &publisher.tally, begun))
     }
 
     fn report(&self, found: &Found, plan: &Plan, tally: &Tally, begun: Begun) -> Report {

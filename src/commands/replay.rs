@@ -29,10 +29,10 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{ConnectError, Connector, ErrorKind, Session};
-use crate::relay::republish::{Preparer, PublishError, publish};
 use crate::relay::shutdown::Shutdown;
+use crate::relay::table_publisher::{PublishError, TablePublisher, TableSource};
 use crate::store::checkpoint::{self, CheckpointError, Recorder, State};
-use crate::store::parked::{self, ParkedError};
+use crate::store::parked;
 use crate::table::cleanup::Outbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
@@ -82,8 +82,6 @@ pub enum ReplayError {
     Catalog(#[from] CatalogError),
     #[error(transparent)]
     Checkpoint(CheckpointError),
-    #[error(transparent)]
-    Parked(#[from] ParkedError),
     #[error("the settings do not fit the table")]
     Columns(#[from] ColumnsError),
     #[error(transparent)]
@@ -145,7 +143,6 @@ impl ReplayError {
             | ReplayError::Kafka(_)
             | ReplayError::NoPublication(_) => exit::CONFIGURATION,
             ReplayError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
-            ReplayError::Parked(error) => by_sqlstate(error.sqlstate()),
             ReplayError::Publish { source, .. } => by_publishing(source),
             ReplayError::SomeParked(_) => exit::DECISION,
             ReplayError::Declined => exit::FOUND,
@@ -221,8 +218,9 @@ pub async fn run(
     let config = Arc::new(Config { read_back: false, on_poison, ..config.clone() });
     let mut sink = KafkaSink::start(config.clone())?;
     meet_kafka(&mut sink, KAFKA_WITHIN).await.map_err(ReplayError::NoKafka)?;
-    let mut preparer = Preparer::new(&config, &relation, Origin::Replay, None)?;
-    preparer.to = options.to.as_deref().map(Arc::from);
+    let mut source = TableSource::new(&config, &relation)?;
+    let mut publisher = TablePublisher::new(Origin::Replay);
+    publisher.to = options.to.as_deref().map(Arc::from);
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await.map_err(connection)?;
     let row_id = outbox.mapping.column_name(Field::Id).map(|name| name.to_string()).unwrap_or_default();
 
@@ -236,7 +234,7 @@ pub async fn run(
         reader.begin().await.map_err(connection)?;
         let select = replay::select(table, &relation, &row_id, ids);
         reader.open(&select, relation.clone()).await.map_err(connection)?;
-        let publishing = publish(&config, &mut reader, &mut preparer, &mut sink, None);
+        let publishing = publisher.publish(&mut source, &mut reader, &mut sink);
         tokio::select! {
             biased;
             () = shutdown.asked() => return Err(ReplayError::Interrupted { after }),
@@ -258,7 +256,7 @@ pub async fn run(
     if let Some(held) = &held {
         held.sign_off(&session).await;
     }
-    let tally = &preparer.tally;
+    let tally = &publisher.tally;
     if tally.at_home > 0 {
         tracing::warn!(
             "{} left out, because --to names their own topic, where they would stand among newer ones: leave out --to, and stop the relay",

@@ -96,7 +96,7 @@ impl AckTracker {
 
     /// A record is about to be produced that no row of the stream stands behind. It takes its place in the window, and
     /// nothing read after it is confirmed before it is delivered. Only between transactions.
-    pub fn aside(&mut self, bytes: usize, now: SystemTime) -> Ticket {
+    pub fn standalone(&mut self, bytes: usize, now: SystemTime) -> Ticket {
         self.begin(Lsn::INVALID, now);
         let ticket = self.row(0, bytes);
         self.commit(Lsn::INVALID);
@@ -355,7 +355,7 @@ mod tests {
     fn a_record_without_a_row_holds_what_was_read_after_it_and_is_not_remembered() {
         let mut tracker = AckTracker::new(Lsn(1));
         let first = transaction(&mut tracker, 100, 2);
-        let aside = tracker.aside(10, at(1));
+        let aside = tracker.standalone(10, at(1));
         let second = transaction(&mut tracker, 200, 1);
         assert_eq!(tracker.position(first[1]), Some(Position { commit_lsn: Lsn(99), ordinal: 1 }));
         assert_eq!(tracker.position(second[0]), Some(Position { commit_lsn: Lsn(199), ordinal: 0 }));
@@ -365,7 +365,7 @@ mod tests {
         assert_eq!((tracker.watermark(), tracker.is_idle()), (Lsn(100), false));
         tracker.delivered(aside);
         assert_eq!((tracker.watermark(), tracker.is_idle()), (Lsn(200), true));
-        tracker.aside(10, at(1));
+        tracker.standalone(10, at(1));
         tracker.keepalive(Lsn(500));
         assert_eq!(tracker.watermark(), Lsn(200));
         assert!(tracker.into_remembered().is_empty());

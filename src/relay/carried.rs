@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::catalog::Identity;
 use crate::catalog::history::{self, Memory, Seen, Verdict};
 use crate::relay::ack::Remembered;
-use crate::relay::session::Left;
+use crate::relay::session::SessionResult;
 use crate::store::checkpoint::{Checkpoint, State as RecordState};
 use crate::units::Lsn;
 
@@ -112,7 +112,7 @@ impl ResumeState {
     }
 
     /// Takes over what a session has left. `most`: rows and transactions that are remembered.
-    pub fn keep(&mut self, left: Left, most: usize) {
+    pub fn keep(&mut self, left: SessionResult, most: usize) {
         self.makes_room = left.makes_room;
         if let Some(memory) = &mut self.memory {
             memory.confirmed = memory.confirmed.max(left.confirmed);
@@ -258,7 +258,8 @@ mod tests {
         });
         let (confirmed, received, recorded) = (Lsn(0x500), Lsn(0x900), Lsn(0x100));
         let remembered = Some(Remembered::default());
-        carried.keep(Left { confirmed, received, recorded, remembered, progressed: true, makes_room: false }, 10);
+        carried
+            .keep(SessionResult { confirmed, received, recorded, remembered, progressed: true, makes_room: false }, 10);
         carried
     }
 

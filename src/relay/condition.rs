@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::diagnosis::Diagnosis;
 use crate::kafka::admin_client::Short;
 use crate::kafka::{Oldest, Waiting};
 use crate::status::{State, utc};
@@ -16,16 +17,16 @@ pub const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 pub const BEHIND: Duration = Duration::from_secs(10);
 
 /// What the state depends on.
-pub struct Facts<'a> {
+pub struct SessionFacts<'a> {
     /// Reason and remedy of a standstill that only a person ends.
-    pub stopped: Option<(&'a str, &'a str)>,
+    pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
     pub waiting: Option<Waiting>,
     /// Rows are read and not confirmed.
     pub rows_wait: bool,
     pub since_delivery: Duration,
     /// The record that has waited longest for the broker.
-    pub oldest: Option<Waits>,
+    pub oldest: Option<OldestRecord>,
     /// A partition that refuses all records.
     pub short: Option<Short>,
     pub kafka_error: Option<String>,
@@ -36,13 +37,13 @@ pub struct Facts<'a> {
     /// Waiting for requests of an earlier holder of the slot to pass.
     pub quiet: bool,
     /// Nothing comes from the server, although it should.
-    pub server: Option<Quiet>,
+    pub server: Option<ServerStall>,
     /// Reason and remedy of what the server could not send, time after time.
-    pub unreadable: Option<(&'a str, &'a str)>,
+    pub unreadable: Option<&'a Diagnosis>,
 }
 
 /// For how long a record has been the one that waits longest, and since when.
-pub struct Waits {
+pub struct OldestRecord {
     pub record: Oldest,
     pub lasts: Duration,
     pub since: SystemTime,
@@ -50,7 +51,7 @@ pub struct Waits {
 
 /// Why nothing comes from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Quiet {
+pub enum ServerStall {
     /// It is asked for a sign of life and gives none.
     NoAnswer,
     /// It holds the log back until a standby has it (`synchronized_standby_slots`).
@@ -66,118 +67,100 @@ pub const COMMITS_WAIT: (&str, &str) = (
 );
 
 /// State, reason and remedy.
-pub fn of(facts: &Facts<'_>) -> (State, String, String) {
-    if let Some((reason, remedy)) = facts.stopped {
-        return (State::Stopped, reason.to_owned(), remedy.to_owned());
+pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
+    if let Some(diagnosis) = facts.stopped {
+        return (State::Stopped, diagnosis.clone());
     }
     if facts.draining {
-        return (State::Draining, "what is in flight is delivered before the end".to_owned(), String::new());
+        return (State::Draining, Diagnosis::new("what is in flight is delivered before the end", ""));
     }
     if let Some(Waiting::Topic(blocked)) = &facts.waiting
         && facts.rows_wait
         && blocked.since.elapsed() >= TOPIC_PATIENCE
     {
-        let diagnosis = blocked.diagnosis();
-        return (State::WaitingForTopic, diagnosis.reason, diagnosis.remedy);
+        return (State::WaitingForTopic, blocked.diagnosis());
     }
     // One partition may be stuck while others are not: then little comes of it at first, and everything once the window is full.
     let stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
     if facts.rows_wait && (stuck || facts.since_delivery >= STALLED_AFTER) {
         return stalled(facts);
     }
-    if let Some((reason, remedy)) = facts.unreadable {
-        return (State::Stalled, reason.to_owned(), remedy.to_owned());
+    if let Some(diagnosis) = facts.unreadable {
+        return (State::Stalled, diagnosis.clone());
     }
     if let Some(quiet) = facts.server {
         let (reason, remedy) = match quiet {
-            Quiet::NoAnswer => (
+            ServerStall::NoAnswer => (
                 "Postgres has sent nothing for over 40 s, though walpost asks it for a sign of life: its walsender hangs, or \
                  decodes a very large transaction",
                 "look at the walsender in pg_stat_activity; if it hangs, end it with pg_terminate_backend and walpost connects \
                  again by itself",
             ),
-            Quiet::ForStandby => (
+            ServerStall::ForStandby => (
                 "Postgres has log that it does not send: it waits for a standby of synchronized_standby_slots to confirm it",
                 "bring the standby back, or take its slot out of synchronized_standby_slots and SELECT pg_reload_conf(); \
                  walpost goes on by itself",
             ),
-            Quiet::CommitsWait => COMMITS_WAIT,
+            ServerStall::CommitsWait => COMMITS_WAIT,
         };
-        return (State::Stalled, reason.to_owned(), remedy.to_owned());
+        return (State::Stalled, Diagnosis::new(reason, remedy));
     }
     if facts.quiet {
         let reason = "took the slot over; waiting a few seconds for requests of its last holder to pass";
-        return (State::CatchingUp, reason.to_owned(), String::new());
+        return (State::CatchingUp, Diagnosis::new(reason, ""));
     }
     match facts.behind {
         Some(behind) if behind > BEHIND => {
-            (State::CatchingUp, format!("reading a backlog of more than {} s", BEHIND.as_secs()), String::new())
+            (State::CatchingUp, Diagnosis::new(format!("reading a backlog of more than {} s", BEHIND.as_secs()), ""))
         }
-        _ => (State::Streaming, String::new(), String::new()),
+        _ => (State::Streaming, Diagnosis::new("", "")),
     }
 }
 
 /// Kafka confirms nothing, or nothing of one partition. The cause comes first.
-fn stalled(facts: &Facts<'_>) -> (State, String, String) {
+fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let error = facts.kafka_error.as_deref();
-    // Newer brokers ask for no more replicas than there are: then another cause that is known is the better one.
-    let short = facts.short.as_ref().filter(|short| short.is_certain() || error.is_none());
-    let (cause, remedy) = match (short, error) {
-        (Some(Short { topic, partition, in_sync, wanted, replicas }), error) => {
-            let error = error.map_or_else(String::new, |error| format!(" (last error of a connection: {error})"));
-            let topic = &**topic;
-            let count = counted(*in_sync as u64, "replica");
-            match short.is_some_and(Short::is_certain) {
-                true => (
-                    format!(
-                        "partition {partition} of the topic {topic:?} takes no records: it has {count} in sync, and min.insync.replicas \
-                         asks for {wanted}{error}"
-                    ),
-                    "bring the brokers of its other replicas back, or change min.insync.replicas of the topic"
-                        .to_owned(),
-                ),
-                false => (
-                    format!(
-                        "the topic {topic:?} has a replication of {replicas}, and min.insync.replicas asks for {wanted}: brokers before \
-                         Kafka 3.7 then refuse every record{error}"
-                    ),
-                    format!("raise the replication of the topic, or set its min.insync.replicas to {replicas} at most"),
-                ),
-            }
+    let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
+    let Diagnosis { reason, remedy } = match (&facts.short, error) {
+        (Some(short @ Short { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => Diagnosis::new(
+            format!(
+                "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and min.insync.replicas asks for \
+                 {wanted}{last_error}",
+                counted(*in_sync as u64, "replica")
+            ),
+            "bring the brokers of its other replicas back, or change min.insync.replicas of the topic",
+        ),
+        // Newer brokers require no more replicas than exist, so any other known cause is more likely.
+        (Some(Short { topic, wanted, replicas, .. }), None) => Diagnosis::new(
+            format!(
+                "the topic {topic:?} has a replication of {replicas}, and min.insync.replicas asks for {wanted}: brokers before \
+                 Kafka 3.7 then refuse every record"
+            ),
+            format!("raise the replication of the topic, or set its min.insync.replicas to {replicas} at most"),
+        ),
+        (_, Some(error)) if !facts.kafka_connected => {
+            Diagnosis::new(format!("no Kafka broker answers ({error})"), "start the brokers, or fix that error")
         }
-        (None, Some(error)) if !facts.kafka_connected => (
-            format!("no Kafka broker answers ({error})"),
-            "start the brokers, or correct what the error names".to_owned(),
+        (_, Some(_)) => Diagnosis::new(
+            format!("Kafka does not confirm records{last_error}"),
+            "start the broker that the error names, or fix that error",
         ),
-        (None, Some(error)) => (
-            format!("Kafka does not confirm records (last error of a connection: {error})"),
-            "start the broker that the error names, or correct what it says".to_owned(),
-        ),
-        (None, None) => (
-            "Kafka does not confirm records, and no error of a connection is known".to_owned(),
-            "look at the brokers' logs".to_owned(),
-        ),
+        (None, None) => {
+            Diagnosis::new("Kafka does not confirm records, and no connection error is known", "see the brokers' logs")
+        }
     };
     let rows = match (&facts.oldest, &facts.waiting) {
         (_, Some(Waiting::Rebuild { reason, .. })) => {
             format!("rows wait while the Kafka client is restarted: {reason}")
         }
-        (Some(Waits { record: Oldest { topic, partition, .. }, since, .. }), _) => {
-            format!(
-                "rows wait, the oldest since {}, for partition {partition} of the topic {:?}",
-                utc(*since),
-                &**topic
-            )
+        (Some(OldestRecord { record: Oldest { topic, partition, .. }, since, .. }), _) => {
+            format!("rows wait, the oldest since {}, for partition {partition} of the topic {topic:?}", utc(*since))
         }
         _ => format!("rows wait, for over {} s", STALLED_AFTER.as_secs()),
     };
-    (
-        State::Stalled,
-        format!("{cause}; {rows}"),
-        format!(
-            "{remedy}; walpost goes on by itself, and Postgres keeps the log until then, as far as max_slot_wal_keep_size lets it"
-        ),
-    )
+    let meanwhile =
+        "walpost retries automatically, and Postgres retains the WAL meanwhile, up to max_slot_wal_keep_size";
+    (State::Stalled, Diagnosis::new(format!("{reason}; {rows}"), format!("{remedy}; {meanwhile}")))
 }
 
 #[cfg(test)]
@@ -187,8 +170,8 @@ mod tests {
     use super::*;
     use crate::kafka::Ticket;
 
-    fn calm() -> Facts<'static> {
-        Facts {
+    fn calm() -> SessionFacts<'static> {
+        SessionFacts {
             stopped: None,
             draining: false,
             waiting: None,
@@ -213,13 +196,13 @@ mod tests {
     #[test]
     fn rows_that_wait_for_ten_seconds_are_a_stall_that_names_the_error() {
         let error = Some("127.0.0.1:9092: Connection refused".to_owned());
-        let facts = Facts { rows_wait: true, kafka_error: error, ..calm() };
-        let (state, reason, remedy) = of(&facts);
+        let facts = SessionFacts { rows_wait: true, kafka_error: error, ..calm() };
+        let (state, Diagnosis { reason, remedy }) = of(&facts);
         assert_eq!(state, State::Stalled);
         assert!(reason.starts_with("no Kafka broker answers (127.0.0.1:9092: Connection refused)"), "{reason}");
         assert!(!remedy.is_empty());
         assert_eq!(
-            of(&Facts { since_delivery: Duration::from_secs(9), rows_wait: true, ..calm() }).0,
+            of(&SessionFacts { since_delivery: Duration::from_secs(9), rows_wait: true, ..calm() }).0,
             State::Streaming
         );
     }
@@ -230,15 +213,15 @@ mod tests {
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let short = || Some(Short { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
         // Others are delivered meanwhile.
-        let waits = |lasts| Facts {
+        let waits = |lasts| SessionFacts {
             rows_wait: true,
             since_delivery: Duration::ZERO,
-            oldest: Some(Waits { record: oldest.clone(), lasts: Duration::from_secs(lasts), since }),
+            oldest: Some(OldestRecord { record: oldest.clone(), lasts: Duration::from_secs(lasts), since }),
             short: short(),
             ..calm()
         };
         assert_eq!(of(&waits(9)).0, State::Streaming);
-        let (state, reason, remedy) = of(&waits(10));
+        let (state, Diagnosis { reason, remedy }) = of(&waits(10));
         assert_eq!(state, State::Stalled);
         for word in ["partition 3", "\"orders\"", "since 2001-09-09T01:46:40Z", "min.insync.replicas asks for 2"] {
             assert!(reason.contains(word), "{word}: {reason}");
@@ -249,18 +232,18 @@ mod tests {
     #[test]
     fn a_topic_that_wants_more_replicas_than_it_has_is_a_cause_where_no_other_is_known() {
         let short = Some(Short { topic: "orders".into(), partition: 0, in_sync: 1, wanted: 2, replicas: 1 });
-        let facts = |kafka_error: Option<&str>| Facts {
+        let facts = |kafka_error: Option<&str>| SessionFacts {
             rows_wait: true,
             short: short.clone(),
             kafka_error: kafka_error.map(str::to_owned),
             ..calm()
         };
-        let (_, reason, remedy) = of(&facts(None));
+        let (_, Diagnosis { reason, remedy }) = of(&facts(None));
         assert!(
             reason.contains("before Kafka 3.7") && remedy.contains("min.insync.replicas to 1"),
             "{reason}: {remedy}"
         );
-        assert!(of(&facts(Some("Connection refused"))).1.starts_with("no Kafka broker answers"));
+        assert!(of(&facts(Some("Connection refused"))).1.reason.starts_with("no Kafka broker answers"));
     }
 
     #[test]
@@ -277,26 +260,28 @@ mod tests {
                 })
             })
         };
-        let facts = |age| Facts { rows_wait: true, since_delivery: Duration::ZERO, waiting: waiting(age), ..calm() };
+        let facts =
+            |age| SessionFacts { rows_wait: true, since_delivery: Duration::ZERO, waiting: waiting(age), ..calm() };
         assert_eq!(of(&facts(Duration::from_secs(5))).0, State::WaitingForTopic);
-        assert!(of(&facts(Duration::from_secs(5))).1.contains("orders"));
+        assert!(of(&facts(Duration::from_secs(5))).1.reason.contains("orders"));
         assert_eq!(of(&facts(Duration::ZERO)).0, State::Streaming);
     }
 
     #[test]
     fn a_standstill_for_a_person_comes_before_everything() {
-        let facts = Facts { stopped: Some(("why", "what to do")), draining: true, rows_wait: true, ..calm() };
-        assert_eq!(of(&facts), (State::Stopped, "why".to_owned(), "what to do".to_owned()));
+        let cause = Diagnosis::new("why", "what to do");
+        let facts = SessionFacts { stopped: Some(&cause), draining: true, rows_wait: true, ..calm() };
+        assert_eq!(of(&facts), (State::Stopped, cause.clone()));
     }
 
     #[test]
     fn a_server_from_which_nothing_comes_is_a_stall_with_a_remedy() {
         for (quiet, word) in [
-            (Quiet::NoAnswer, "pg_terminate_backend"),
-            (Quiet::ForStandby, "synchronized_standby_slots"),
-            (Quiet::CommitsWait, "synchronous_standby_names"),
+            (ServerStall::NoAnswer, "pg_terminate_backend"),
+            (ServerStall::ForStandby, "synchronized_standby_slots"),
+            (ServerStall::CommitsWait, "synchronous_standby_names"),
         ] {
-            let (state, reason, remedy) = of(&Facts { server: Some(quiet), ..calm() });
+            let (state, Diagnosis { reason, remedy }) = of(&SessionFacts { server: Some(quiet), ..calm() });
             assert_eq!(state, State::Stalled);
             assert!(!reason.is_empty() && remedy.contains(word), "{remedy}");
         }
@@ -304,13 +289,14 @@ mod tests {
 
     #[test]
     fn what_the_server_cannot_send_is_a_stall_and_not_a_stream() {
-        let (state, reason, remedy) = of(&Facts { unreadable: Some(("why", "what to do")), ..calm() });
+        let (state, Diagnosis { reason, remedy }) =
+            of(&SessionFacts { unreadable: Some(&Diagnosis::new("why", "what to do")), ..calm() });
         assert_eq!((state, reason.as_str(), remedy.as_str()), (State::Stalled, "why", "what to do"));
     }
 
     #[test]
     fn a_backlog_is_catching_up() {
-        let facts = Facts { behind: Some(Duration::from_secs(11)), ..calm() };
+        let facts = SessionFacts { behind: Some(Duration::from_secs(11)), ..calm() };
         assert_eq!(of(&facts).0, State::CatchingUp);
     }
 }

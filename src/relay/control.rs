@@ -17,13 +17,13 @@ use crate::catalog::Identity;
 use crate::catalog::fingerprint::difference;
 use crate::catalog::synchronous::{self, SynchronousStandbys};
 use crate::catalog::{self, history, slot};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::statement::{Trouble, kind_in, within};
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, QueryError, Session};
 use crate::store::checkpoint::{self, Recorded, Recorder};
 use crate::store::division;
-use crate::store::parked::{Change, Outcome, ParkedError, ParkedStore, Work};
+use crate::store::parked::{self, ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
 use crate::store::parking::{OrderingScope, ParkedMessage};
 use crate::units::Lsn;
 
@@ -37,19 +37,19 @@ const RECONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::f
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 
 /// What the loop wants of the control connection.
-pub enum Order {
+pub enum Request {
     /// Commit the position; a later one overtakes one that waits.
-    Record(Lsn),
+    Checkpoint(Lsn),
     /// The stream has led so far: a server that has less is not the one that is streamed from.
-    Told(Lsn),
+    Received(Lsn),
     /// Set these messages aside, in this order. Only where parking was agreed on at the start.
     Park(Vec<ParkedMessage>),
-    /// Look whether what is published is still what is on record.
-    Look,
-    /// Look for parked messages that may be worked on.
-    FindWork,
+    /// Check whether what is published is still what is on record.
+    CheckPublication,
+    /// Check for parked messages that may be worked on.
+    FindResolved,
     /// Write down what has become of parked messages.
-    Settle(Outcome),
+    Settle(RetryOutcome),
     /// Nothing is under way any more; then the task ends.
     SignOff,
 }
@@ -58,31 +58,28 @@ pub enum Order {
 #[derive(Debug)]
 pub enum Event {
     /// This position is committed and may be confirmed.
-    Recorded(Lsn),
+    Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
-    PublicationChanged {
-        reason: String,
-        remedy: String,
-    },
-    /// The answer to [`Order::Look`] where nothing has changed.
-    Unchanged,
+    PublicationChanged(Diagnosis),
+    /// The answer to [`Request::CheckPublication`] where nothing has changed.
+    PublicationUnchanged,
     /// The record is gone, or belongs to somebody else now.
-    RecordGone(String),
+    CheckpointLost(String),
     /// The server is shutting down: it must not be made to wait.
     ServerStopping(String),
-    /// The messages of the oldest [`Order::Park`] are committed, below `flushed`. What the table grew by: less where some
+    /// The messages of the oldest [`Request::Park`] are committed, below `flushed`. What the table grew by: less where some
     /// were there already.
     Parked {
-        added: Change,
+        added: ParkedSize,
         flushed: Lsn,
     },
     /// How much is parked, where an answer was lost: a statement that is carried out twice tells of less than it did.
-    ParkedSize(Change),
-    /// The answer to [`Order::FindWork`].
-    Work(Vec<Work>),
-    /// The oldest [`Order::Settle`] is committed: what is gone, and which of its queues are empty.
+    ParkedSize(ParkedSize),
+    /// The answer to [`Request::FindResolved`].
+    Resolved(Vec<ResolvedMessage>),
+    /// The oldest [`Request::Settle`] is committed: what is gone, and which of its queues are empty.
     Settled {
-        gone: Change,
+        gone: ParkedSize,
         empty: Vec<OrderingScope>,
     },
     /// The slot as it is now; None: it is gone.
@@ -107,7 +104,7 @@ pub enum Checkpointing {
 
 /// The loop's end of the task. The task ends when this is dropped.
 pub struct Control {
-    orders: mpsc::UnboundedSender<Order>,
+    orders: mpsc::UnboundedSender<Request>,
     events: mpsc::UnboundedReceiver<Event>,
     task: JoinHandle<()>,
 }
@@ -144,7 +141,7 @@ impl Control {
     }
 
     /// With another worker at the other end, for trying the loop without a server.
-    pub fn over<F>(worker: impl FnOnce(mpsc::UnboundedReceiver<Order>, mpsc::UnboundedSender<Event>) -> F) -> Control
+    pub fn over<F>(worker: impl FnOnce(mpsc::UnboundedReceiver<Request>, mpsc::UnboundedSender<Event>) -> F) -> Control
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -154,7 +151,7 @@ impl Control {
     }
 
     /// Gives an order; an [`Event`] answers.
-    pub fn order(&self, order: Order) {
+    pub fn request(&self, order: Request) {
         // Without a task there is no session either.
         let _ = self.orders.send(order);
     }
@@ -169,7 +166,7 @@ impl Control {
 
     /// Says in the record that this relay has nothing under way any more, and ends.
     pub async fn sign_off(&mut self) {
-        self.order(Order::SignOff);
+        self.request(Request::SignOff);
         if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {
             tracing::info!(
                 "the record was not signed off in time; the next relay waits a few seconds before it produces"
@@ -196,12 +193,12 @@ struct Worker {
     keeping: Checkpointing,
     /// None: nothing is parked.
     lot: Option<ParkedStore>,
-    inbox: mpsc::UnboundedReceiver<Order>,
+    inbox: mpsc::UnboundedReceiver<Request>,
     outbox: mpsc::UnboundedSender<Event>,
     /// Ordered and not committed.
     wanted: Option<Lsn>,
     /// The other orders, until they are carried out: they survive the connection.
-    todo: VecDeque<Order>,
+    todo: VecDeque<Request>,
     /// A change of the table was ordered, and its answer may have been lost.
     uncertain: bool,
 }
@@ -321,14 +318,14 @@ impl Worker {
         if history::is_streamed_log(&self.server, &now, self.told, self.recorded, found) {
             return Ok(());
         }
-        self.tell(Event::RecordGone(
+        self.tell(Event::CheckpointLost(
             "the address leads to another server than the one that is streamed from, or to one that has lost some of its log"
                 .to_owned(),
         ));
         Err(Over::Finished)
     }
 
-    async fn obey(&mut self, session: &Session, order: Option<Order>) -> Result<(), Over> {
+    async fn obey(&mut self, session: &Session, order: Option<Request>) -> Result<(), Over> {
         let Some(order) = order else { return Err(Over::Finished) };
         self.take(order);
         while let Ok(order) = self.inbox.try_recv() {
@@ -337,11 +334,11 @@ impl Worker {
         self.run_pending(session).await
     }
 
-    fn take(&mut self, order: Order) {
+    fn take(&mut self, order: Request) {
         match order {
             // The newest position stands for all before it.
-            Order::Record(lsn) => self.wanted = Some(lsn),
-            Order::Told(lsn) => self.told = self.told.max(lsn),
+            Request::Checkpoint(lsn) => self.wanted = Some(lsn),
+            Request::Received(lsn) => self.told = self.told.max(lsn),
             order => self.todo.push_back(order),
         }
     }
@@ -359,7 +356,7 @@ impl Worker {
         }
         while let Some(order) = self.todo.front() {
             let event = match (order, &self.lot) {
-                (Order::SignOff, _) => {
+                (Request::SignOff, _) => {
                     if let Checkpointing::Record(recorder) = &self.keeping
                         && let Err(error) = within(recorder.sign_off(session)).await
                     {
@@ -367,11 +364,11 @@ impl Worker {
                     }
                     return Err(Over::Finished);
                 }
-                (Order::Park(asides), Some(lot)) => {
+                (Request::Park(asides), Some(lot)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (added, flushed) = match within(lot.park(session, asides)).await {
-                        Err(Trouble::Failed(error @ ParkedError::Superseded(_))) => {
-                            self.tell(Event::RecordGone(error.text()));
+                        Err(Trouble::Failed(error @ QueryError::Superseded(_))) => {
+                            self.tell(Event::CheckpointLost(error.text()));
                             return Err(Over::Finished);
                         }
                         parked => parked.map_err(lost)?,
@@ -379,15 +376,24 @@ impl Worker {
                     self.uncertain = before;
                     Event::Parked { added, flushed }
                 }
-                (Order::Look, _) => self.changed(session).await?.unwrap_or(Event::Unchanged),
-                (Order::FindWork, Some(lot)) => Event::Work(within(lot.work(session)).await.map_err(lost)?),
-                (Order::Settle(outcome), Some(lot)) => {
+                (Request::CheckPublication, _) => self.changed(session).await?.unwrap_or(Event::PublicationUnchanged),
+                (Request::FindResolved, Some(lot)) => {
+                    Event::Resolved(within(lot.resolved(session)).await.map_err(lost)?)
+                }
+                (Request::Settle(outcome), Some(lot)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = within(lot.settle(session, outcome)).await.map_err(lost)?;
                     self.uncertain = before;
                     Event::Settled { gone, empty }
                 }
-                (Order::Record(_) | Order::Told(_) | Order::Park(_) | Order::FindWork | Order::Settle(_), _) => {
+                (
+                    Request::Checkpoint(_)
+                    | Request::Received(_)
+                    | Request::Park(_)
+                    | Request::FindResolved
+                    | Request::Settle(_),
+                    _,
+                ) => {
                     self.todo.pop_front();
                     continue;
                 }
@@ -397,7 +403,7 @@ impl Worker {
         }
         // Also where the orders are all carried out, and the connection was lost before this.
         if let (true, Some(lot)) = (self.uncertain, &self.lot) {
-            let size = within(lot.size(session)).await.map_err(lost)?;
+            let size = within(parked::size(session, &lot.slot)).await.map_err(lost)?;
             self.uncertain = false;
             self.tell(Event::ParkedSize(size));
         }
@@ -414,7 +420,7 @@ impl Worker {
                 }
                 self.recorded(session, answer, lsn).await
             }
-            Checkpointing::Nowhere { .. } => self.changed(session).await?.unwrap_or(Event::Recorded(lsn)),
+            Checkpointing::Nowhere { .. } => self.changed(session).await?.unwrap_or(Event::Checkpointed(lsn)),
         };
         self.wanted = None;
         self.tell(event);
@@ -424,7 +430,7 @@ impl Worker {
     /// What an answer means to the loop.
     async fn recorded(&self, session: &Session, answer: Recorded, lsn: Lsn) -> Event {
         match answer {
-            Recorded::Done => Event::Recorded(lsn),
+            Recorded::Done => Event::Checkpointed(lsn),
             Recorded::FingerprintChanged { recorded, now } => {
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
                     tracing::warn!(error = error.text(), "that the publication was changed could not be noted");
@@ -432,12 +438,12 @@ impl Worker {
                 publication_changed(&recorded, &now)
             }
             Recorded::Behind { recorded } => {
-                Event::RecordGone(format!("another relay has recorded {recorded}, which is past {lsn}"))
+                Event::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
             }
             Recorded::Superseded { epoch, state } => {
-                Event::RecordGone(format!("it is of epoch {epoch} and {state:?} now"))
+                Event::CheckpointLost(format!("it is of epoch {epoch} and {state:?} now"))
             }
-            Recorded::Gone => Event::RecordGone("there is no record of this slot".to_owned()),
+            Recorded::Gone => Event::CheckpointLost("there is no record of this slot".to_owned()),
         }
     }
 
@@ -476,10 +482,10 @@ impl Worker {
 }
 
 fn publication_changed(recorded: &str, now: &str) -> Event {
-    Event::PublicationChanged {
+    Event::PublicationChanged(Diagnosis {
         reason: format!("what is published was changed while rows were read: {}", difference(recorded, now)),
         remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
-    }
+    })
 }
 
 /// What to do in the state `publication_changed`.

@@ -18,13 +18,13 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use crate::catalog::publication_age::is_unknown_publication;
 use crate::config::Config;
-use crate::diagnosis::ErrorText;
+use crate::diagnosis::{Diagnosis, ErrorText};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
 use crate::postgres::error::{ErrorKind, StreamError};
-use crate::relay::repeated::{Repeated, Unreadable};
-use crate::relay::session::{Drained, End, Failure, Session, SessionContext};
+use crate::relay::repeated::RepeatedFailure;
+use crate::relay::session::{Drained, Session, SessionContext, SessionEnd, SessionError};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{Prepare, StartBlocked, Starter};
 use crate::status::{EndStatus, State, Target, Telemetry, TopicMetrics};
@@ -37,7 +37,13 @@ pub mod control;
 pub mod condition;
 pub mod dead_letter;
 pub mod repeated;
-pub mod republish;
+mod checkpointer;
+mod parking;
+mod publisher;
+mod read_coalescer;
+mod read_gate;
+mod server_watch;
+pub mod table_publisher;
 pub mod session;
 pub mod shutdown;
 pub mod start;
@@ -107,8 +113,8 @@ pub struct Relay {
     topics: Vec<TopicMetrics>,
     shutdown: Shutdown,
     backoff: ExponentialBackoff,
-    repeated: Repeated,
-    unreadable: Option<Unreadable>,
+    repeated: RepeatedFailure,
+    unreadable: Option<Diagnosis>,
 }
 
 fn backoff() -> ExponentialBackoff {
@@ -143,7 +149,7 @@ impl Relay {
             topics: Vec::new(),
             shutdown,
             backoff: backoff(),
-            repeated: Repeated::default(),
+            repeated: RepeatedFailure::default(),
             unreadable: None,
         }
     }
@@ -286,26 +292,26 @@ impl Relay {
     }
 
     /// What to do after a session. None: nothing, the relay is done.
-    fn after(&mut self, end: End) -> Result<Option<Duration>, GaveUp> {
+    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, GaveUp> {
         Ok(Some(match end {
-            End::Drained(Drained { stopped: true, .. }) => {
+            SessionEnd::Drained(Drained { stopped: true, .. }) => {
                 tracing::warn!(
                     "stopped at a message that cannot be sent: it and what lies behind it stay in the log for the next start"
                 );
                 return Ok(None);
             }
-            End::Drained(Drained { confirmed: true, .. }) => {
+            SessionEnd::Drained(Drained { confirmed: true, .. }) => {
                 tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");
                 return Ok(None);
             }
-            End::Drained(Drained { undelivered: 0, .. }) => {
+            SessionEnd::Drained(Drained { undelivered: 0, .. }) => {
                 tracing::warn!(
                     "stopped before all that was delivered could be confirmed to Postgres: what is not stays in the log, and \
                      comes again with the next start"
                 );
                 return Ok(None);
             }
-            End::Drained(Drained { undelivered, .. }) => {
+            SessionEnd::Drained(Drained { undelivered, .. }) => {
                 tracing::warn!(
                     undelivered,
                     "stopped with {undelivered} rows that Kafka did not confirm in time: they stay in the log for the next \
@@ -314,23 +320,23 @@ impl Relay {
                 return Ok(None);
             }
             // The next look finds that all is done, and drops the slot.
-            End::Closed => Duration::ZERO,
-            End::RoomAgain => {
+            SessionEnd::Closed => Duration::ZERO,
+            SessionEnd::RoomAgain => {
                 let reason = "somebody has decided on parked messages: there may be room again".to_owned();
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY.0
             }
-            End::Stopped => {
+            SessionEnd::Stopped => {
                 let status = self.telemetry.status();
                 let text = status.reason().to_owned();
                 return Err(GaveUp::Decision { text, remedy: status.remedy.unwrap_or_default() });
             }
-            End::Failed(failure) => {
+            SessionEnd::Failed(failure) => {
                 let text = failure.text();
                 self.telemetry.metrics.retry(Target::Postgres, "session");
                 self.telemetry
                     .connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(text.clone()) });
-                if let Some(Unreadable { reason, remedy }) = self.unreadable.clone() {
+                if let Some(Diagnosis { reason, remedy }) = self.unreadable.clone() {
                     self.telemetry.set_state(State::Stalled, reason.clone(), remedy.clone());
                     if self.until_caught_up {
                         return Err(GaveUp::Decision { text: reason, remedy });
@@ -340,7 +346,7 @@ impl Relay {
                 self.telemetry.set_state(State::Starting, text, "nothing: walpost connects again by itself");
                 self.next_pause()
             }
-            End::ServerStopping(text) => {
+            SessionEnd::ServerStopping(text) => {
                 let reason =
                     format!("Postgres is shutting down ({text}); the stream is closed so that it need not wait");
                 self.telemetry.metrics.retry(Target::Postgres, "shutting_down");
@@ -348,7 +354,7 @@ impl Relay {
                 self.telemetry.set_state(State::Starting, reason, "nothing: walpost connects again by itself");
                 self.next_pause().max(SERVER_STOPPING)
             }
-            End::PublicationChanged { reason, remedy } => {
+            SessionEnd::PublicationChanged(Diagnosis { reason, remedy }) => {
                 self.telemetry.set_state(State::PublicationChanged, reason.clone(), remedy.clone());
                 if self.until_caught_up {
                     return Err(GaveUp::Decision { text: reason, remedy });
@@ -359,9 +365,9 @@ impl Relay {
     }
 
     /// Whether a session ended as those before it did, at a place that the server cannot get past.
-    fn judge_failure(&mut self, end: &End, progressed: bool, confirmed: Lsn) {
+    fn judge_failure(&mut self, end: &SessionEnd, progressed: bool, confirmed: Lsn) {
         let error = match end {
-            End::Failed(Failure::Stream(StreamError::Server(error))) => error,
+            SessionEnd::Failed(SessionError::Stream(StreamError::Server(error))) => error,
             _ if progressed => {
                 self.repeated.forget();
                 self.unreadable = None;

@@ -2,27 +2,21 @@
 //! anything more could be confirmed, will do so for ever. Pure.
 
 use crate::catalog::publication_age::is_unknown_publication;
+use crate::diagnosis::Diagnosis;
 use crate::postgres::error::{ErrorKind, ServerError};
 use crate::units::Lsn;
 
 /// So many times in a row are no accident.
 const TIMES: u32 = 3;
 
-/// A row that the server cannot send, as far as that can be told from here.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unreadable {
-    pub reason: String,
-    pub remedy: String,
-}
-
 /// How often the stream ended in the same way.
 #[derive(Debug, Default)]
-pub struct Repeated {
+pub struct RepeatedFailure {
     sqlstate: String,
     times: u32,
 }
 
-impl Repeated {
+impl RepeatedFailure {
     /// A session ended with this error of the server, `confirmed` being what it had confirmed; `progressed`: that it had
     /// confirmed anything. Some: it will not get better by trying.
     pub fn failed(
@@ -32,7 +26,7 @@ impl Repeated {
         confirmed: Lsn,
         slot: &str,
         server_version: &str,
-    ) -> Option<Unreadable> {
+    ) -> Option<Diagnosis> {
         // All others have a meaning of their own, and most of them pass.
         let passes = error.kind() != ErrorKind::Other && !is_unknown_publication(error);
         if passes || error.sqlstate == "58P01" {
@@ -48,13 +42,13 @@ impl Repeated {
 
     /// It got further, or ended for another reason.
     pub fn forget(&mut self) {
-        *self = Repeated::default();
+        *self = RepeatedFailure::default();
     }
 }
 
-fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &str) -> Unreadable {
+fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &str) -> Diagnosis {
     if is_unknown_publication(error) {
-        return Unreadable {
+        return Diagnosis {
             reason: format!("slot {slot} stands at {confirmed}, where its publication did not exist yet ({error})"),
             remedy: "if another program reads the slot's rows still, let it confirm a position behind the making of the publication, and \
                      take the slot over then; else `walpost setup --accept-gap` moves the slot there and prints which rows may be \
@@ -68,7 +62,7 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
         "XX000" | "54000" | "53200" => "a row is too large for the server to print it, or the server is at fault",
         _ => "the server is at fault, or a row in it",
     };
-    Unreadable {
+    Diagnosis {
         reason: format!(
             "Postgres {server_version} ends the stream at the same place again and again: what committed next after \
              {confirmed} cannot be sent, {why} ({error})"
@@ -95,13 +89,13 @@ mod tests {
         }
     }
 
-    fn fails(repeated: &mut Repeated, sqlstate: &str, progressed: bool) -> Option<Unreadable> {
+    fn fails(repeated: &mut RepeatedFailure, sqlstate: &str, progressed: bool) -> Option<Diagnosis> {
         repeated.failed(&error(sqlstate), progressed, Lsn(0x10), "walpost", "17.5")
     }
 
     #[test]
     fn the_same_error_three_times_at_the_same_place_is_no_accident() {
-        let mut repeated = Repeated::default();
+        let mut repeated = RepeatedFailure::default();
         assert_eq!(fails(&mut repeated, "XX000", true), None);
         assert_eq!(fails(&mut repeated, "XX000", false), None);
         let said = fails(&mut repeated, "XX000", false).unwrap();
@@ -112,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_slot_that_is_older_than_its_publication_is_said_to_be() {
-        let mut repeated = Repeated::default();
+        let mut repeated = RepeatedFailure::default();
         let said = [(); 3].map(|()| fails(&mut repeated, "42704", false));
         let [None, None, Some(said)] = said else { panic!("{said:?}") };
         assert!(said.reason.contains("did not exist yet") && said.remedy.contains("--accept-gap"), "{said:?}");
@@ -120,7 +114,7 @@ mod tests {
 
     #[test]
     fn another_error_or_progress_begins_anew() {
-        let mut repeated = Repeated::default();
+        let mut repeated = RepeatedFailure::default();
         for (sqlstate, progressed) in [("XX000", false), ("XX000", false), ("22021", false), ("22021", false)] {
             assert_eq!(fails(&mut repeated, sqlstate, progressed), None);
         }

@@ -1,450 +1,447 @@
-//! One life of the replication connection: rows in, records out, acknowledgements back.
+//! One life of the replication connection: rows in, records out, acknowledgements back. The session only decides the order in
+//! which its parts take their turns.
 //!
-//! One task owns the stream and the tracker, so there is no lock and no callback across modules. Nothing in the loop
-//! waits for Kafka or for SQL: both answer through channels.
+//! One task owns the stream and the tracker, so there is no lock. Nothing in the loop waits for Kafka or for SQL: both answer
+//! through channels.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::catalog::slot::SlotFacts;
-use crate::config::{self, Config, OnPoison, OnRouteError};
 use crate::diagnosis::ErrorText as _;
-use crate::kafka::Ticket;
-use crate::kafka::sink::Busy;
-use crate::kafka::{Delivery, KafkaSink, TopicId, Waiting};
-use crate::message::outbox::{Mapping, Poison, row_json};
-use crate::message::router::{Record, Routed, Router, Token};
-use crate::names::TableName;
+use crate::kafka::Delivery;
 use crate::pgoutput::decoder::Decoder;
-use crate::pgoutput::{Relation, Row, SourceEvent};
+use crate::pgoutput::{Ignored, SourceEvent};
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::{Stream, Wire};
 use crate::postgres::socket::Socket;
-use crate::relay::ack::{AckTracker, ROW_OVERHEAD, Remembered};
-use crate::relay::condition::{self, Facts, Quiet, Waits};
-use crate::relay::control::{Control, Event, Order};
-use crate::relay::repeated::Unreadable;
+use crate::relay::checkpointer::Checkpointer;
+use crate::relay::control::{Control, Event, Request};
+use crate::relay::parking::Parking;
+use crate::relay::publisher::{Publisher, RowSource};
+use crate::relay::read_coalescer::ReadCoalescer;
+use crate::relay::read_gate::{PUBLICATION_CHECK_WITHIN, ReadGate};
+use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
-use crate::status::{Activity, EndStatus, SlotStatus, State, Target, Telemetry, TopicMetrics, WalStatus, human_bytes};
-use crate::store::parking::Queues;
+use crate::status::{Activity, Target, Telemetry};
+use crate::store::parking::Position;
 use crate::units::Lsn;
 
-mod clock;
-mod ending;
-mod parking;
-mod progress;
-mod reading;
-mod rows;
-mod silence;
-mod spans;
+mod lifecycle;
+mod metrics;
+mod reporter;
 mod tables;
-mod tally;
 
-use clock::ServerClock;
-pub use ending::Drained;
-use ending::close_gracefully;
-use parking::Parking;
-use progress::topic_metrics;
-pub use progress::{show_slot, slot_status};
-use reading::{ReadCoalescer, ReadOutcome, ShutdownDetector};
-use silence::Silence;
-use spans::Spans;
-use tables::Table;
+pub use lifecycle::{Drained, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
+pub use lifecycle::{SessionResult as Left, SessionStart as Start};
+use metrics::StreamMetrics;
+use reporter::StateReporter;
+pub use reporter::{show_slot, slot_status};
+use tables::RowMapper;
 pub use tables::{KnownTable, KnownTables};
-use tally::Tally;
 
-/// A keepalive's position is worth a record once it is so far past the last one: our own record is WAL, too.
-const IDLE_RECORD_BYTES: u64 = 1 << 20;
-const RECORD_EVERY: Duration = Duration::from_secs(1);
-const IDLE_RECORD_EVERY: Duration = Duration::from_secs(60);
-/// A record that cannot be written for so long must not hold the log: then Postgres is told without it.
-const RECORD_WITHIN: Duration = Duration::from_secs(30);
-/// While the sink has timers of its own.
-const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
-/// The tasks that share the loop's thread wait no longer.
+/// Frames handled before the loop turns to its other duties.
+const FRAMES_PER_TURN: usize = 512;
+/// The longest wait for the tasks that share the loop's thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
 
-/// While Postgres holds the log for us.
-const HELD_LOG_EVERY: Duration = Duration::from_secs(60);
-/// Rows that lie ahead in time are warned about once in so long.
-const EARLY_EVERY: Duration = Duration::from_secs(60);
+type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
 
-/// Why a session ended.
-#[derive(Debug)]
-pub enum End {
-    /// Told to stop, or caught up.
-    Drained(Drained),
-    /// The connection or what it carried failed.
-    Failed(Failure),
-    /// The server is shutting down and must not wait for us.
-    ServerStopping(String),
-    /// What is published is no longer what the record says.
-    PublicationChanged { reason: String, remedy: String },
-    /// Nothing can be done before a person decides; only where the relay was told to end when caught up.
-    Stopped,
-    /// Nothing more could be parked, and somebody has decided on what is: there may be room again.
-    RoomAgain,
-    /// Another division of the outbox has taken over, and everything that this slot had to send is confirmed.
-    Closed,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum Failure {
-    #[error("the replication connection failed")]
-    Stream(#[from] StreamError),
-    #[error("the server sent something that is no valid pgoutput")]
-    Decode(#[from] crate::pgoutput::decoder::DecodeError),
-    #[error(
-        "Kafka's client cannot tell what it has stored ({0}); what is not confirmed is published again from the log"
-    )]
-    Sink(String),
-    #[error("the record in walpost.checkpoint is gone or belongs to another epoch: {0}")]
-    Record(String),
-}
-
-/// What a session borrows from the relay, which outlives it.
-pub struct SessionContext<'a> {
-    pub config: &'a Arc<Config>,
-    pub telemetry: &'a Arc<Telemetry>,
-    pub sink: &'a mut KafkaSink,
-    pub router: &'a mut Router,
-    pub topics: &'a mut Vec<TopicMetrics>,
-    pub shutdown: &'a mut Shutdown,
-    /// What the server could not send in the sessions before, as far as nothing is confirmed.
-    pub unreadable: Option<&'a Unreadable>,
-}
-
-/// Where a session begins.
-pub struct Start<S = Socket> {
-    pub stream: Stream<S>,
-    pub control: Control,
-    pub epoch: u64,
-    /// Confirmed already, and recorded.
-    pub confirmed: Lsn,
-    /// Delivered by an earlier session of this process on the same history.
-    pub remembered: Remembered,
-    /// Nothing is produced before: the last holder of the slot may still have requests under way.
-    pub quiet_until: Option<Instant>,
-    /// End once this is confirmed.
-    pub until: Option<Lsn>,
-    /// Nothing is read that committed there or later.
-    pub ends_before: Option<Lsn>,
-    /// The slot has nothing to send that committed later: another division of the outbox has taken over.
-    pub closes_at: Option<Lsn>,
-    pub tables: KnownTables,
-    /// What is parked; None: there is nowhere to park.
-    pub queues: Option<Queues>,
-    /// What may be published of it is, before anything is read: the last session had no more room.
-    pub parked_first: bool,
-}
-
-/// What is left of a session, for the next one.
-pub struct Left {
-    pub confirmed: Lsn,
-    /// The furthest position of which the server has told: up to there its log was read, or written for us.
-    pub received: Lsn,
-    /// Surely committed to the record.
-    pub recorded: Lsn,
-    /// None: nothing may be skipped when it comes again, whatever was delivered.
-    pub remembered: Option<Remembered>,
-    /// The confirmed position moved.
-    pub progressed: bool,
-    /// It ended to make room for what is to be parked.
-    pub makes_room: bool,
-}
-
-/// The open transaction.
-struct Transaction {
-    commit_lsn: Lsn,
-    /// Of the next row.
-    ordinal: u32,
-}
-
-/// A standstill that only a person ends.
-struct Stop {
-    reason: String,
-    remedy: String,
-}
-
+/// See the module.
 pub struct Session<'a, S = Socket> {
-    lent: SessionContext<'a>,
+    telemetry: &'a Telemetry,
+    shutdown: &'a mut Shutdown,
     stream: Stream<S>,
     control: Control,
+    gate: ReadGate,
+    coalescer: ReadCoalescer,
     decoder: Decoder,
-    tracker: AckTracker,
-    remembered: Remembered,
-    epoch: u64,
-    tables: KnownTables,
-    table: Option<Table>,
-    /// Others that rows came from: partitions that go by their own names, logical messages.
-    other_tables: Vec<Table>,
-    transaction: Option<Transaction>,
-    /// The end of what was read: the last commit, or a later position that the server told of.
-    read_to: Lsn,
-    /// Read, and not taken by the sink yet. While there is one, nothing is read.
-    pending: Option<(Ticket, Record)>,
-    stop: Option<Stop>,
-    parking: Parking,
-    /// Nothing more can be parked until somebody makes room.
-    full: bool,
-    room_again: bool,
-    quiet_until: Option<Instant>,
-    /// Nothing is read before it is known that what is published is what it was, or this moment.
-    unsure_until: Option<Instant>,
+    mapper: RowMapper,
+    publisher: StreamPublisher<'a>,
+    checkpointer: Checkpointer,
+    server: ServerWatch,
+    reporter: StateReporter,
     until: Option<Lsn>,
-    ends_before: Option<Lsn>,
     closes_at: Option<Lsn>,
-    /// Committed to `walpost.checkpoint`, or confirmed before this session.
-    recorded: Lsn,
-    /// Committed to it by this session.
-    committed: Lsn,
-    /// Under way to it.
-    recording: Option<(Lsn, Instant)>,
-    record_asked_at: Instant,
-    /// The record could not be written in time; confirmed without it.
-    unrecorded: bool,
-    rows_since_record: bool,
-    /// Records that are still to come after the last rows, until its horizon has passed them, too.
-    records_to_follow: u8,
-    /// In status frames since.
-    confirmed: Lsn,
-    begun_at: Lsn,
-    draining_until: Option<Instant>,
-    last_delivery: Instant,
-    /// The record that waits longest, and since when it does.
-    oldest_since: Option<(Ticket, Instant, SystemTime)>,
-    commit_time: Option<SystemTime>,
-    server_clock: ServerClock,
-    insistence: ShutdownDetector,
-    silence: Silence,
-    /// As last seen.
-    slot: Option<Box<SlotFacts>>,
-    /// When the log that is held for us was last spoken of, and how much it was.
-    held_log: Option<(Instant, u64)>,
-    early_said_at: Option<Instant>,
-    unsafe_message_said: bool,
-    gulp: ReadCoalescer,
-    deliveries: Vec<Delivery>,
-    tally: Tally,
-    spans: Spans,
+    /// Parking was full, and may have room again.
+    room_again: bool,
 }
 
 impl<'a, S: Wire> Session<'a, S> {
-    pub fn new(lent: SessionContext<'a>, start: Start<S>) -> Session<'a, S> {
-        let now = Instant::now();
-        let decoder = Decoder::with_messages(lent.config.messages.prefix.as_deref());
-        let parking = Parking::new(start.queues, start.parked_first, lent.config, now);
-        let spans = Spans::new(lent.telemetry, lent.config.window.messages, &lent.config.headers.id);
+    pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
+        let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
+        let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
+        let (source, metrics) = (RowSource::Stream { epoch }, StreamMetrics::new(config, telemetry, topics));
+        let mut publisher =
+            Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed);
+        publisher.retries.exclusive = start.parked_first;
+        let mut reporter = StateReporter::default();
+        reporter.unreadable = unreadable.cloned();
         Session {
-            lent,
+            telemetry,
+            shutdown,
             stream: start.stream,
             control: start.control,
-            decoder,
-            tracker: AckTracker::new(start.confirmed),
-            remembered: start.remembered,
-            epoch: start.epoch,
-            tables: start.tables,
-            table: None,
-            other_tables: Vec::new(),
-            transaction: None,
-            read_to: start.confirmed,
-            pending: None,
-            stop: None,
-            parking,
-            full: false,
-            room_again: false,
-            quiet_until: start.quiet_until,
-            unsure_until: None,
+            gate: ReadGate { read_to: confirmed, remembered, quiet_until, ends_before, ..ReadGate::default() },
+            coalescer: ReadCoalescer::new(Instant::now()),
+            decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
+            mapper: RowMapper::new(start.tables, epoch),
+            publisher,
+            checkpointer: Checkpointer::new(confirmed, Instant::now()),
+            server: ServerWatch::default(),
+            reporter,
             until: start.until,
-            ends_before: start.ends_before,
             closes_at: start.closes_at,
-            recorded: start.confirmed,
-            committed: Lsn::INVALID,
-            recording: None,
-            record_asked_at: now.checked_sub(RECORD_EVERY).unwrap_or(now),
-            unrecorded: false,
-            rows_since_record: false,
-            records_to_follow: 0,
-            confirmed: start.confirmed,
-            begun_at: start.confirmed,
-            draining_until: None,
-            last_delivery: now,
-            oldest_since: None,
-            commit_time: None,
-            server_clock: ServerClock::new(now),
-            insistence: ShutdownDetector::default(),
-            silence: Silence::default(),
-            slot: None,
-            held_log: None,
-            early_said_at: None,
-            unsafe_message_said: false,
-            gulp: ReadCoalescer::new(now),
-            deliveries: Vec::new(),
-            tally: Tally::default(),
-            spans,
+            room_again: false,
         }
     }
 
-    /// Runs until the session is over, then lets go of Kafka.
-    pub async fn run(mut self) -> (End, Left) {
-        self.show_parked();
-        self.lent.sink.begin(self.confirmed);
-        let end = self.stream_rows().await.unwrap_or_else(End::Failed);
-        let status = self.status_update(false);
-        // What was parked is in the server's log, too.
-        let received = self.stream.received().max(self.parking.flushed());
-        // Of an earlier holder: what it had under way, our signing off would hide.
-        let quiet = self.quiet_until.is_some_and(|until| Instant::now() < until);
-        let Session {
-            mut lent,
-            stream,
-            control,
-            mut tracker,
-            mut remembered,
-            mut deliveries,
-            confirmed,
-            committed,
-            begun_at,
-            ..
-        } = self;
-        if matches!(end, End::Drained(_) | End::Stopped | End::Closed) {
-            // What a poison message holds back is not under way.
-            let nothing_out = lent.sink.nothing_out();
-            close_gracefully(stream, &status, control, nothing_out && !quiet || injected_bug!(SignsOffEarly)).await;
+    /// Runs until the session is over, then releases the producer.
+    pub async fn run(mut self) -> (SessionEnd, SessionResult) {
+        self.report_parked();
+        self.publisher.sink.begin(self.checkpointer.confirmed);
+        let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
+        let Session { telemetry, stream, control, mut gate, mut publisher, checkpointer, .. } = self;
+        let (confirmed, recorded) = (checkpointer.confirmed, checkpointer.committed);
+        // Parked messages are in the server's WAL, too.
+        let received = stream.received().max(publisher.parking.flushed);
+        if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped | SessionEnd::Closed) {
+            // The next holder must wait for requests in flight, be they ours or those of the previous holder.
+            let sign_off = publisher.sink.nothing_out() && gate.quiet_until.is_none() || injected_bug!(SignsOffEarly);
+            close_gracefully(stream, confirmed, control, sign_off).await;
         } else {
             // Another relay may take the slot from here on.
             drop((stream, control));
         }
-        deliveries.clear();
-        lent.sink.release(&mut deliveries).await;
+        let mut deliveries = Vec::new();
+        publisher.sink.release(&mut deliveries).await;
         for delivery in deliveries {
             if let Delivery::Delivered { ticket, topic, bytes, .. } = delivery {
-                tracker.delivered(ticket);
-                // It is remembered and will not come again, so it is counted here or never.
-                topic_metrics(&mut lent, topic).published(1, bytes as u64);
+                publisher.tracker.delivered(ticket);
+                // The next session skips it, so it is counted here or never.
+                publisher.observer.topic(topic, publisher.sink).published(1, bytes as u64);
             }
         }
-        lent.telemetry.in_flight(0, 0);
-        lent.telemetry.oldest_unconfirmed(None);
-        remembered.merge(tracker.into_remembered());
-        remembered.forget_below(confirmed);
-        let remembered = (!matches!(end, End::Failed(Failure::Sink(_)))).then_some(remembered);
-        let progressed = confirmed > begun_at;
-        let makes_room = matches!(end, End::RoomAgain);
-        (end, Left { confirmed, received, recorded: committed, remembered, progressed, makes_room })
+        telemetry.in_flight(0, 0);
+        telemetry.oldest_unconfirmed(None);
+        gate.remembered.merge(publisher.tracker.into_remembered());
+        gate.remembered.forget_below(confirmed);
+        let remembered = (!matches!(end, SessionEnd::Failed(SessionError::Sink(_)))).then_some(gate.remembered);
+        let (progressed, makes_room) = (checkpointer.has_progressed(), matches!(end, SessionEnd::RoomAgain));
+        (end, SessionResult { confirmed, received, recorded, remembered, progressed, makes_room })
     }
 
-    async fn stream_rows(&mut self) -> Result<End, Failure> {
-        let mut feedback = interval(self.lent.config.feedback.interval);
+    async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
+        let mut feedback = interval(self.publisher.config.feedback.interval);
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut yielded_at = Instant::now();
         loop {
             let mut now = Instant::now();
-            if now.saturating_duration_since(yielded_at) > YIELD_EVERY {
-                // Amid a backlog something is always ready, and the control session shares this thread.
+            if now - yielded_at > YIELD_EVERY {
+                // During a backlog something is always ready, and the control connection shares this thread.
                 tokio::task::yield_now().await;
                 now = Instant::now();
                 yielded_at = now;
             }
-            self.take_deliveries(now);
-            self.work_on_parked(now);
-            let pumped = self.pump(now)?;
-            self.order_parking();
-            self.record(now);
-            self.lent.telemetry.turned();
-            if let Some(reason) = self.lent.sink.fault() {
-                return Err(Failure::Sink(reason.to_owned()));
-            }
+            let activity = self.turn(now)?;
             if let Some(end) = self.finished(now) {
                 return Ok(end);
             }
-            let wake_at = self.wake_at(now);
-            let reads = self.listens(&pumped);
+            let timers = [self.publisher.next_turn(now), self.coalescer.paused_until, self.gate.next_deadline()];
+            let wake_at = timers.into_iter().flatten().min();
+            // Rows that will not be read must not wake the loop either.
+            let reads = activity == Activity::WaitingForPostgres && self.coalescer.paused_until.is_none();
+            self.stream.listen(reads);
             let waits_from = Instant::now();
-            let doing = self.doing(&pumped);
-            self.lent.telemetry.metrics.spent(Activity::Work, waits_from.saturating_duration_since(now));
-            // In this order, because each may wait for the ones below it but never for the ones above.
+            self.telemetry.metrics.spent(Activity::Work, waits_from - now);
+            // In order of priority: a busy branch can delay only those below it.
             tokio::select! {
                 biased;
-                // A stop is a deadline: the sooner it is known, the more of it is left.
-                () = self.lent.shutdown.asked(), if self.draining_until.is_none() => self.begin_draining(now, "told to stop"),
+                // A stop has a deadline: the sooner it is known, the more time is left.
+                () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "told to stop"),
                 // Feedback keeps the session alive, whatever Kafka does.
-                _ = feedback.tick() => self.give_feedback().await?,
-                // Deliveries open the window and move the watermark: before anything new is read.
-                () = self.lent.sink.woken() => {}
+                _ = feedback.tick() => self.send_feedback().await?,
+                // Deliveries open the window and move the watermark, so they come before new rows.
+                () = self.publisher.sink.woken() => {}
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
-                () = std::future::ready(()), if pumped == ReadOutcome::More => {}
+                () = std::future::ready(()), if activity == Activity::Work => {}
                 read = self.stream.readable(), if reads => {
-                    self.gulp.read(read?, Instant::now());
-                    self.silence.broken();
+                    self.coalescer.on_read(read?, Instant::now());
+                    self.server.on_read();
                 }
             }
-            // Rows, orders and deliveries are worked on at the top of the loop; here it has waited.
-            self.lent.telemetry.metrics.spent(doing, waits_from.elapsed());
+            self.telemetry.metrics.spent(activity, waits_from.elapsed());
         }
     }
 
-    /// The next moment at which something happens by time alone.
-    fn wake_at(&self, now: Instant) -> Option<Instant> {
-        let sink = (self.lent.sink.needs_turns() || self.pending.is_some()).then(|| now + SINK_TURN_EVERY);
-        [sink, self.gulp.until, self.quiet_until, self.unsure_until, self.draining_until].into_iter().flatten().min()
+    /// Does all that needs no waiting. Returns what the loop does next.
+    fn turn(&mut self, now: Instant) -> Result<Activity, SessionError> {
+        let was_running = self.publisher.stopped.is_none();
+        self.gate.expire(now);
+        self.coalescer.paused_until.take_if(|until| now >= *until);
+        self.publisher.turn(now);
+        self.publisher.observer.flush(SystemTime::now);
+        for reason in self.publisher.sink.take_rebuilds() {
+            self.telemetry.metrics.retry(Target::Kafka, reason);
+        }
+        let (messages, bytes) = self.publisher.tracker.in_flight();
+        self.telemetry.in_flight(messages as u64, bytes as u64);
+        if let Some(request) = self.publisher.retry_parked(&self.gate, now) {
+            self.control.request(request);
+        }
+        let activity = self.read_frames(now)?;
+        if was_running && self.publisher.stopped.is_some() {
+            self.report_state(now);
+        }
+        if let Some(batch) = self.publisher.next_parked_batch() {
+            self.control.request(Request::Park(batch));
+        }
+        self.checkpoint(now);
+        self.telemetry.turned();
+        self.publisher.sink.fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
     }
 
-    fn take_deliveries(&mut self, now: Instant) {
-        let mut deliveries = std::mem::take(&mut self.deliveries);
-        self.lent.sink.turn(now, &mut deliveries);
-        let (telemetry, clock) = (self.lent.telemetry, SystemTime::now());
-        for delivery in deliveries.drain(..) {
-            match delivery {
-                Delivery::Delivered { ticket, topic, bytes, publish_latency } => {
-                    let parked = self.republished(ticket);
-                    let committed = self.tracker.delivered(ticket).filter(|_| !parked);
-                    self.spans.end(ticket, committed);
-                    let lent = &mut self.lent;
-                    self.tally.add(
-                        (topic, committed, bytes),
-                        publish_latency,
-                        clock,
-                        &telemetry.metrics,
-                        move |topic| topic_metrics(lent, topic),
+    fn may_read(&self) -> bool {
+        self.gate.is_open(self.publisher.parking.is_passed(self.stream.received()))
+            && self.publisher.can_send()
+            && self.publisher.stopped.is_none()
+            // Retries run between transactions, so an open one is read to its end.
+            && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
+    }
+
+    /// Takes frames from the stream's buffer.
+    fn read_frames(&mut self, now: Instant) -> Result<Activity, SessionError> {
+        for _ in 0..FRAMES_PER_TURN {
+            if !self.may_read() {
+                return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
+            }
+            match self.stream.next()? {
+                None => {
+                    self.coalescer.on_decoded(self.server.send_lag(), now);
+                    return Ok(Activity::WaitingForPostgres);
+                }
+                Some(Frame::XLogData { data, sent, .. }) => {
+                    self.server.on_data(sent, now);
+                    let event = self.decoder.decode(data)?;
+                    if self.decoder.take_announced() {
+                        // If the publication changed, rows may be missing, and the next ones must not overtake them.
+                        self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
+                        self.control.request(Request::CheckPublication);
+                    }
+                    if let Some(event) = event {
+                        self.on_event(event, now);
+                    }
+                }
+                Some(Frame::PrimaryKeepalive { wal_end, sent, reply_requested }) => {
+                    self.gate.advance(wal_end);
+                    self.server.on_keepalive(sent, reply_requested, now);
+                    self.publisher.tracker.keepalive(wal_end);
+                }
+            }
+        }
+        Ok(Activity::Work)
+    }
+
+    fn on_event(&mut self, event: SourceEvent, now: Instant) {
+        let tracker = &mut self.publisher.tracker;
+        match event {
+            SourceEvent::Begin { final_lsn, commit_time, .. } => {
+                if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
+                    // Transactions arrive in commit order, so everything before the end has been read.
+                    self.gate.advance(end);
+                    return tracker.keepalive(end);
+                }
+                tracker.begin(final_lsn, commit_time);
+                self.server.commit_time = Some(commit_time);
+                self.gate.next_row = Some(Position { commit_lsn: final_lsn, ordinal: 0 });
+            }
+            SourceEvent::Row(row) => {
+                let Some(position) = self.gate.next_row else { return };
+                self.gate.next_row = Some(Position { ordinal: position.ordinal + 1, ..position });
+                if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
+                    self.telemetry.metrics.messages_skipped.inc();
+                    // Delivered but not checkpointed: the checkpoint must not wait for a later row.
+                    self.checkpointer.on_rows_settled();
+                } else {
+                    self.mapper.publish(&row, position, &mut self.publisher, now);
+                }
+            }
+            SourceEvent::Commit { end_lsn, .. } => {
+                self.gate.next_row = None;
+                self.gate.advance(end_lsn);
+                tracker.commit(end_lsn);
+            }
+            SourceEvent::Keepalive { wal_end, .. } => tracker.keepalive(wal_end),
+            SourceEvent::Ignored(kind) => {
+                self.telemetry.metrics.ignored(kind.as_str());
+                if kind == Ignored::UnsafeMessage && !std::mem::replace(&mut self.reporter.warned_of_message, true) {
+                    tracing::warn!(
+                        "a logical message was not published because it is not transactional: it may come from a transaction that \
+                         rolled back; write pg_logical_emit_message(true, ...)"
                     );
-                    self.last_delivery = now;
-                    self.rows_since_record = true;
-                }
-                Delivery::AlreadyDelivered { ticket } => {
-                    self.tracker.delivered(ticket);
-                    self.lent.telemetry.metrics.messages_skipped.inc();
-                    self.last_delivery = now;
-                    self.rows_since_record = true;
-                }
-                Delivery::Poison { ticket, reason, sentence, record } => {
-                    self.on_refused(ticket, reason, &sentence, &record)
                 }
             }
         }
-        self.deliveries = deliveries;
-        let lent = &mut self.lent;
-        self.tally.end(clock, &telemetry.metrics, move |topic| topic_metrics(lent, topic));
-        self.stop_at_bad_route();
-        for reason in self.lent.sink.take_rebuilds() {
-            self.lent.telemetry.metrics.retry(Target::Kafka, reason);
-        }
-        if let Some((ticket, record)) = self.pending.take() {
-            self.offer(ticket, record, now);
-        }
-        let (messages, bytes) = self.tracker.in_flight();
-        self.lent.telemetry.in_flight(messages as u64, bytes as u64);
     }
 
-    fn offer(&mut self, ticket: Ticket, record: Record, now: Instant) {
-        if let Err(Busy(record)) = self.lent.sink.send(ticket, record, now) {
-            self.pending = Some((ticket, record));
+    fn confirmable(&mut self) -> Lsn {
+        self.publisher.parking.confirmable(self.publisher.tracker.watermark(), self.stream.received())
+    }
+
+    fn checkpoint(&mut self, now: Instant) {
+        if std::mem::take(&mut self.publisher.rows_settled) {
+            self.checkpointer.on_rows_settled();
         }
+        let confirmable = self.confirmable();
+        // If we count as a standby, confirming without a checkpoint would release commits that no standby has.
+        if !self.server.counts_us_as_standby {
+            self.checkpointer.confirm_if_overdue(confirmable, now);
+        }
+        let reaches = |end: Lsn| self.checkpointer.confirmed < end && confirmable >= end;
+        let ending = self.gate.is_draining() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
+        // After a stop, this may be the last checkpoint before the process is replaced.
+        let urgent = ending && self.publisher.tracker.is_idle() || self.publisher.stopped.is_some();
+        if self.checkpointer.begin_if_due(confirmable, urgent, now) {
+            self.control.request(Request::Checkpoint(confirmable));
+        }
+    }
+
+    async fn on_control(&mut self, event: Event) -> Result<Option<SessionEnd>, SessionError> {
+        let (publisher, now) = (&mut self.publisher, Instant::now());
+        match event {
+            Event::Checkpointed(lsn) => {
+                self.checkpointer.on_committed(lsn);
+                self.telemetry.confirmed_at(now);
+                self.send_status(false).await?;
+            }
+            Event::PublicationChanged(diagnosis) => return Ok(Some(SessionEnd::PublicationChanged(diagnosis))),
+            Event::PublicationUnchanged => self.gate.checking_until = None,
+            Event::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            Event::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
+            Event::Parked { added, flushed } => {
+                self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
+            }
+            Event::ParkedSize(size) => {
+                // Deletions whose answer was lost made room, and may have left nothing for a poll to find.
+                let Parking { queues, full, .. } = &mut publisher.parking;
+                self.room_again |= *full && (size.messages < queues.messages() || size.bytes < queues.bytes());
+                queues.resize(size.messages, size.bytes);
+            }
+            // The relay may have stopped inside a transaction, where nothing can be retried: a new session begins with these.
+            Event::Resolved(messages) if publisher.parking.full && !messages.is_empty() => self.room_again = true,
+            Event::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
+            Event::Settled { gone, empty } => publisher.on_retries_settled(gone, &empty, now),
+            Event::Slot(slot) => {
+                show_slot(self.telemetry, slot.as_deref());
+                self.server.on_slot(slot.as_deref(), self.stream.received(), now);
+                self.reporter.slot = slot;
+            }
+            Event::Closes(at) => self.closes_at = Some(at),
+            Event::Synchronous(standbys) => {
+                if self.server.on_standbys(standbys) {
+                    self.send_status(false).await?;
+                }
+            }
+            Event::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
+            Event::Connected => {}
+            Event::Disconnected(error) => {
+                tracing::warn!(error, "the control connection to Postgres is lost; checkpoints wait, rows do not");
+            }
+        }
+        self.report_parked();
+        Ok(None)
+    }
+
+    async fn send_status(&mut self, reply_requested: bool) -> Result<(), StreamError> {
+        let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpointer.confirmed);
+        let update = StandbyStatusUpdate { reply_requested, ..update };
+        self.stream.send_status(&update).await?;
+        if self.server.counts_us_as_standby {
+            self.stream.send_status(&update.without_flush()).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_feedback(&mut self) -> Result<(), StreamError> {
+        let now = Instant::now();
+        self.gate.expire(now);
+        // The reply lets an idle slot advance: it is the position up to which there was nothing for us. While reading is
+        // paused it would go unread.
+        let reply_requested = self.publisher.tracker.is_idle() && self.may_read();
+        self.send_status(reply_requested).await?;
+        self.control.request(Request::Received(self.stream.received()));
+        self.server.on_status_sent(reply_requested, now);
+        self.report_state(now);
+        Ok(())
+    }
+
+    fn report_state(&mut self, now: Instant) {
+        self.reporter.unreadable.take_if(|_| self.checkpointer.has_progressed());
+        self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
+        if self.publisher.tracker.is_idle() {
+            self.publisher.last_delivery = now;
+        }
+    }
+
+    fn report_parked(&self) {
+        if let Parking { enabled: true, queues, .. } = &self.publisher.parking {
+            self.telemetry.parked(queues.messages(), queues.scopes() as u64);
+        }
+    }
+
+    fn begin_draining(&mut self, now: Instant, why: &str) {
+        let timeout = self.publisher.config.shutdown.timeout;
+        tracing::info!(
+            timeout_seconds = timeout.as_secs(),
+            in_flight = self.publisher.tracker.in_flight().0,
+            "{why}: the transaction in progress is read to its end and everything is delivered"
+        );
+        self.gate.draining_until = Some(now + timeout);
+        self.report_state(now);
+    }
+
+    fn finished(&mut self, now: Instant) -> Option<SessionEnd> {
+        if self.server.is_shutting_down() {
+            return Some(SessionEnd::ServerStopping("it asks for replies without a pause".to_owned()));
+        }
+        if self.room_again {
+            return Some(SessionEnd::RoomAgain);
+        }
+        let (confirmable, confirmed) = (self.confirmable(), self.checkpointer.confirmed);
+        let checkpointed = self.checkpointer.is_up_to_date(confirmable);
+        // Waiting does not help the rows behind a poison message.
+        let stuck = checkpointed && self.publisher.has_stopped_fully();
+        match self.until {
+            Some(_) if stuck => return Some(SessionEnd::Stopped),
+            Some(until) if confirmed >= until && !self.gate.is_draining() => self.begin_draining(now, "caught up"),
+            _ => {}
+        }
+        let publisher = &self.publisher;
+        let settled = || publisher.is_idle() && self.gate.may_stop(publisher.parking.is_passed(self.stream.received()));
+        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() && publisher.parking.queues.is_empty() {
+            return Some(SessionEnd::Closed);
+        }
+        let deadline = self.gate.draining_until?;
+        if settled() && checkpointed {
+            return Some(SessionEnd::Drained(Drained { undelivered: 0, confirmed: true, stopped: false }));
+        }
+        let (undelivered, stopped) = (publisher.tracker.in_flight().0, publisher.stopped.is_some());
+        (now >= deadline || stuck).then_some(SessionEnd::Drained(Drained { undelivered, confirmed: false, stopped }))
+    }
+}
+
+/// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.
+async fn close_gracefully<S: Wire>(mut stream: Stream<S>, confirmed: Lsn, mut control: Control, sign_off: bool) {
+    let closed = match stream.send_status(&StandbyStatusUpdate::new(stream.received(), confirmed)).await {
+        Ok(()) => stream.finish().await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = closed {
+        tracing::warn!(error = error.text(), "the server did not confirm the end of the stream; some rows may repeat");
+    }
+    if sign_off {
+        control.sign_off().await;
     }
 }

@@ -3,48 +3,24 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
 
 use crate::message::router::Header;
-use crate::names::statement_of;
+use crate::postgres::query::{self, FromRow, Params, Query};
+use crate::postgres::{QueryError, SqlError};
 use crate::store::parking::{
     OrderingScope, ParkedMessage, ParkedState, Position, Queues, headers_from_json, headers_to_json,
 };
 use crate::units::Lsn;
 
 mod in_table;
-mod placing;
 
 /// The version of schema `walpost` that has the table.
 pub const SINCE_VERSION: i32 = 2;
 
-/// What one look for work brings at most; the first message always.
-const WORK_MESSAGES: i64 = 500;
-const WORK_BYTES: i64 = 8 << 20;
-
-/// A statement on `walpost.parked_messages` failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ParkedError {
-    #[error("cannot {operation} walpost.parked_messages")]
-    Failed { operation: &'static str, source: tokio_postgres::Error },
-    #[error("walpost.parked_messages holds a value in {column} that walpost did not write: {value:?}")]
-    Unreadable { column: &'static str, value: String },
-    #[error(
-        "{0} messages cannot be parked any more: another relay has taken the slot over, or another epoch has begun"
-    )]
-    Superseded(i64),
-}
-
-impl ParkedError {
-    /// The server's code, where it sent one.
-    pub fn sqlstate(&self) -> Option<&str> {
-        match self {
-            ParkedError::Failed { source, .. } => source.code().map(|code| code.code()),
-            ParkedError::Unreadable { .. } | ParkedError::Superseded(_) => None,
-        }
-    }
-}
+/// What one statement reads at most; the first message always fits.
+const BATCH_MESSAGES: i64 = 500;
+const BATCH_BYTES: i64 = 8 << 20;
 
 /// Where messages of one relay are parked.
 #[derive(Clone, Debug)]
@@ -59,14 +35,14 @@ pub struct ParkedStore {
 
 /// What the table grew or shrank by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub struct ParkedSize {
     pub messages: u64,
     pub bytes: u64,
 }
 
 /// A parked message that the relay may work on.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Work {
+pub struct ResolvedMessage {
     pub id: i64,
     pub epoch: u64,
     pub position: Position,
@@ -78,12 +54,12 @@ pub struct Work {
     pub row: Option<String>,
     /// Why a value that stayed in the outbox is not to be had.
     pub missing: Option<String>,
-    pub wish: Resolution,
+    pub resolution: Resolution,
 }
 
-impl Work {
+impl ResolvedMessage {
     /// What it is kept in order with.
-    pub fn unit(&self) -> Option<OrderingScope> {
+    pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(&self.topic.as_deref()?.into(), self.key.as_ref())
     }
 }
@@ -98,211 +74,198 @@ pub enum Resolution {
 
 /// What has become of parked messages.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outcome {
+pub struct RetryOutcome {
     pub done: Vec<i64>,
     /// Refused once more: id, reason, error.
     pub failed: Vec<(i64, String, String)>,
     /// The queues that may be empty now.
-    pub units: Vec<OrderingScope>,
+    pub scopes: Vec<OrderingScope>,
+}
+
+fn read(client: &Client) -> Query<'_> {
+    query::read(client, "walpost.parked_messages")
+}
+
+fn write(client: &Client) -> Query<'_> {
+    query::to(client, "write to", "walpost.parked_messages")
 }
 
 /// How much is parked for a slot.
-pub async fn size(client: &Client, slot: &str) -> Result<Change, ParkedError> {
-    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&slot, Type::TEXT)];
-    let size = query(client, "read", statement!(parked, size), &params).await?;
-    Ok(size.first().map(change).transpose()?.unwrap_or_default())
+pub async fn size(client: &Client, slot: &str) -> Result<ParkedSize, QueryError> {
+    read(client).one(statement!(parked, size), &[&slot]).await
 }
 
 impl ParkedStore {
     /// All queues and how much is in them.
-    pub async fn load(&self, client: &Client) -> Result<Queues, ParkedError> {
-        let params: [(&(dyn ToSql + Sync), Type); 2] =
-            [(&self.slot, Type::TEXT), (&self.system_identifier, Type::TEXT)];
-        let units = query(client, "read", statement!(parked, units), &params).await?;
-        let Change { messages, bytes } = self.size(client).await?;
-        let heads = units.iter().map(|row| {
-            let (topic, key): (String, Vec<u8>) = (get(row, 0)?, get(row, 1)?);
-            let head = match (get::<Option<String>>(row, 2)?, get::<Option<i64>>(row, 3)?) {
-                (Some(lsn), Some(ordinal)) => Some(position(lsn, ordinal)?),
-                _ => None,
-            };
-            Ok((OrderingScope { topic: topic.into(), key: key.into() }, head))
+    pub async fn load(&self, client: &Client) -> Result<Queues, QueryError> {
+        let heads = read(client)
+            .all::<(String, Vec<u8>, Option<Lsn>, Option<i64>)>(
+                statement!(parked, units),
+                &[&self.slot, &self.system_identifier],
+            )
+            .await?;
+        let heads =
+            heads.into_iter().map(|(topic, key, lsn, ordinal)| (scope((topic, key)), lsn.zip(ordinal).map(position)));
+        let ParkedSize { messages, bytes } = size(client, &self.slot).await?;
+        Ok(Queues::new(heads, messages, bytes))
+    }
+
+    pub async fn message_ids(&self, client: &Client) -> Result<HashSet<String>, QueryError> {
+        read(client).all(statement!(parked, ids), &[&self.slot]).await.map(HashSet::from_iter)
+    }
+
+    /// Commits messages in this order, except those that already exist or are confirmed by now. Returns what was added, and
+    /// how far the WAL is flushed, including this commit.
+    pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
+        let states = column(messages, |message| match &message.state {
+            ParkedState::Parked { reason, error } => ("parked", reason.as_str(), error.as_str()),
+            ParkedState::Waiting => ("waiting", "waiting", ""),
         });
-        Ok(Queues::new(heads.collect::<Result<Vec<_>, ParkedError>>()?, messages, bytes))
-    }
-
-    /// The ids of all messages that are parked.
-    pub async fn message_ids(&self, client: &Client) -> Result<HashSet<String>, ParkedError> {
-        let rows = query(client, "read", statement!(parked, ids), &[(&self.slot, Type::TEXT)]).await?;
-        rows.iter().map(|row| get(row, 0)).collect()
-    }
-
-    /// How much is parked.
-    pub async fn size(&self, client: &Client) -> Result<Change, ParkedError> {
-        size(client, &self.slot).await
-    }
-
-    /// Commits messages, in this order; those that are there already are left as they are, and what is confirmed by now is left
-    /// out. Then tells up to where the log is on disk, the commit included.
-    pub async fn park(&self, client: &Client, asides: &[ParkedMessage]) -> Result<(Change, Lsn), ParkedError> {
-        let lsns: Vec<String> = asides.iter().map(|aside| aside.position.commit_lsn.to_string()).collect();
-        let ordinals: Vec<i64> = asides.iter().map(|aside| i64::from(aside.position.ordinal)).collect();
-        let ids: Vec<Option<&str>> = asides.iter().map(|aside| aside.message_id.as_deref()).collect();
-        let topics: Vec<Option<&str>> = asides.iter().map(|aside| aside.topic.as_deref()).collect();
-        let keys: Vec<Option<&[u8]>> = asides.iter().map(|aside| aside.key.as_deref()).collect();
-        let values: Vec<Option<&[u8]>> = asides.iter().map(|aside| aside.value.as_deref()).collect();
-        let headers: Vec<String> = asides.iter().map(|aside| headers_to_json(&aside.headers)).collect();
-        let rows: Vec<Option<&str>> = asides.iter().map(|aside| aside.row.as_deref()).collect();
-        let sizes: Vec<i64> = asides.iter().map(|aside| i64::try_from(aside.bytes()).unwrap_or(i64::MAX)).collect();
-        let standing = |aside: &ParkedMessage| match &aside.standing {
-            ParkedState::Parked { reason, error } => ("parked", reason.clone(), error.clone()),
-            ParkedState::Waiting => ("waiting", "waiting".to_owned(), String::new()),
-        };
-        let mut states = Vec::with_capacity(asides.len());
-        let (mut reasons, mut errors) = (Vec::with_capacity(asides.len()), Vec::with_capacity(asides.len()));
-        for (state, reason, error) in asides.iter().map(standing) {
-            states.push(state);
-            reasons.push(reason);
-            // A zero byte has no place in a text of Postgres.
-            errors.push(error.replace('\0', "\u{fffd}"));
-        }
-        let params: [(&(dyn ToSql + Sync), Type); 16] = [
-            (&self.slot, Type::TEXT),
-            (&self.system_identifier, Type::TEXT),
-            (&self.epoch, Type::INT8),
-            (&lsns, Type::TEXT_ARRAY),
-            (&ordinals, Type::INT8_ARRAY),
-            (&ids, Type::TEXT_ARRAY),
-            (&topics, Type::TEXT_ARRAY),
-            (&keys, Type::BYTEA_ARRAY),
-            (&values, Type::BYTEA_ARRAY),
-            (&headers, Type::TEXT_ARRAY),
-            (&rows, Type::TEXT_ARRAY),
-            (&sizes, Type::INT8_ARRAY),
-            (&states, Type::TEXT_ARRAY),
-            (&reasons, Type::TEXT_ARRAY),
-            (&errors, Type::TEXT_ARRAY),
-            (&self.holder, Type::TEXT),
+        let params: Params<'_> = &[
+            &self.slot,
+            &self.system_identifier,
+            &self.epoch,
+            &column(messages, |message| message.position.commit_lsn),
+            &column(messages, |message| i64::from(message.position.ordinal)),
+            &column(messages, |message| message.message_id.as_deref()),
+            &column(messages, |message| message.topic.as_deref()),
+            &column(messages, |message| message.key.as_deref()),
+            &column(messages, |message| message.value.as_deref()),
+            &column(messages, |message| headers_to_json(&message.headers)),
+            &column(messages, |message| message.row.as_deref()),
+            &column(messages, |message| i64::try_from(message.bytes()).unwrap_or(i64::MAX)),
+            &column(&states, |(state, ..)| *state),
+            &column(&states, |(_, reason, _)| *reason),
+            &column(&states, |(.., error)| without_nul(error)),
+            &self.holder,
         ];
-        let rows = query(client, "write to", statement!(parked, insert), &params).await?;
-        let superseded: i64 = rows.first().map(|row| get(row, 2)).transpose()?.unwrap_or_default();
+        let (messages, bytes, superseded): (i64, i64, i64) =
+            write(client).one(statement!(parked, insert), params).await?;
         if superseded > 0 {
-            return Err(ParkedError::Superseded(superseded));
+            return Err(QueryError::Superseded(superseded));
         }
-        let added = rows.first().map(change).transpose()?.unwrap_or_default();
-        let flushed = query(client, "write to", statement!(parked, flushed), &[]).await?;
-        let flushed = flushed.first().map(|row| get::<String>(row, 0)).transpose()?.unwrap_or_default();
-        Ok((added, lsn(flushed)?))
+        let added = ParkedSize { messages: messages.unsigned_abs(), bytes: bytes.unsigned_abs() };
+        Ok((added, write(client).one(statement!(parked, flushed), &[]).await?))
     }
 
-    /// What may be worked on now: all that stands before the first message of its queue that waits for a person, oldest
-    /// first, bounded in number and bytes. Values that stayed in the outbox are read from there.
-    pub async fn work(&self, client: &Client) -> Result<Vec<Work>, ParkedError> {
-        let params: [(&(dyn ToSql + Sync), Type); 4] = [
-            (&self.slot, Type::TEXT),
-            (&self.system_identifier, Type::TEXT),
-            (&WORK_MESSAGES, Type::INT8),
-            (&WORK_BYTES, Type::INT8),
-        ];
-        let rows = query(client, "read", statement!(parked, actionable), &params).await?;
-        let mut works: Vec<Work> = rows.iter().map(work).collect::<Result<_, _>>()?;
-        in_table::shorten(&mut works);
-        for work in works.iter_mut().filter(|work| work.wish == Resolution::Publish) {
-            in_table::complete(client, work).await?;
+    /// The oldest messages that have no undecided one before them in their queue. Values that stayed in the outbox are read
+    /// from there.
+    pub async fn resolved(&self, client: &Client) -> Result<Vec<ResolvedMessage>, QueryError> {
+        let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
+        let mut messages = read(client).all(statement!(parked, actionable), params).await?;
+        in_table::shorten(&mut messages);
+        for message in messages.iter_mut().filter(|message| message.resolution == Resolution::Publish) {
+            in_table::complete(client, message).await?;
         }
-        Ok(works)
+        Ok(messages)
     }
 
-    /// Writes down what has become of messages, and tells which of the queues are empty, all in one transaction.
+    /// Writes the outcome. Returns what was deleted and, from the same transaction, which of its queues are empty.
     pub async fn settle(
         &self,
         client: &Client,
-        outcome: &Outcome,
-    ) -> Result<(Change, Vec<OrderingScope>), ParkedError> {
-        let failed = |source| ParkedError::Failed { operation: "write to", source };
-        let ids: Vec<i64> = outcome.failed.iter().map(|(id, _, _)| *id).collect();
-        let reasons: Vec<&str> = outcome.failed.iter().map(|(_, reason, _)| reason.as_str()).collect();
-        let errors: Vec<String> = outcome.failed.iter().map(|(_, _, error)| error.replace('\0', "\u{fffd}")).collect();
-        let topics: Vec<&str> = outcome.units.iter().map(|unit| &*unit.topic).collect();
-        let keys: Vec<&[u8]> = outcome.units.iter().map(|unit| &*unit.key).collect();
-        client.batch_execute("BEGIN").await.map_err(failed)?;
-        let settle: [(&(dyn ToSql + Sync), Type); 5] = [
-            (&self.slot, Type::TEXT),
-            (&outcome.done, Type::INT8_ARRAY),
-            (&ids, Type::INT8_ARRAY),
-            (&reasons, Type::TEXT_ARRAY),
-            (&errors, Type::TEXT_ARRAY),
-        ];
-        let empty: [(&(dyn ToSql + Sync), Type); 3] =
-            [(&self.slot, Type::TEXT), (&topics, Type::TEXT_ARRAY), (&keys, Type::BYTEA_ARRAY)];
-        let written = async {
-            let gone = query(client, "write to", statement!(parked, settle), &settle).await?;
-            let empty = query(client, "read", statement!(parked, empty), &empty).await?;
-            client.batch_execute("COMMIT").await.map_err(failed)?;
-            Ok((gone, empty))
+        outcome: &RetryOutcome,
+    ) -> Result<(ParkedSize, Vec<OrderingScope>), QueryError> {
+        let RetryOutcome { done, failed, scopes } = outcome;
+        let (ids, reasons) = (column(failed, |(id, ..)| *id), column(failed, |(_, reason, _)| reason));
+        let errors = column(failed, |(.., error)| without_nul(error));
+        let (topics, keys) = (column(scopes, |scope| &*scope.topic), column(scopes, |scope| &*scope.key));
+        let table = write(client);
+        table.batch("BEGIN").await?;
+        let transaction = async {
+            let gone = table.one(statement!(parked, settle), &[&self.slot, done, &ids, &reasons, &errors]).await?;
+            let empty = table.all(statement!(parked, empty), &[&self.slot, &topics, &keys]).await?;
+            table.batch("COMMIT").await?;
+            Ok((gone, empty.into_iter().map(scope).collect()))
         };
-        let (gone, empty) = match written.await {
-            Ok(written) => written,
-            Err(error) => {
-                // The connection may be gone; then so is the transaction.
-                let _ = client.batch_execute("ROLLBACK").await;
-                return Err(error);
+        let result = transaction.await;
+        if result.is_err() {
+            // If the connection is gone, so is the transaction.
+            let _ = table.batch("ROLLBACK").await;
+        }
+        result
+    }
+
+    /// A row that was parked as columns may get another topic and key when the settings change. It must be in their queue before
+    /// newer rows are read, or they would overtake it. `last_id` advances, so that an interrupted call can resume.
+    pub async fn place(
+        &self,
+        client: &Client,
+        last_id: &mut i64,
+        mut scope_of: impl FnMut(&str) -> Option<OrderingScope>,
+    ) -> Result<(), QueryError> {
+        loop {
+            let params: Params<'_> = &[&self.slot, &*last_id, &BATCH_MESSAGES, &BATCH_BYTES];
+            let rows = read(client).all::<(i64, Option<_>, Option<_>, _)>(statement!(parked, rows), params).await?;
+            let Some(&(last, ..)) = rows.last() else { return Ok(()) };
+            let (mut ids, mut scopes) = (Vec::new(), Vec::new());
+            for (id, topic, key, row) in rows {
+                let old = topic.zip(key).map(scope);
+                if let Some(new) = scope_of(&in_table::without_values(row)).filter(|new| old.as_ref() != Some(new)) {
+                    ids.push(id);
+                    scopes.push(new);
+                }
             }
-        };
-        let units = empty.iter().map(|row| {
-            let (topic, key): (String, Vec<u8>) = (get(row, 0)?, get(row, 1)?);
-            Ok(OrderingScope { topic: topic.into(), key: key.into() })
-        });
-        let gone = gone.first().map(change).transpose()?.unwrap_or_default();
-        Ok((gone, units.collect::<Result<_, ParkedError>>()?))
+            if !ids.is_empty() {
+                let (topics, keys) = (column(&scopes, |scope| &*scope.topic), column(&scopes, |scope| &*scope.key));
+                let params: Params<'_> = &[&self.slot, &self.holder, &ids, &topics, &keys];
+                write(client).execute(statement!(parked, place), params).await?;
+            }
+            *last_id = last;
+        }
     }
 }
 
-fn work(row: &Row) -> Result<Work, ParkedError> {
-    let headers: String = get(row, 8)?;
-    let state: String = get(row, 10)?;
-    Ok(Work {
-        id: get(row, 0)?,
-        epoch: get::<i64>(row, 1)?.unsigned_abs(),
-        position: position(get(row, 2)?, get(row, 3)?)?,
-        message_id: get(row, 4)?,
-        topic: get(row, 5)?,
-        key: get::<Option<Vec<u8>>>(row, 6)?.map(Bytes::from),
-        value: get::<Option<Vec<u8>>>(row, 7)?.map(Bytes::from),
-        headers: headers_from_json(&headers).ok_or(ParkedError::Unreadable { column: "headers", value: headers })?,
-        row: get(row, 9)?,
-        missing: None,
-        wish: if state == "discard" { Resolution::Discard } else { Resolution::Publish },
-    })
+/// One array parameter for `unnest`.
+fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
+    rows.iter().map(value).collect()
 }
 
-fn position(commit_lsn: String, ordinal: i64) -> Result<Position, ParkedError> {
-    let ordinal = u32::try_from(ordinal)
-        .map_err(|_| ParkedError::Unreadable { column: "ordinal", value: ordinal.to_string() })?;
-    Ok(Position { commit_lsn: lsn(commit_lsn)?, ordinal })
+/// Postgres text cannot hold a zero byte.
+fn without_nul(text: &str) -> String {
+    text.replace('\0', "\u{fffd}")
 }
 
-fn lsn(text: String) -> Result<Lsn, ParkedError> {
-    text.parse().map_err(|_| ParkedError::Unreadable { column: "commit_lsn", value: text })
+fn scope((topic, key): (String, Vec<u8>)) -> OrderingScope {
+    OrderingScope { topic: topic.into(), key: key.into() }
 }
 
-fn change(row: &Row) -> Result<Change, ParkedError> {
-    let (messages, bytes): (i64, i64) = (get(row, 0)?, get(row, 1)?);
-    Ok(Change { messages: messages.unsigned_abs(), bytes: bytes.unsigned_abs() })
+/// An ordinal that walpost cannot have written counts as the first, which holds the most rows.
+fn position((commit_lsn, ordinal): (Lsn, i64)) -> Position {
+    Position { commit_lsn, ordinal: ordinal.try_into().unwrap_or(0) }
 }
 
-pub(crate) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, ParkedError> {
-    row.try_get(index).map_err(|source| ParkedError::Failed { operation: "read", source })
+fn unsigned(row: &Row, index: usize) -> Result<u64, SqlError> {
+    row.try_get(index).map(i64::unsigned_abs)
 }
 
-pub(crate) async fn query(
-    client: &Client,
-    operation: &'static str,
-    statement: &str,
-    params: &[(&(dyn ToSql + Sync), Type)],
-) -> Result<Vec<Row>, ParkedError> {
-    let rows = client.query_typed(&statement_of(statement), params).await;
-    rows.map_err(|source| ParkedError::Failed { operation, source })
+impl FromRow for ParkedSize {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        Ok(ParkedSize { messages: unsigned(row, 0)?, bytes: unsigned(row, 1)? })
+    }
+}
+
+impl FromRow for ResolvedMessage {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        let headers = headers_from_json(row.try_get(8)?);
+        Ok(ResolvedMessage {
+            id: row.try_get(0)?,
+            epoch: unsigned(row, 1)?,
+            position: position((row.try_get(2)?, row.try_get(3)?)),
+            message_id: row.try_get(4)?,
+            topic: row.try_get(5)?,
+            key: row.try_get::<_, Option<Vec<u8>>>(6)?.map(Bytes::from),
+            value: row.try_get::<_, Option<Vec<u8>>>(7)?.map(Bytes::from),
+            missing: headers.is_none().then(|| "its headers are not in the form that walpost writes".to_owned()),
+            headers: headers.unwrap_or_default(),
+            row: row.try_get(9)?,
+            resolution: if row.try_get::<_, &str>(10)? == "discard" {
+                Resolution::Discard
+            } else {
+                Resolution::Publish
+            },
+        })
+    }
 }
 
 /// A parked message as a list shows it.
@@ -339,55 +302,58 @@ pub struct ParkedDetails {
 }
 
 /// What is parked for these slots, oldest first; `all`: also what waits behind others.
-pub async fn list(client: &Client, slots: &[String], all: bool, limit: i64) -> Result<Vec<ParkedEntry>, ParkedError> {
-    let params: [(&(dyn ToSql + Sync), Type); 3] =
-        [(&slots, Type::TEXT_ARRAY), (&all, Type::BOOL), (&limit, Type::INT8)];
-    let rows = query(client, "read", statement!(parked, list), &params).await?;
-    rows.iter().map(|row| shelved(row, get::<i64>(row, 11)?.unsigned_abs())).collect()
+pub async fn list(client: &Client, slots: &[String], all: bool, limit: i64) -> Result<Vec<ParkedEntry>, QueryError> {
+    read(client).all(statement!(parked, list), &[&slots, &all, &limit]).await
 }
 
-/// One of them. None: there is no such message.
-pub async fn show(client: &Client, slots: &[String], id: i64) -> Result<Option<ParkedDetails>, ParkedError> {
-    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&slots, Type::TEXT_ARRAY), (&id, Type::INT8)];
-    let rows = query(client, "read", statement!(parked, show), &params).await?;
-    let Some(row) = rows.first() else { return Ok(None) };
-    Ok(Some(ParkedDetails {
-        message: shelved(row, 0)?,
-        value: get(row, 11)?,
-        headers: get(row, 12)?,
-        row: get(row, 13)?,
-        epoch: get(row, 14)?,
-        position: position(get(row, 15)?, get(row, 16)?)?,
-    }))
+/// None if there is no such message.
+pub async fn show(client: &Client, slots: &[String], id: i64) -> Result<Option<ParkedDetails>, QueryError> {
+    read(client).first(statement!(parked, show), &[&slots, &id]).await
 }
 
-/// Leaves a wish, `retry` or `discard`, for these messages, or for all that wait for a person. Returns whose wish changed.
+/// Sets `state` to `retry` or `discard` for these messages, or for all undecided ones. Returns the ids that changed.
 pub async fn wish(
     client: &Client,
     slots: &[String],
-    wish: &str,
+    state: &str,
     ids: &[i64],
     all: bool,
-) -> Result<Vec<i64>, ParkedError> {
-    let params: [(&(dyn ToSql + Sync), Type); 4] =
-        [(&slots, Type::TEXT_ARRAY), (&wish, Type::TEXT), (&ids, Type::INT8_ARRAY), (&all, Type::BOOL)];
-    let rows = query(client, "write to", statement!(parked, wish), &params).await?;
-    rows.iter().map(|row| get(row, 0)).collect()
+) -> Result<Vec<i64>, QueryError> {
+    write(client).all(statement!(parked, wish), &[&slots, &state, &ids, &all]).await
 }
 
-fn shelved(row: &Row, behind: u64) -> Result<ParkedEntry, ParkedError> {
+impl FromRow for ParkedDetails {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        Ok(ParkedDetails {
+            message: entry(row, 0)?,
+            value: row.try_get(11)?,
+            headers: row.try_get(12)?,
+            row: row.try_get(13)?,
+            epoch: row.try_get(14)?,
+            position: position((row.try_get(15)?, row.try_get(16)?)),
+        })
+    }
+}
+
+impl FromRow for ParkedEntry {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
+        entry(row, unsigned(row, 11)?)
+    }
+}
+
+fn entry(row: &Row, behind: u64) -> Result<ParkedEntry, SqlError> {
     Ok(ParkedEntry {
-        id: get(row, 0)?,
-        state: get(row, 1)?,
-        topic: get(row, 2)?,
-        key: get(row, 3)?,
-        message_id: get(row, 4)?,
-        reason: get(row, 5)?,
-        error: get(row, 6)?,
-        attempts: get(row, 7)?,
-        value_bytes: get::<i64>(row, 8)?.unsigned_abs(),
-        parked_at: get(row, 9)?,
-        age_seconds: get(row, 10)?,
+        id: row.try_get(0)?,
+        state: row.try_get(1)?,
+        topic: row.try_get(2)?,
+        key: row.try_get(3)?,
+        message_id: row.try_get(4)?,
+        reason: row.try_get(5)?,
+        error: row.try_get(6)?,
+        attempts: row.try_get(7)?,
+        value_bytes: unsigned(row, 8)?,
+        parked_at: row.try_get(9)?,
+        age_seconds: row.try_get(10)?,
         behind,
     })
 }

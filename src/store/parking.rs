@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::message::router::Header;
+pub use crate::config::Parked as Limits;
+use crate::message::router::{Header, Record, Token};
 use crate::pgoutput::KeptText;
 use crate::units::Lsn;
 
@@ -42,6 +43,10 @@ impl OrderingScope {
         OrderingScope { topic: format!("{TABLE}{oid}").into(), key: Bytes::from_static(b"*") }
     }
 
+    pub fn contains(&self, record: &Record) -> bool {
+        record.topic == self.topic && record.key.as_ref() == Some(&self.key)
+    }
+
     pub fn is_table(&self) -> bool {
         self.topic.starts_with(TABLE)
     }
@@ -56,7 +61,16 @@ pub struct Position {
     pub ordinal: u32,
 }
 
-/// Why a message is set aside.
+impl Position {
+    /// Behind every parked message.
+    pub const LAST: Position = Position { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
+
+    pub fn token(self, epoch: u64) -> Token {
+        Token { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
+    }
+}
+
+/// Why a message is parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParkedState {
     /// Its own fault; waits for a person.
@@ -65,7 +79,13 @@ pub enum ParkedState {
     Waiting,
 }
 
-/// A message that is to be set aside.
+impl ParkedState {
+    pub fn because(reason: &str, error: &str) -> ParkedState {
+        ParkedState::Parked { reason: reason.to_owned(), error: error.to_owned() }
+    }
+}
+
+/// A message to be parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParkedMessage {
     pub position: Position,
@@ -78,11 +98,11 @@ pub struct ParkedMessage {
     pub headers: Vec<Header>,
     /// As JSON: the row's columns where no record could be made of them, or the [`mod@reference`] to the value.
     pub row: Option<String>,
-    pub standing: ParkedState,
+    pub state: ParkedState,
 }
 
 impl ParkedMessage {
-    pub fn unit(&self) -> Option<OrderingScope> {
+    pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(self.topic.as_ref()?, self.key.as_ref())
     }
 
@@ -137,13 +157,6 @@ pub struct Queues {
     bytes: u64,
 }
 
-/// `parked.max_rows` and `parked.max_bytes`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    pub messages: u64,
-    pub bytes: u64,
-}
-
 impl Queues {
     /// As found in the table.
     pub fn new(
@@ -152,7 +165,7 @@ impl Queues {
         bytes: u64,
     ) -> Queues {
         let heads: HashMap<OrderingScope, Option<Position>> = heads.into_iter().collect();
-        Queues { tables: heads.keys().filter(|unit| unit.is_table()).count(), heads, messages, bytes }
+        Queues { tables: heads.keys().filter(|scope| scope.is_table()).count(), heads, messages, bytes }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -166,8 +179,8 @@ impl Queues {
         if self.heads.is_empty() {
             return false;
         }
-        let Some(unit) = OrderingScope::of(topic, key) else { return false };
-        self.heads.get(&unit).is_some_and(|head| head.is_none_or(|head| position >= head))
+        let Some(scope) = OrderingScope::of(topic, key) else { return false };
+        self.heads.get(&scope).is_some_and(|head| head.is_none_or(|head| position >= head))
     }
 
     /// Whether rows of a whole table wait.
@@ -175,25 +188,25 @@ impl Queues {
         self.tables > 0
     }
 
-    pub fn has(&self, unit: &OrderingScope) -> bool {
-        self.heads.contains_key(unit)
+    pub fn has(&self, scope: &OrderingScope) -> bool {
+        self.heads.contains_key(scope)
     }
 
-    /// A message of the unit is about to be set aside: everything behind it waits from now on.
-    pub fn hold(&mut self, unit: OrderingScope, position: Position) {
-        if let Some(head) = self.heads.get_mut(&unit) {
+    /// A message of the scope is about to be set aside: everything behind it waits from now on.
+    pub fn hold(&mut self, scope: OrderingScope, position: Position) {
+        if let Some(head) = self.heads.get_mut(&scope) {
             *head = head.map(|head| head.min(position));
             return;
         }
         // The key may be a slice of the frame that its row came in, which could be huge, and stays for as long as the queue.
-        let unit = OrderingScope { topic: unit.topic, key: Bytes::copy_from_slice(&unit.key) };
-        self.tables += usize::from(unit.is_table());
-        self.heads.insert(unit, Some(position));
+        let scope = OrderingScope { topic: scope.topic, key: Bytes::copy_from_slice(&scope.key) };
+        self.tables += usize::from(scope.is_table());
+        self.heads.insert(scope, Some(position));
     }
 
-    /// The table has no message of the unit any more: rows flow again.
-    pub fn open(&mut self, unit: &OrderingScope) {
-        if self.heads.remove(unit).is_some() && unit.is_table() {
+    /// The table has no message of the scope any more: rows flow again.
+    pub fn open(&mut self, scope: &OrderingScope) {
+        if self.heads.remove(scope).is_some() && scope.is_table() {
             self.tables -= 1;
         }
     }
@@ -217,7 +230,7 @@ impl Queues {
 
     /// Whether there is room for so many messages more, of so many bytes together.
     pub fn has_room(&self, limits: Limits, messages: u64, bytes: u64) -> bool {
-        self.messages + messages <= limits.messages && self.bytes + bytes <= limits.bytes
+        self.messages + messages <= limits.max_rows && self.bytes + bytes <= limits.max_bytes
     }
 
     pub fn messages(&self) -> u64 {
@@ -228,7 +241,7 @@ impl Queues {
         self.bytes
     }
 
-    pub fn units(&self) -> usize {
+    pub fn scopes(&self) -> usize {
         self.heads.len()
     }
 }
@@ -237,7 +250,7 @@ impl Queues {
 mod tests {
     use super::*;
 
-    fn unit(key: &'static str) -> OrderingScope {
+    fn scope(key: &'static str) -> OrderingScope {
         OrderingScope { topic: "orders".into(), key: Bytes::from_static(key.as_bytes()) }
     }
 
@@ -252,11 +265,11 @@ mod tests {
     #[test]
     fn what_comes_later_for_a_key_waits_and_other_keys_go_on() {
         let mut queues = Queues::default();
-        queues.hold(unit("a"), at(100, 3));
+        queues.hold(scope("a"), at(100, 3));
         assert!(holds(&queues, "a", at(100, 4)) && holds(&queues, "a", at(200, 0)));
         assert!(!holds(&queues, "b", at(200, 0)));
         assert!(!queues.holds(&"payments".into(), Some(&Bytes::from_static(b"a")), at(200, 0)));
-        queues.open(&unit("a"));
+        queues.open(&scope("a"));
         assert!(!holds(&queues, "a", at(200, 0)));
     }
 
@@ -268,24 +281,24 @@ mod tests {
             queues.hold(OrderingScope { topic: "orders".into(), key: frame.slice(0..3) }, at(100, ordinal));
         }
         assert!(frame.is_unique());
-        assert_eq!(queues.units(), 1);
+        assert_eq!(queues.scopes(), 1);
     }
 
     #[test]
     fn a_row_from_before_the_parked_one_goes_on() {
         let mut queues = Queues::default();
-        queues.hold(unit("a"), at(100, 3));
+        queues.hold(scope("a"), at(100, 3));
         assert!(!holds(&queues, "a", at(100, 2)) && !holds(&queues, "a", at(99, 7)));
         assert!(holds(&queues, "a", at(100, 3)), "the parked one itself");
-        queues.hold(unit("a"), at(90, 0));
+        queues.hold(scope("a"), at(90, 0));
         assert!(holds(&queues, "a", at(99, 7)), "the queue has an earlier head now");
-        queues.hold(unit("a"), at(200, 0));
+        queues.hold(scope("a"), at(200, 0));
         assert!(holds(&queues, "a", at(99, 7)), "a later message does not move the head");
     }
 
     #[test]
     fn a_queue_of_another_servers_log_holds_everything() {
-        let queues = Queues::new([(unit("a"), None)], 1, 10);
+        let queues = Queues::new([(scope("a"), None)], 1, 10);
         assert!(holds(&queues, "a", at(1, 0)));
     }
 
@@ -294,14 +307,14 @@ mod tests {
         assert_eq!(OrderingScope::of(&"orders".into(), None), None);
         assert_eq!(OrderingScope::of(&"orders".into(), Some(&Bytes::new())), None);
         let mut queues = Queues::default();
-        queues.hold(unit("a"), at(1, 0));
+        queues.hold(scope("a"), at(1, 0));
         assert!(!queues.holds(&"orders".into(), None, at(2, 0)));
     }
 
     #[test]
     fn there_is_room_up_to_both_limits() {
         let mut queues = Queues::default();
-        let limits = Limits { messages: 3, bytes: 100 };
+        let limits = Limits { max_rows: 3, max_bytes: 100 };
         queues.added(1, 60);
         assert!(queues.has_room(limits, 1, 40) && !queues.has_room(limits, 1, 41));
         assert!(queues.has_room(limits, 2, 0) && !queues.has_room(limits, 3, 0));

@@ -6,9 +6,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use walpost::catalog::Identity;
 use walpost::catalog::history;
-use walpost::relay::control::{Control, Event, Order};
+use walpost::relay::control::{Control, Event, Request};
 use walpost::store::checkpoint::Recorded;
-use walpost::store::parked::Outcome;
+use walpost::store::parked::RetryOutcome;
 use walpost::store::parking::ParkedMessage;
 use walpost::units::Lsn;
 
@@ -53,7 +53,7 @@ struct Worker {
     recorded: Lsn,
     epoch: i64,
     server: watch::Receiver<Server>,
-    orders: UnboundedReceiver<Order>,
+    orders: UnboundedReceiver<Request>,
     events: UnboundedSender<Event>,
     /// Ordered and not committed.
     wanted: Option<Lsn>,
@@ -66,10 +66,10 @@ struct Worker {
 /// An order that a statement can own.
 #[derive(Clone)]
 enum Task {
-    Look,
+    CheckPublication,
     Park(Vec<Arc<ParkedMessage>>),
-    FindWork,
-    Settle(Arc<Outcome>),
+    FindResolved,
+    Settle(Arc<RetryOutcome>),
     SignOff,
 }
 
@@ -118,7 +118,7 @@ impl Worker {
         match self.is_same_server().await {
             Ok(true) => {}
             Ok(false) => {
-                self.tell(Event::RecordGone("another server".to_owned()));
+                self.tell(Event::CheckpointLost("another server".to_owned()));
                 return Over::Finished;
             }
             Err(over) => return over,
@@ -150,22 +150,22 @@ impl Worker {
         Ok(history::is_streamed_log(&self.streamed, &now, self.told, self.recorded, found))
     }
 
-    fn take(&mut self, order: Order) {
+    fn take(&mut self, order: Request) {
         self.todo.push_back(match order {
-            Order::Record(lsn) => {
+            Request::Checkpoint(lsn) => {
                 self.world.lock().postgres.asked_at.get_or_insert_with(Instant::now);
                 self.wanted = Some(lsn);
                 return;
             }
-            Order::Told(lsn) => {
+            Request::Received(lsn) => {
                 self.told = self.told.max(lsn);
                 return;
             }
-            Order::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
-            Order::Look => Task::Look,
-            Order::FindWork => Task::FindWork,
-            Order::Settle(outcome) => Task::Settle(Arc::new(outcome)),
-            Order::SignOff => Task::SignOff,
+            Request::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
+            Request::CheckPublication => Task::CheckPublication,
+            Request::FindResolved => Task::FindResolved,
+            Request::Settle(outcome) => Task::Settle(Arc::new(outcome)),
+            Request::SignOff => Task::SignOff,
         });
     }
 
@@ -186,23 +186,24 @@ impl Worker {
                     let holder = self.holder.clone();
                     let parked = self.commit(move |state| state.park(&asides, epoch, &holder)).await?;
                     let Some((added, flushed)) = parked else {
-                        self.tell(Event::RecordGone("too late".to_owned()));
+                        self.tell(Event::CheckpointLost("too late".to_owned()));
                         return Err(Over::Finished);
                     };
                     self.uncertain = before;
                     Event::Parked { added, flushed }
                 }
-                Task::Look => {
+                Task::CheckPublication => {
                     self.commit(|_| ()).await?;
-                    Event::Unchanged
+                    Event::PublicationUnchanged
                 }
-                Task::FindWork => {
+                Task::FindResolved => {
                     let found = self.commit(|state| state.shelf.work()).await?;
                     if !found.is_empty() {
-                        let what: Vec<_> = found.iter().map(|work| (work.message_id.clone(), work.wish)).collect();
+                        let what: Vec<_> =
+                            found.iter().map(|work| (work.message_id.clone(), work.resolution)).collect();
                         self.world.lock().note(|| format!("work is found: {what:?}"));
                     }
-                    Event::Work(found)
+                    Event::Resolved(found)
                 }
                 Task::Settle(outcome) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
@@ -230,14 +231,14 @@ impl Worker {
             self.recorded = lsn;
         }
         self.tell(match recorded {
-            Recorded::Done => Event::Recorded(lsn),
-            Recorded::FingerprintChanged { .. } => Event::PublicationChanged {
+            Recorded::Done => Event::Checkpointed(lsn),
+            Recorded::FingerprintChanged { .. } => Event::PublicationChanged(walpost::diagnosis::Diagnosis {
                 reason: "what is published was changed while rows were read".to_owned(),
                 remedy: "see what may be missing".to_owned(),
-            },
-            Recorded::Behind { recorded } => Event::RecordGone(format!("another relay has recorded {recorded}")),
-            Recorded::Superseded { epoch, .. } => Event::RecordGone(format!("it is of epoch {epoch}")),
-            Recorded::Gone => Event::RecordGone("there is no record of this slot".to_owned()),
+            }),
+            Recorded::Behind { recorded } => Event::CheckpointLost(format!("another relay has recorded {recorded}")),
+            Recorded::Superseded { epoch, .. } => Event::CheckpointLost(format!("it is of epoch {epoch}")),
+            Recorded::Gone => Event::CheckpointLost("there is no record of this slot".to_owned()),
         });
         Ok(())
     }

@@ -15,7 +15,9 @@ use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
 use walpost::relay::carried::{ResumeState, Taken};
-use walpost::relay::session::{Drained, End, Failure, KnownTables, Left, Session, SessionContext, Start};
+use walpost::relay::session::{
+    Drained, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
+};
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as Said, Telemetry};
 use walpost::store::checkpoint::Replaces;
@@ -222,7 +224,7 @@ impl Process {
         }
     }
 
-    fn after(&mut self, end: End, left: Left, epoch: u64) -> Result<Duration, Drained> {
+    fn after(&mut self, end: SessionEnd, left: SessionResult, epoch: u64) -> Result<Duration, Drained> {
         let most = self.config.window.messages * 2;
         {
             let number = self.number;
@@ -246,14 +248,16 @@ impl Process {
             }
             let state = &mut *state;
             match &end {
-                End::Drained(Drained { confirmed: true, .. }) => {
+                SessionEnd::Drained(Drained { confirmed: true, .. }) => {
                     if left.remembered.as_ref().is_some_and(|remembered| remembered.awaits(left.confirmed)) {
                         state.violated(format!("relay {number} ended in order, and what it has delivered comes again"));
                     }
                     state.ledger.close(&state.log, left.confirmed, epoch);
                 }
-                End::Failed(Failure::Decode(error)) => state.violated(format!("relay {number} cannot read: {error}")),
-                End::PublicationChanged { .. } => state.postgres.person = Some(Said::PublicationChanged),
+                SessionEnd::Failed(SessionError::Decode(error)) => {
+                    state.violated(format!("relay {number} cannot read: {error}"))
+                }
+                SessionEnd::PublicationChanged { .. } => state.postgres.person = Some(Said::PublicationChanged),
                 _ => {}
             }
         }
@@ -262,12 +266,12 @@ impl Process {
         }
         self.carried.keep(left, most);
         match end {
-            End::Drained(drained) => Err(drained),
-            End::Failed(_) | End::Stopped => Ok(self.next_pause()),
+            SessionEnd::Drained(drained) => Err(drained),
+            SessionEnd::Failed(_) | SessionEnd::Stopped => Ok(self.next_pause()),
             // No outbox is divided here.
-            End::RoomAgain | End::Closed => Ok(PAUSE.0),
-            End::ServerStopping(_) => Ok(self.next_pause().max(SERVER_STOPPING)),
-            End::PublicationChanged { .. } => Ok(BLOCKED_EVERY),
+            SessionEnd::RoomAgain | SessionEnd::Closed => Ok(PAUSE.0),
+            SessionEnd::ServerStopping(_) => Ok(self.next_pause().max(SERVER_STOPPING)),
+            SessionEnd::PublicationChanged { .. } => Ok(BLOCKED_EVERY),
         }
     }
 
@@ -308,7 +312,7 @@ impl Process {
 
     /// Looks, judges, takes the slot, looks again, and only then changes the record: the steps of the real start, whose
     /// judgement and memory these are.
-    async fn start(&mut self) -> Result<Start<DuplexStream>, StartBlocked> {
+    async fn start(&mut self) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.stumble()?;
         let seeing = self.look().await?;
         let verdict = self.judge(&seeing);
@@ -328,7 +332,7 @@ impl Process {
         timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(StartBlocked::Trouble))
     }
 
-    async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<Start<DuplexStream>, StartBlocked> {
+    async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.stumble()?;
         let again = self.look().await?;
         let verdict = self.judge(&again);
@@ -366,7 +370,7 @@ impl Process {
         state.kafka.tails[self.number as usize].begin();
         state.note(|| format!("relay {}: session {session} in epoch {epoch} goes on after {confirmed}", self.number));
         drop(state);
-        Ok(Start {
+        Ok(SessionStart {
             stream: Stream::new(socket, bytes::BytesMut::new()),
             control: control::start(&self.world, holder, again.identity, epoch),
             epoch: epoch.unsigned_abs(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use walpost::config::Config;
 use walpost::message::router::Router;
-use walpost::store::parked::{Change, Outcome, Resolution, Work};
+use walpost::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
 use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Queues, again};
 use walpost::units::Lsn;
 
@@ -32,7 +32,7 @@ struct ParkedEntry {
     id: i64,
     epoch: i64,
     aside: Arc<ParkedMessage>,
-    wish: Decision,
+    resolution: Decision,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ impl ParkedEntry {
     }
 }
 
-fn change<'a>(messages: impl Iterator<Item = &'a ParkedEntry>) -> Change {
-    messages.fold(Change::default(), |sum, message| Change {
+fn change<'a>(messages: impl Iterator<Item = &'a ParkedEntry>) -> ParkedSize {
+    messages.fold(ParkedSize::default(), |sum, message| ParkedSize {
         messages: sum.messages + 1,
         bytes: sum.bytes + message.aside.bytes(),
     })
@@ -82,7 +82,7 @@ impl Shelf {
         self.messages.iter().filter_map(ParkedEntry::row).collect()
     }
 
-    pub fn size(&self) -> Change {
+    pub fn size(&self) -> ParkedSize {
         change(self.messages.iter())
     }
 
@@ -98,7 +98,7 @@ impl Shelf {
         }
         let mut heads: Vec<(OrderingScope, Option<walpost::store::parking::Position>)> = Vec::new();
         for message in &self.messages {
-            let Some(unit) = message.aside.unit() else { continue };
+            let Some(unit) = message.aside.scope() else { continue };
             let position = message.aside.position;
             match heads.iter_mut().find(|(known, _)| *known == unit) {
                 Some((_, head)) => *head = (*head).map(|head| head.min(position)),
@@ -110,14 +110,14 @@ impl Shelf {
     }
 
     /// What stands before the first message of its queue that waits for a person.
-    pub fn work(&self) -> Vec<Work> {
+    pub fn work(&self) -> Vec<ResolvedMessage> {
         let mut all: Vec<&ParkedEntry> = self.messages.iter().collect();
         all.sort_by_key(|message| message.place());
         let mut blocked: Vec<OrderingScope> = Vec::new();
         let mut found = Vec::new();
         for message in all {
-            let unit = message.aside.unit();
-            if message.wish == Decision::Parked {
+            let unit = message.aside.scope();
+            if message.resolution == Decision::Parked {
                 blocked.extend(unit);
             } else if unit.is_none_or(|unit| !blocked.contains(&unit)) && found.len() < WORK_MESSAGES {
                 found.push(work(message));
@@ -127,9 +127,9 @@ impl Shelf {
     }
 }
 
-fn work(message: &ParkedEntry) -> Work {
+fn work(message: &ParkedEntry) -> ResolvedMessage {
     let aside = (*message.aside).clone();
-    Work {
+    ResolvedMessage {
         id: message.id,
         epoch: message.epoch.unsigned_abs(),
         position: aside.position,
@@ -140,14 +140,14 @@ fn work(message: &ParkedEntry) -> Work {
         headers: aside.headers,
         row: aside.row,
         missing: None,
-        wish: if message.wish == Decision::Discard { Resolution::Discard } else { Resolution::Publish },
+        resolution: if message.resolution == Decision::Discard { Resolution::Discard } else { Resolution::Publish },
     }
 }
 
 impl State {
     /// Sets messages aside; those that are there already are left as they are.
     /// What is confirmed by now is left out. None: they are of another epoch or holder.
-    pub fn park(&mut self, asides: &[Arc<ParkedMessage>], epoch: i64, holder: &str) -> Option<(Change, Lsn)> {
+    pub fn park(&mut self, asides: &[Arc<ParkedMessage>], epoch: i64, holder: &str) -> Option<(ParkedSize, Lsn)> {
         let record = self.postgres.record.as_ref();
         let record = record.filter(|record| record.epoch == epoch && record.holder.as_deref() == Some(holder))?;
         let confirmed = record.confirmed_lsn;
@@ -163,14 +163,14 @@ impl State {
                 continue;
             }
             shelf.made += 1;
-            let wish = match aside.standing {
+            let resolution = match aside.state {
                 ParkedState::Parked { .. } => Decision::Parked,
                 ParkedState::Waiting => Decision::Waiting,
             };
-            shelf.messages.push(ParkedEntry { id: shelf.made, epoch, aside: aside.clone(), wish });
+            shelf.messages.push(ParkedEntry { id: shelf.made, epoch, aside: aside.clone(), resolution });
         }
         let added = change(shelf.messages[before..].iter());
-        let rows: Vec<_> = shelf.messages[before..].iter().map(|message| (message.row(), message.wish)).collect();
+        let rows: Vec<_> = shelf.messages[before..].iter().map(|message| (message.row(), message.resolution)).collect();
         for relay in &mut self.relays {
             asides
                 .iter()
@@ -184,20 +184,20 @@ impl State {
     }
 
     /// Writes down what has become of messages, and tells which queues are empty.
-    pub fn settle(&mut self, outcome: &Outcome) -> (Change, Vec<OrderingScope>) {
+    pub fn settle(&mut self, outcome: &RetryOutcome) -> (ParkedSize, Vec<OrderingScope>) {
         let shelf = &mut self.shelf;
         shelf.change(self.log.end);
         for message in &mut shelf.messages {
             if outcome.failed.iter().any(|(id, _, _)| *id == message.id) {
-                message.wish = Decision::Parked;
+                message.resolution = Decision::Parked;
             }
         }
         let (gone, left) = shelf.messages.drain(..).partition(|message| outcome.done.contains(&message.id));
         shelf.messages = left;
         let gone: Vec<ParkedEntry> = gone;
         let units: Vec<Option<OrderingScope>> =
-            self.shelf.messages.iter().map(|message| message.aside.unit()).collect();
-        let empty = outcome.units.iter().filter(|unit| !units.iter().flatten().any(|other| other == *unit));
+            self.shelf.messages.iter().map(|message| message.aside.scope()).collect();
+        let empty = outcome.scopes.iter().filter(|unit| !units.iter().flatten().any(|other| other == *unit));
         let empty: Vec<OrderingScope> = empty.cloned().collect();
         self.shelf_changed();
         // Those that were out and came back stay in the table.
@@ -206,7 +206,7 @@ impl State {
         }
         self.log.grow(COMMIT_BYTES);
         self.note(|| {
-            let rows: Vec<_> = gone.iter().map(|message| (message.row(), message.wish)).collect();
+            let rows: Vec<_> = gone.iter().map(|message| (message.row(), message.resolution)).collect();
             format!("parked no more: {rows:?}, failed {:?}, empty {empty:?}", outcome.failed)
         });
         // What is gone must have gone somewhere.
@@ -235,14 +235,14 @@ impl State {
         let mut said = Vec::new();
         for index in 0..self.shelf.messages.len() {
             let message = &self.shelf.messages[index];
-            let (row, waits) = (message.row(), message.wish == Decision::Parked);
+            let (row, waits) = (message.row(), message.resolution == Decision::Parked);
             let poison = row.is_some_and(|row| self.log.rows[row].kind != Kind::Plain);
             if !waits || !self.calm && !self.dice.permille(odds) {
                 continue;
             }
             let discards = if self.calm { poison } else { self.dice.percent(if poison { 50 } else { 10 }) };
-            self.shelf.messages[index].wish = if discards { Decision::Discard } else { Decision::Retry };
-            said.push((row, self.shelf.messages[index].wish));
+            self.shelf.messages[index].resolution = if discards { Decision::Discard } else { Decision::Retry };
+            said.push((row, self.shelf.messages[index].resolution));
             if let Some(row) = row.filter(|_| discards) {
                 // From now on the relay may pass it.
                 self.ledger.discarded(row);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use walpost::message::router::Header;
-use walpost::store::parked::{self, Outcome, ParkedStore, Resolution};
+use walpost::store::parked::{self, ParkedStore, Resolution, RetryOutcome};
 use walpost::store::parking::reference::{self, Reference};
 use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position};
 use walpost::units::Lsn;
@@ -18,7 +18,7 @@ fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> Park
         value: Some(Bytes::from_static(b"\x00\xffvalue")),
         headers: vec![Header { name: "h".into(), value: Some("\"ü\"".into()) }],
         row: None,
-        standing: match parked {
+        state: match parked {
             true => ParkedState::Parked { reason: "too_large".into(), error: "a\0b".into() },
             false => ParkedState::Waiting,
         },
@@ -51,7 +51,7 @@ async fn what_is_parked_twice_is_there_once_and_queues_have_heads() {
     assert_eq!(lot.park(&place.client, &[other]).await.unwrap().0.messages, 1);
 
     let queues = lot.load(&place.client).await.unwrap();
-    assert_eq!((queues.messages(), queues.bytes(), queues.units()), (4, 28, 2));
+    assert_eq!((queues.messages(), queues.bytes(), queues.scopes()), (4, 28, 2));
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let at = |commit_lsn, ordinal| Position { commit_lsn: Lsn(commit_lsn), ordinal };
     assert!(queues.holds(&topic, Some(&key), at(100, 2)) && !queues.holds(&topic, Some(&key), at(100, 0)));
@@ -78,8 +78,9 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
         keyless,
     ];
     lot.park(&place.client, &asides).await.unwrap();
-    let lsns = |work: &[parked::Work]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
-    assert_eq!(lsns(&lot.work(&place.client).await.unwrap()), [0; 0]);
+    let lsns =
+        |work: &[parked::ResolvedMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
+    assert_eq!(lsns(&lot.resolved(&place.client).await.unwrap()), [0; 0]);
 
     let slots = [lot.slot.clone()];
     let listed = parked::list(&place.client, &slots, false, 100).await.unwrap();
@@ -89,17 +90,17 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
     let first = id("a-100-0");
     assert_eq!(parked::wish(&place.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
     assert_eq!(parked::wish(&place.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
-    let work = lot.work(&place.client).await.unwrap();
+    let work = lot.resolved(&place.client).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
-    assert_eq!((work[0].wish, work[0].epoch, work[0].unit()), (Resolution::Publish, 7, Some(unit("a"))));
+    assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (Resolution::Publish, 7, Some(unit("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
     assert_eq!(work[0].headers, asides[0].headers);
 
     // The first was published, the second is refused: it waits for a person now, and the queue is not empty.
-    let outcome = Outcome {
+    let outcome = RetryOutcome {
         done: vec![work[0].id],
         failed: vec![(work[1].id, "invalid_record".into(), "no".into())],
-        units: vec![unit("a")],
+        scopes: vec![unit("a")],
     };
     let (gone, empty) = lot.settle(&place.client, &outcome).await.unwrap();
     assert_eq!((gone.messages, gone.bytes, empty), (1, 7, vec![]));
@@ -109,11 +110,11 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
 
     let all = parked::wish(&place.client, &slots, "discard", &[], true).await.unwrap();
     assert_eq!(all.len(), 4, "those that wait behind are no decision");
-    let work = lot.work(&place.client).await.unwrap();
+    let work = lot.resolved(&place.client).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
-    assert_eq!(work.iter().filter(|work| work.wish == Resolution::Publish).count(), 1);
+    assert_eq!(work.iter().filter(|work| work.resolution == Resolution::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
-    let outcome = Outcome { done, failed: vec![], units: vec![unit("a"), unit("b")] };
+    let outcome = RetryOutcome { done, failed: vec![], scopes: vec![unit("a"), unit("b")] };
     let (gone, mut empty) = lot.settle(&place.client, &outcome).await.unwrap();
     empty.sort_by(|one, other| one.key.cmp(&other.key));
     assert_eq!((gone.messages, empty), (5, vec![unit("a"), unit("b")]));
@@ -156,9 +157,9 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
         by_reference.row = Some(reference::to_json(&reference).to_string());
         lot.park(&place.client, &[by_reference]).await.unwrap();
         parked::wish(&place.client, std::slice::from_ref(&place.slot), "retry", &[], true).await.unwrap();
-        let work = lot.work(&place.client).await.unwrap();
+        let work = lot.resolved(&place.client).await.unwrap();
         assert_eq!(work.len(), 1, "one value of the table at a time");
-        let done = Outcome { done: vec![work[0].id], ..Outcome::default() };
+        let done = RetryOutcome { done: vec![work[0].id], ..RetryOutcome::default() };
         lot.settle(&place.client, &done).await.unwrap();
         found.push((work[0].value.clone(), work[0].missing.clone().unwrap_or_default()));
     }
@@ -186,10 +187,10 @@ async fn what_is_confirmed_or_of_another_epoch_or_holder_is_not_parked_any_more(
     assert_eq!(lot.park(&place.client, &at(confirmed - 1)).await.unwrap().0.messages, 0);
     let others = ParkedStore { epoch: record.epoch + 1, ..lot.clone() };
     let late = others.park(&place.client, &at(confirmed + 8)).await;
-    assert!(matches!(late, Err(parked::ParkedError::Superseded(1))), "{late:?}");
+    assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
     assert!(place.recorder(record.epoch, "host 2").sign_on(&place.client, None).await.unwrap());
     let late = lot.park(&place.client, &at(confirmed + 16)).await;
-    assert!(matches!(late, Err(parked::ParkedError::Superseded(1))), "{late:?}");
+    assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
     assert_eq!(lot.load(&place.client).await.unwrap().messages(), 1);
     place.clean_up().await;
 }

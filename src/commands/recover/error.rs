@@ -8,9 +8,8 @@ use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::kafka::SettingsRefused;
 use crate::names::TableNameError;
 use crate::postgres::{AddressError, ConnectError};
-use crate::relay::republish::PublishError;
+use crate::relay::table_publisher::PublishError;
 use crate::store::checkpoint::CheckpointError;
-use crate::store::parked::ParkedError;
 use crate::table::cleanup::CleanupError;
 use crate::table::recovery::Untold;
 
@@ -35,8 +34,6 @@ pub enum RecoverError {
     Columns(#[from] ColumnsError),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
-    #[error(transparent)]
-    Parked(#[from] ParkedError),
     #[error(transparent)]
     Checkpoint(CheckpointError),
     #[error(transparent)]
@@ -127,7 +124,6 @@ impl RecoverError {
             RecoverError::Signals(_) => exit::BUG,
             RecoverError::Catalog(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
-            RecoverError::Parked(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Slot(error) => by_sqlstate(error.sqlstate()),
             RecoverError::FirstRow(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Unreadable { .. } => exit::NOT_PERMITTED,
@@ -152,23 +148,8 @@ impl RecoverError {
     pub fn advice(&self) -> Option<String> {
         let RecoverError::Publish(error) = self else { return None };
         match error {
-            PublishError::Unsendable(_) => Some(
-                "correct the row in the table, or change the setting that the reason names; or leave it out: run this with \
-                 WALPOST_ON_POISON=skip"
-                    .to_owned(),
-            ),
-            PublishError::Refused { reason: "too_large", topic, .. } => Some(format!(
-                "raise max.message.bytes of the topic {topic:?}, or leave the message out: run this with \
-                 WALPOST_ON_POISON=skip"
-            )),
-            PublishError::Refused { topic, .. } => Some(format!(
-                "make the topic {topic:?} accept it, or leave the message out: run this with WALPOST_ON_POISON=skip"
-            )),
-            PublishError::Topic { remedy, .. } => Some(remedy.clone()),
+            PublishError::Stopped(cause) => Some(cause.remedy.clone()),
             PublishError::Read(error) => Some(error.remedy()),
-            PublishError::Full { .. } => Some(
-                "see what is parked (walpost parked list), or raise parked.max_rows and parked.max_bytes".to_owned(),
-            ),
             PublishError::Parked(_) | PublishError::Sink(_) => None,
         }
     }
@@ -179,10 +160,7 @@ impl RecoverError {
 pub(crate) fn by_publishing(error: &PublishError) -> u8 {
     match error {
         PublishError::Read(error) => later(error),
-        PublishError::Unsendable(_)
-        | PublishError::Refused { .. }
-        | PublishError::Topic { .. }
-        | PublishError::Full { .. } => exit::DECISION,
+        PublishError::Stopped(_) => exit::DECISION,
         PublishError::Parked(error) => by_sqlstate(error.sqlstate()),
         PublishError::Sink(_) => exit::TEMPORARY,
     }

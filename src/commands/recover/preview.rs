@@ -9,7 +9,7 @@ use super::{APPLICATION_NAME, RecoverError, RecoverOptions, replication};
 use crate::commands::confirm::names_slot;
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::relay::republish::{Parked, Preparer};
+use crate::relay::table_publisher::{TablePublisher, TableSource};
 use crate::table::reader::TableReader;
 
 /// Reads the rows as they are now, and counts what they would become.
@@ -20,34 +20,19 @@ pub(super) async fn preview(
     found: &Found,
     plan: &Plan,
     others: &[Further],
-    mut parked: Option<Parked>,
+    mut publisher: TablePublisher<'_>,
 ) -> Result<(Report, Option<String>), RecoverError> {
     let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.map_err(replication)?;
     reader.begin().await.map_err(replication)?;
-    let (mut unsendable, mut first, mut tally) = (0, None, None);
     let tables: Vec<(&Config, &Found, &Rows)> = std::iter::once((config, found, &plan.rows))
         .chain(others.iter().map(|further| (&further.config, &further.found, &further.rows)))
         .collect();
     for (config, found, rows) in tables {
         rows.open(found, &mut reader).await?;
-        let mut preparer = Preparer::new(config, &rows.relation, options.origin(), parked)?;
-        while !reader.is_at_end() {
-            reader.fetch().await.map_err(replication)?;
-            while let Some(row) = reader.row().await.map_err(replication)? {
-                if let Err(error) = preparer.prepare(&row) {
-                    unsendable += 1;
-                    first.get_or_insert_with(|| error.to_string());
-                }
-            }
-        }
-        parked = preparer.take_parked();
-        if let Some(before) = &tally {
-            preparer.tally.add(before);
-        }
-        tally = Some(preparer.tally);
+        publisher.count(&mut TableSource::new(config, &rows.relation)?, &mut reader).await.map_err(replication)?;
     }
-    let report = Report::of(config, options, found, plan, &tally.unwrap_or_default());
-    Ok((Report { unsendable: Some(unsendable), ..report }, first))
+    let report = Report::of(config, options, found, plan, &publisher.tally);
+    Ok((Report { unsendable: Some(publisher.tally.unsendable), ..report }, publisher.tally.first_unsendable))
 }
 
 /// Asks for the slot's name.

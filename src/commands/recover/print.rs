@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::RecoverOptions;
 use super::plan::{Found, Plan};
 use crate::config::{Config, OnPoison};
-use crate::relay::republish::Tally;
+use crate::relay::table_publisher::Tally;
 use crate::table::recovery::AtRisk;
 use crate::units::counted;
 

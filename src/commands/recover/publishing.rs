@@ -1,10 +1,12 @@
 //! The rows of all tables on their way to Kafka. The order of the whole is `recover`'s own.
 
 use super::further::Further;
-use super::plan::Found;
+use super::plan::{Found, Plan};
 use super::{RecoverError, Recovery, replication};
+use crate::config::Config;
 use crate::kafka::KafkaSink;
-use crate::relay::republish::{Asides, Preparer, publish};
+use crate::relay::table_publisher::{TablePublisher, TableSource};
+use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
@@ -15,28 +17,24 @@ impl Recovery<'_> {
         &self,
         others: &[Further],
         reader: &mut TableReader,
-        mut preparer: Preparer,
+        mut source: TableSource<'_>,
         sink: &mut KafkaSink,
-        mut asides: Option<Asides<'_>>,
+        publisher: &mut TablePublisher<'_>,
         made: Option<Lsn>,
-    ) -> Result<Preparer, RecoverError> {
+    ) -> Result<(), RecoverError> {
         tokio::select! {
-            published = publish(self.config, reader, &mut preparer, sink, asides.as_mut()) => published?,
+            published = publisher.publish(&mut source, reader, sink) => published?,
             gone = self.watch_slot(made) => return Err(gone),
         }
         for further in others {
             further.rows.open(&further.found, reader).await?;
-            let parked = preparer.take_parked();
-            let mut own = Preparer::new(&further.config, &further.rows.relation, self.options.origin(), parked)?;
+            let mut source = TableSource::new(&further.config, &further.rows.relation)?;
             tokio::select! {
-                published = publish(&further.config, reader, &mut own, sink, asides.as_mut()) => published?,
+                published = publisher.publish(&mut source, reader, sink) => published?,
                 gone = self.watch_slot(made) => return Err(gone),
             }
-            own.tally.add(&preparer.tally);
-            preparer = own;
         }
-        reader.end().await.map_err(replication)?;
-        Ok(preparer)
+        reader.end().await.map_err(replication)
     }
 
     pub(super) async fn note_that_all_rows_are_ours(&self, found: &Found, others: &[Further]) {
@@ -45,4 +43,9 @@ impl Recovery<'_> {
             further.found.note_that_all_rows_are_ours(self.control, &further.config).await;
         }
     }
+}
+
+pub(super) fn parked_store(config: &Config, found: &Found, plan: &Plan) -> ParkedStore {
+    let (slot, system_identifier) = (config.postgres.slot.clone(), found.identity.system_identifier.clone());
+    ParkedStore { slot, system_identifier, epoch: plan.record.epoch, holder: None }
 }

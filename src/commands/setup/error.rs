@@ -8,7 +8,6 @@ use crate::names::TableNameError;
 use crate::postgres::error::may_pass;
 use crate::postgres::{AddressError, ConnectError, ErrorKind};
 use crate::store::checkpoint::CheckpointError;
-use crate::store::parked::ParkedError;
 use crate::store::shards::ShardError;
 use crate::table::cleanup::CleanupError;
 
@@ -65,8 +64,6 @@ pub enum SetupError {
     Busy { slot: String, holder: String },
     #[error(transparent)]
     Shard(#[from] ShardError),
-    #[error(transparent)]
-    Parked(#[from] ParkedError),
     #[error("this is PostgreSQL {version}; an outbox is divided by row filters, which there are from 15 on")]
     NoRowFilters { version: String },
     #[error(
@@ -105,7 +102,6 @@ impl SetupError {
             SetupError::Catalog(error) => by_sqlstate(error.sqlstate()),
             SetupError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
             SetupError::Slot(error) => by_sqlstate(error.sqlstate()),
-            SetupError::Parked(error) => by_sqlstate(error.sqlstate()),
             SetupError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             SetupError::Step(error) => by_sqlstate(error.sqlstate()),
         }

@@ -1,17 +1,28 @@
-//! Which table a row is of, and what its columns mean. Where several tables come through the slot, one whose columns cannot be read is
-//! no reason to hold up the others: its rows are parked, whole and in their order, until somebody has mended it.
+//! Finds the table of each streamed row, maps its columns and hands it to the publisher. If the slot carries several tables,
+//! one whose columns cannot be read does not block the others: its rows are parked, whole and in order, until it is fixed.
 
-use super::*;
-use crate::catalog::TableFacts;
-use crate::catalog::row_moves;
-use crate::message::outbox::{PoisonReason, row_id};
-use crate::pgoutput::Value;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::StreamPublisher;
+use crate::catalog::{TableFacts, row_moves};
+use crate::config::{Config, OnPoison};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{Mapping, MappingError, PoisonReason, is_ahead, row_id, row_json};
+use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
+use crate::pgoutput::{Ignored, Relation, Row, Value};
+use crate::relay::publisher::{Observer as _, PoisonRow};
+use crate::store::parking::reference::Lookup;
 use crate::store::parking::{OrderingScope, ParkedState, Position};
 use crate::table::recovery::MARK;
 
-/// Among so many relations rows may alternate at no cost.
-const OTHER_TABLES_MAX: usize = 64;
+/// Rows may alternate between this many relations at no cost.
+const MAPPED_MAX: usize = 65;
+const EARLY_WARNING_EVERY: Duration = Duration::from_secs(60);
 
 /// A table as it is called now.
 #[derive(Clone, Debug)]
@@ -43,107 +54,149 @@ impl KnownTables {
         KnownTables { tables: vec![KnownTable::of(table)], any_name: true }
     }
 
-    /// What a table is called now, which is found by its oid, or else by its name. None: it is none of them.
-    pub fn called(&self, was: &Relation) -> Option<TableName> {
-        let by_oid = self.tables.iter().find(|table| table.oid == was.oid);
-        let found = by_oid.or_else(|| self.tables.iter().find(|table| table.name.is(&was.schema, &was.name)));
-        found.map(|table| table.name.clone())
+    /// The current name of a table. None if it is not one of these.
+    pub fn called(&self, relation: &Relation) -> Option<TableName> {
+        self.find(relation).map(|table| table.name.clone())
     }
 
-    fn has(&self, relation: &Relation) -> bool {
-        let is_its = |table: &KnownTable| table.oid == relation.oid || table.name.is(&relation.schema, &relation.name);
-        self.any_name || self.tables.iter().any(is_its)
+    fn find(&self, relation: &Relation) -> Option<&KnownTable> {
+        let by_oid = self.tables.iter().find(|table| table.oid == relation.oid);
+        by_oid.or_else(|| self.tables.iter().find(|table| table.name.is(&relation.schema, &relation.name)))
     }
 
-    /// Columns by which the table of this relation is partitioned and that may be updated.
-    fn moving_columns(&self, relation: &Relation) -> &[String] {
-        let is_its = |table: &&KnownTable| table.oid == relation.oid || table.name.is(&relation.schema, &relation.name);
-        let known = self.tables.iter().find(is_its).or(self.tables.first().filter(|_| self.any_name));
-        known.map_or(&[], |table| &table.moving_columns)
-    }
-
-    /// What a relation is called now, where that is something else than when its row was written.
-    fn renamed(&self, relation: &Relation) -> Option<&TableName> {
-        let known = self.tables.iter().find(|table| table.oid == relation.oid).map(|table| &table.name);
-        known.filter(|name| !name.is(&relation.schema, &relation.name))
+    fn contains(&self, relation: &Relation) -> bool {
+        relation.oid == MESSAGES_OID || self.any_name || self.find(relation).is_some()
     }
 }
 
-/// A table whose rows come.
-pub(super) struct Table {
-    pub(super) relation: Arc<Relation>,
-    pub(super) mapping: Mapping,
-    /// Where its rows may move to another partition, the column that only such a row has set: see [`row_moves`].
+struct MappedTable {
+    relation: Arc<Relation>,
+    mapping: Mapping,
+    /// If rows can move between partitions, the column that only a moved row has set: see [`row_moves`].
     mark: Option<usize>,
 }
 
-impl Table {
-    /// Whether an UPDATE has moved this row here: it was published when it was inserted.
-    pub(super) fn has_moved(&self, row: &Row) -> bool {
-        self.mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_))))
-    }
+/// See the module.
+pub(super) struct RowMapper {
+    pub(super) known: KnownTables,
+    epoch: u64,
+    /// Tables, partitions and logical messages. The last is that of the latest row.
+    mapped: Vec<MappedTable>,
+    early_warned_at: Option<Instant>,
 }
 
-impl<S: Wire> Session<'_, S> {
-    /// The row under its table's present name, by which the settings know it. None: it has that already.
-    pub(super) fn under_its_name(&mut self, row: &Row) -> Option<Row> {
-        if self.lent.config.further.is_empty()
-            || self.table.as_ref().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
+impl RowMapper {
+    pub(super) fn new(known: KnownTables, epoch: u64) -> RowMapper {
+        RowMapper { known, epoch, mapped: Vec::new(), early_warned_at: None }
+    }
+
+    pub(super) fn publish(&mut self, row: &Row, position: Position, publisher: &mut StreamPublisher, now: Instant) {
+        let (config, metrics) = (publisher.config, publisher.observer.metrics);
+        let renamed = if config.further.is_empty() { None } else { self.renamed(row) };
+        let row = renamed.as_ref().unwrap_or(row);
+        if publisher.parking.queues.has_tables() {
+            let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
+            if publisher.parking.queues.holds(&topic, Some(&key), position) {
+                return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkedState::Waiting);
+            }
+        }
+        if !self.is_current(row)
+            && let Err(problem) = self.switch_to(&row.relation, position, publisher)
         {
+            return self.on_bad_table(row, position, problem, publisher);
+        }
+        let Some(MappedTable { mapping, mark, .. }) = self.mapped.last() else { return };
+        if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
+            // An UPDATE moved it here. It was published when it was inserted.
+            return metrics.ignored(Ignored::Update.as_str());
+        }
+        let routed = match mapping.message(row) {
+            Ok(ref message) => {
+                if message.available_at.as_deref().is_some_and(|at| is_ahead(at, SystemTime::now())) {
+                    metrics.messages_early.inc();
+                    if self.early_warned_at.is_none_or(|at| now - at >= EARLY_WARNING_EVERY) {
+                        self.early_warned_at = Some(now);
+                        tracing::warn!(
+                            "rows are published although their available_at lies more than a minute ahead ({}): walpost \
+                             publishes a row when it commits; write such rows when they are due",
+                            message.describe()
+                        );
+                    }
+                }
+                let routed = publisher.router.route(message, row, position.token(self.epoch));
+                routed.map_err(|poison| PoisonRow::unroutable(message, poison))
+            }
+            Err(poison) => Err(PoisonRow::unreadable("its fields cannot be read".into(), id_of(row, config), poison)),
+        };
+        publisher.publish(row, mapping, position, routed, now);
+    }
+
+    fn is_current(&self, row: &Row) -> bool {
+        self.mapped.last().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
+    }
+
+    /// The row under its table's current name, which the settings use. None if it already has that name.
+    fn renamed(&self, row: &Row) -> Option<Row> {
+        if self.is_current(row) {
             return None;
         }
-        let TableName { schema, name } = self.tables.renamed(&row.relation)?.clone();
-        let (schema, columns) = (schema.unwrap_or_default(), row.relation.columns.clone());
-        let relation = Relation { oid: row.relation.oid, schema, name, columns };
-        let known = self.table.iter().chain(&self.other_tables).map(|table| &table.relation);
-        let known = known.into_iter().find(|known| ***known == relation);
-        Some(Row { relation: known.cloned().unwrap_or_else(|| Arc::new(relation)), ..row.clone() })
+        let Relation { oid, schema, name, columns } = &*row.relation;
+        let table = self.known.find(&row.relation).filter(|table| !table.name.is(schema, name))?;
+        let TableName { schema, name } = table.name.clone();
+        let relation = Relation { oid: *oid, schema: schema.unwrap_or_default(), name, columns: columns.clone() };
+        let mapped = self.mapped.iter().map(|table| &table.relation).find(|mapped| ***mapped == relation);
+        Some(Row { relation: mapped.cloned().unwrap_or_else(|| Arc::new(relation)), ..row.clone() })
     }
 
-    /// Finds the table of a row, and its columns anew when it has changed. False: the row was set aside or left out, or the relay stands
-    /// still.
-    #[must_use]
-    pub(super) fn find_table(&mut self, row: &Row, position: Position) -> bool {
-        if self.parking.holds_tables() {
-            let unit = OrderingScope::table(row.relation.oid);
-            if self.parking.holds(&unit, position) {
-                self.park_of_table(row, unit, ParkedState::Waiting, position);
-                return false;
-            }
-        }
-        let Err(stop) = self.know_table(row) else { return true };
-        let (is_ours, policy) = (self.is_ours(&row.relation), self.policy());
+    fn on_bad_table(&self, row: &Row, position: Position, problem: Diagnosis, publisher: &mut StreamPublisher) {
         let reason = PoisonReason::BadTable.as_str();
-        if is_ours && policy == OnPoison::Park && !self.lent.config.further.is_empty() {
-            self.lent.telemetry.metrics.failed(reason);
-            let standing =
-                ParkedState::Parked { reason: reason.to_owned(), error: format!("{}; {}", stop.reason, stop.remedy) };
-            self.park_of_table(row, OrderingScope::table(row.relation.oid), standing, position);
-        } else if !is_ours && policy == OnPoison::Skip {
-            self.lent.telemetry.metrics.failed(reason);
-            self.lent.telemetry.metrics.messages_skipped.inc();
-            let row = row_json(row);
-            tracing::error!(reason, row, "skipped a row, as on_poison = \"skip\" asks: {}", stop.reason);
-        } else {
-            self.stop_at(stop.reason, stop.remedy);
+        match (self.known.contains(&row.relation), publisher.policy()) {
+            (true, OnPoison::Park) if !publisher.config.further.is_empty() => {
+                let state = ParkedState::because(reason, &problem.to_string());
+                publisher.park_with_table(row, position, id_of(row, publisher.config).as_deref(), state);
+            }
+            (false, OnPoison::Skip) => {
+                publisher.observer.skipped();
+                let row = row_json(row);
+                tracing::error!(reason, row, "skipped a row, as on_poison = \"skip\" asks: {}", problem.reason);
+            }
+            _ => return publisher.stop(problem),
         }
-        false
+        publisher.observer.failed(reason);
     }
 
-    fn know_table(&mut self, row: &Row) -> Result<(), Stop> {
-        if self.table.as_ref().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation)) {
-            return Ok(());
+    fn switch_to(
+        &mut self,
+        to: &Arc<Relation>,
+        at: Position,
+        publisher: &mut StreamPublisher,
+    ) -> Result<(), Diagnosis> {
+        if let Some(index) = self.mapped.iter().position(|table| Arc::ptr_eq(&table.relation, to)) {
+            let last = self.mapped.len() - 1;
+            self.mapped.swap(index, last);
+        } else {
+            let table = self.map(to, at, publisher)?;
+            // Drops the mapping from before a change of the table.
+            self.mapped.retain(|table| table.relation.oid != to.oid);
+            self.mapped.push(table);
+            self.mapped.drain(..self.mapped.len().saturating_sub(MAPPED_MAX));
         }
-        if let Some(known) = self.other_tables.iter_mut().find(|table| Arc::ptr_eq(&table.relation, &row.relation)) {
-            if let Some(table) = &mut self.table {
-                std::mem::swap(table, known);
-            }
-            return Ok(());
+        // With logical messages or several tables, a refused record need not come from the latest row's table.
+        if publisher.config.messages.prefix.is_none() && publisher.config.further.is_empty() {
+            publisher.lookup = self.mapped.last().and_then(|table| Lookup::of(to, &table.mapping));
         }
-        let relation = row.relation.clone();
+        Ok(())
+    }
+
+    fn map(
+        &self,
+        relation: &Arc<Relation>,
+        position: Position,
+        publisher: &mut StreamPublisher,
+    ) -> Result<MappedTable, Diagnosis> {
         let name = format!("{}.{}", relation.schema, relation.name);
-        if !self.is_ours(&relation) {
-            return Err(Stop {
+        if !self.known.contains(relation) {
+            return Err(Diagnosis {
                 reason: format!("rows of {name} come through the publication, and it is none of the relay's tables"),
                 remedy: format!(
                     "if it is an outbox, name it in the settings ([tables.\"{name}\"]) and restart walpost; if it is gone, stop walpost, leave \
@@ -151,26 +204,27 @@ impl<S: Wire> Session<'_, S> {
                 ),
             });
         }
-        let stop = |error: crate::message::outbox::MappingError| Stop {
+        let unreadable = |error: MappingError| Diagnosis {
             reason: format!(
-                "the columns of {name} cannot be read as an outbox: {error}; the first such row is of the transaction at {}",
-                self.transaction.as_ref().map_or(Lsn::INVALID, |transaction| transaction.commit_lsn)
+                "the columns of {name} cannot be read as an outbox: {error}; the first such row is in the transaction at {}",
+                position.commit_lsn
             ),
             remedy: "set the column names (columns.*) so that they fit the table as it was when the row was written, \
                      and restart walpost; a setting may list several names"
                 .to_owned(),
         };
-        let mapping = Mapping::of_stream(&relation, self.lent.config).map_err(stop)?;
-        self.lent.router.bind(&relation, &mapping).map_err(stop)?;
+        let mapping = Mapping::of_stream(relation, publisher.config).map_err(unreadable)?;
+        publisher.router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::info!(table = name, "rows of {name} are read with its columns as they are now");
         if !mapping.lacking().is_empty() {
             let columns = mapping.lacking().join(", ");
             tracing::warn!(
-                "rows of {name} that were written before the table had {columns} are published as if NULL stood there"
+                "rows of {name} that were written before the table had {columns} are published with NULL there"
             );
         }
-        let config = self.lent.config.of_table(&relation.schema, &relation.name);
-        let moving = row_moves::moving_columns_of(self.tables.moving_columns(&relation), config, &mapping);
+        let config = publisher.config.of_table(&relation.schema, &relation.name);
+        let known = self.known.find(relation).or(self.known.tables.first().filter(|_| self.known.any_name));
+        let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
         let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| !moving.is_empty());
         if mark.is_none() && !moving.is_empty() || moving.iter().any(|column| *column != MARK) {
             let moving = moving.join(", ");
@@ -179,25 +233,10 @@ impl<S: Wire> Session<'_, S> {
                  publication has the column {MARK} and that is set; `walpost doctor` says what to do"
             );
         }
-        let oid = relation.oid;
-        self.other_tables.extend(self.table.replace(Table { relation, mapping, mark }));
-        // As it was before a change of the table.
-        self.other_tables.retain(|table| table.relation.oid != oid);
-        let surplus = self.other_tables.len().saturating_sub(OTHER_TABLES_MAX);
-        self.other_tables.drain(..surplus);
-        Ok(())
+        Ok(MappedTable { relation: relation.clone(), mapping, mark })
     }
+}
 
-    pub(super) fn is_ours(&self, relation: &Relation) -> bool {
-        relation.oid == MESSAGES_OID || self.tables.has(relation)
-    }
-
-    /// Sets a row aside as it is, in the queue of its table.
-    fn park_of_table(&mut self, row: &Row, unit: OrderingScope, standing: ParkedState, position: Position) {
-        let columns = &self.lent.config.of_table(&row.relation.schema, &row.relation.name).columns;
-        let message_id = row_id(row, columns).map(|id| String::from_utf8_lossy(&id).into_owned());
-        if !self.park_whole(row, unit, message_id, standing, position) {
-            self.stop_full(&format!("a row of {}.{}", row.relation.schema, row.relation.name));
-        }
-    }
+fn id_of(row: &Row, config: &Config) -> Option<Bytes> {
+    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).columns)
 }

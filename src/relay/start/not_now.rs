@@ -14,7 +14,6 @@ use crate::relay::control;
 use crate::status::State;
 use crate::store::checkpoint::CheckpointError;
 use crate::store::division::Division;
-use crate::store::parked::ParkedError;
 use crate::units::Lsn;
 
 /// Why a session cannot begin now.
@@ -94,7 +93,7 @@ pub(super) fn checkpoint_trouble(error: CheckpointError) -> StartBlocked {
     trouble(error.sqlstate(), error.text())
 }
 
-pub(super) fn parked_trouble(error: ParkedError) -> StartBlocked {
+pub(super) fn parked_trouble(error: crate::postgres::QueryError) -> StartBlocked {
     trouble(error.sqlstate(), error.text())
 }
 

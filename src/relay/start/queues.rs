@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::message::router::Router;
-use crate::store::parked::ParkedError;
 use crate::store::parking::{Queues, again};
 
 impl Starter {
@@ -39,7 +38,7 @@ impl Starter {
         control: &Session,
         tables: &KnownTables,
         lot: &ParkedStore,
-    ) -> Result<Queues, ParkedError> {
+    ) -> Result<Queues, crate::postgres::QueryError> {
         if let Ok(mut router) = Router::new(&self.config) {
             let unit = |row: &str| again::unit(row, &self.config, &mut router, |was| tables.called(was));
             lot.place(control, &mut self.placed, unit).await?;

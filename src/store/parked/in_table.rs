@@ -5,43 +5,43 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use tokio_postgres::Client;
-use tokio_postgres::types::Type;
 
-use super::{ParkedError, Work, get, query};
+use super::ResolvedMessage;
 use crate::names::{fill, quote_ident};
 use crate::pgoutput::KeptText;
 use crate::pgoutput::decoder::BYTEA_OID;
+use crate::postgres::{QueryError, query};
 use crate::store::parking::reference::{self, Reference};
 
 /// Below the time that a statement of the control connection may take: a value that does not come is the message's fault.
 const READ_WITHIN: Duration = Duration::from_secs(8);
 
-/// Keeps of `works` what comes before the second message with a value in the outbox: at most one such value is in memory.
-pub(super) fn shorten(works: &mut Vec<Work>) {
-    let mut of_table = works.iter().enumerate().filter(|(_, work)| is_in_table(work));
+/// Keeps of `messages` what comes before the second message with a value in the outbox: at most one such value is in memory.
+pub(super) fn shorten(messages: &mut Vec<ResolvedMessage>) {
+    let mut of_table = messages.iter().enumerate().filter(|(_, message)| is_in_table(message));
     if let Some((second, _)) = of_table.nth(1) {
-        works.truncate(second);
+        messages.truncate(second);
     }
 }
 
-fn is_in_table(work: &Work) -> bool {
-    work.value.is_none() && work.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
+fn is_in_table(message: &ResolvedMessage) -> bool {
+    message.value.is_none() && message.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
 }
 
 /// Reads what a message has left in the outbox, or says in it why that is not to be had.
-pub(super) async fn complete(client: &Client, work: &mut Work) -> Result<(), ParkedError> {
-    let Some(json) = work.row.as_deref().filter(|_| is_in_table(work)) else { return Ok(()) };
+pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> Result<(), QueryError> {
+    let Some(json) = message.row.as_deref().filter(|_| is_in_table(message)) else { return Ok(()) };
     let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };
     if let Some(reference) = reference::from_json(&json) {
         match read(client, &reference).await? {
-            Ok(value) => work.value = Some(value),
-            Err(why) => work.missing = Some(why),
+            Ok(value) => message.value = Some(value),
+            Err(why) => message.missing = Some(why),
         }
         return Ok(());
     }
     let columns = columns_of(&mut json);
     if columns.is_none() {
-        work.missing =
+        message.missing =
             Some("where its value is kept cannot be read: it was parked by another version of walpost".to_owned());
     }
     for column in columns.into_iter().flatten() {
@@ -51,12 +51,12 @@ pub(super) async fn complete(client: &Client, work: &mut Work) -> Result<(), Par
             Ok(value) if reference.type_oid == BYTEA_OID => *text = format!("\\x{}", hex::encode(value)).into(),
             Ok(value) => *text = serde_json::json!(KeptText::of(Some(&value))),
             Err(why) => {
-                work.missing = Some(why);
+                message.missing = Some(why);
                 return Ok(());
             }
         }
     }
-    work.row = Some(json.to_string());
+    message.row = Some(json.to_string());
     Ok(())
 }
 
@@ -82,14 +82,13 @@ fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>
 }
 
 /// The outer error is one of the connection, or of the server as a whole; the inner one of this value alone.
-async fn read(client: &Client, reference: &Reference) -> Result<Result<Bytes, String>, ParkedError> {
+async fn read(client: &Client, reference: &Reference) -> Result<Result<Bytes, String>, QueryError> {
     let Reference { schema, table, column, type_oid, id_column, id_type_oid, id, bytes } = reference;
     let named = format!("{schema}.{table} with {id_column} = {id}");
     let oid = i64::from(*id_type_oid);
-    let statement = statement!(parked, type_name);
-    let id_type = query(client, "read a type of", statement, &[(&oid, Type::INT8)]).await?;
-    let Some(id_type) = id_type.first().map(|row| get::<Option<String>>(row, 0)).transpose()?.flatten() else {
-        return Ok(Err(format!("the type of the id of the row of {named} exists no more")));
+    let outbox = query::read(client, "the value of a parked message");
+    let Some(id_type) = outbox.first::<Option<String>>(statement!(parked, type_name), &[&oid]).await?.flatten() else {
+        return Ok(Err(format!("the type of the id of the row of {named} no longer exists")));
     };
     let column = quote_ident(column);
     let value = match *type_oid {
@@ -100,23 +99,19 @@ async fn read(client: &Client, reference: &Reference) -> Result<Result<Bytes, St
     let words =
         [("value", value.as_str()), ("outbox_messages", &table), ("message_id", &id_column), ("id_type", &id_type)];
     let select = fill(statement!(parked, value), &words);
-    let rows = match timeout(READ_WITHIN, client.query_typed(&select, &[(id, Type::TEXT)])).await {
-        Err(_) => {
-            let seconds = READ_WITHIN.as_secs();
-            return Ok(Err(format!("its {bytes} bytes in {named} could not be read within {seconds} s")));
-        }
-        Ok(Ok(rows)) => rows,
+    Ok(match timeout(READ_WITHIN, outbox.first::<Option<Vec<u8>>>(&select, &[id])).await {
+        Ok(Ok(value)) => value.flatten().map(Bytes::from).ok_or_else(|| {
+            format!("its value was left in the outbox because it is large, and there is no row in {named} any more")
+        }),
         // The table or the column is gone, or may not be read.
-        Ok(Err(error)) => match error.as_db_error() {
-            Some(server) if !server.code().code().starts_with("57") => {
-                let remedy = "is the table as it was, and may the relay's role read it (walpost setup --grants)?";
-                return Ok(Err(format!("its value in {named} cannot be read ({}): {remedy}", server.message())));
-            }
-            _ => return Err(ParkedError::Failed { operation: "read a value of", source: error }),
-        },
-    };
-    let value = rows.first().map(|row| get::<Option<Vec<u8>>>(row, 0)).transpose()?.flatten();
-    Ok(value.map(Bytes::from).ok_or_else(|| {
-        format!("its value was left in the outbox because it is large, and there is no row in {named} any more")
-    }))
+        Ok(Err(QueryError::Failed { source, .. }))
+            if source.code().is_some_and(|code| !code.code().starts_with("57")) =>
+        {
+            let error = source.as_db_error().map_or("", |server| server.message());
+            let remedy = "is the table unchanged, and may the relay's role read it (walpost setup --grants)?";
+            Err(format!("its value in {named} cannot be read ({error}): {remedy}"))
+        }
+        Ok(Err(error)) => return Err(error),
+        Err(_) => Err(format!("its {bytes} bytes in {named} could not be read within {} s", READ_WITHIN.as_secs())),
+    })
 }

@@ -1,0 +1,140 @@
+//! Checkpoint first, confirm second: a position goes to Postgres only after it is committed to `walpost.checkpoint`. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::units::Lsn;
+
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
+const IDLE_CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
+/// Without rows, only this much WAL counts as movement: our own checkpoint is WAL, too.
+const IDLE_CHECKPOINT_BYTES: u64 = 1 << 20;
+/// A checkpoint that cannot be written for this long must not retain WAL: positions are then confirmed without it.
+const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
+/// One checkpoint covers settled rows, and two more move its horizon past them.
+const CHECKPOINTS_AFTER_ROWS: u8 = 3;
+
+/// What is checkpointed, what is confirmed, and when each is due.
+pub(super) struct Checkpointer {
+    /// Confirmed before this session.
+    start: Lsn,
+    /// Committed by this session.
+    pub(super) committed: Lsn,
+    /// What status updates report as flushed.
+    pub(super) confirmed: Lsn,
+    writing: Option<Lsn>,
+    requested_at: Instant,
+    overdue: bool,
+    owed: u8,
+}
+
+impl Checkpointer {
+    pub(super) fn new(start: Lsn, now: Instant) -> Checkpointer {
+        Checkpointer {
+            start,
+            committed: Lsn::INVALID,
+            confirmed: start,
+            writing: None,
+            requested_at: now.checked_sub(CHECKPOINT_EVERY).unwrap_or(now),
+            overdue: false,
+            owed: 0,
+        }
+    }
+
+    /// Rows were delivered, parked or skipped.
+    pub(super) fn on_rows_settled(&mut self) {
+        self.owed = CHECKPOINTS_AFTER_ROWS;
+    }
+
+    /// Whether `confirmable` is to be written now. If so, no other checkpoint begins until it is committed.
+    pub(super) fn begin_if_due(&mut self, confirmable: Lsn, urgent: bool, now: Instant) -> bool {
+        let ahead = confirmable.bytes_since(self.start.max(self.committed));
+        let is_active = self.owed > 0 || ahead >= IDLE_CHECKPOINT_BYTES;
+        let interval = if is_active { CHECKPOINT_EVERY } else { IDLE_CHECKPOINT_EVERY };
+        if self.writing.is_some() || ahead == 0 || !urgent && now - self.requested_at < interval {
+            return false;
+        }
+        if injected_bug!(ConfirmsBeforeTheRecord) {
+            self.confirmed = confirmable;
+        }
+        self.writing = Some(confirmable);
+        self.requested_at = now;
+        self.owed = self.owed.saturating_sub(1);
+        true
+    }
+
+    /// See [`CHECKPOINT_WITHIN`].
+    pub(super) fn confirm_if_overdue(&mut self, confirmable: Lsn, now: Instant) {
+        let Some(writing) = self.writing.filter(|_| now - self.requested_at > CHECKPOINT_WITHIN) else { return };
+        if !std::mem::replace(&mut self.overdue, true) {
+            tracing::warn!(
+                "walpost.checkpoint could not be written for {} s: positions are confirmed without it, gap detection \
+                 is off, and a restart before the next checkpoint will report a gap",
+                CHECKPOINT_WITHIN.as_secs()
+            );
+        }
+        self.confirmed = self.confirmed.max(writing).max(confirmable);
+    }
+
+    pub(super) fn on_committed(&mut self, lsn: Lsn) {
+        if std::mem::take(&mut self.overdue) {
+            tracing::info!("walpost.checkpoint is written again: gap detection is on");
+        }
+        self.writing = None;
+        self.committed = self.committed.max(lsn);
+        self.confirmed = self.confirmed.max(lsn);
+    }
+
+    pub(super) fn is_up_to_date(&self, confirmable: Lsn) -> bool {
+        self.writing.is_none() && confirmable <= self.confirmed
+    }
+
+    pub(super) fn has_progressed(&self) -> bool {
+        self.confirmed > self.start
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_is_confirmed_only_after_its_checkpoint() {
+        let now = Instant::now();
+        let mut checkpointer = Checkpointer::new(Lsn(10), now);
+        assert!(!checkpointer.begin_if_due(Lsn(10), true, now), "nothing has moved");
+        assert!(checkpointer.begin_if_due(Lsn(20), true, now));
+        assert!(!checkpointer.begin_if_due(Lsn(30), true, now), "one at a time");
+        assert!(!checkpointer.has_progressed());
+        checkpointer.on_committed(Lsn(20));
+        assert!(checkpointer.is_up_to_date(Lsn(20)) && !checkpointer.is_up_to_date(Lsn(30)));
+    }
+
+    #[test]
+    fn rows_are_followed_by_three_checkpoints_and_then_by_one_a_minute() {
+        let start = Instant::now();
+        let mut checkpointer = Checkpointer::new(Lsn(0), start);
+        checkpointer.on_rows_settled();
+        let mut written = Vec::new();
+        for second in 1..100 {
+            if checkpointer.begin_if_due(Lsn(second), false, start + Duration::from_secs(second)) {
+                checkpointer.on_committed(Lsn(second));
+                written.push(second);
+            }
+        }
+        assert_eq!(written, [1, 2, 3, 63]);
+        assert!(checkpointer.begin_if_due(Lsn(63 + IDLE_CHECKPOINT_BYTES), false, start + Duration::from_secs(100)));
+    }
+
+    #[test]
+    fn an_overdue_checkpoint_does_not_retain_wal() {
+        let now = Instant::now();
+        let mut checkpointer = Checkpointer::new(Lsn(10), now);
+        checkpointer.begin_if_due(Lsn(20), true, now);
+        checkpointer.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN);
+        assert_eq!(checkpointer.confirmed, Lsn(10));
+        checkpointer.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN * 2);
+        assert_eq!((checkpointer.confirmed, checkpointer.committed), (Lsn(30), Lsn::INVALID));
+    }
+}

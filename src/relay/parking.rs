@@ -1,0 +1,175 @@
+//! Parked messages, the keys that they hold, and their way into `walpost.parked_messages`. Pure.
+//!
+//! A message stays in flight until the table has committed it, and its row is confirmed to Postgres only when the stream has
+//! passed that commit: a promoted standby then has the one or the other.
+
+use std::collections::VecDeque;
+
+use crate::kafka::Ticket;
+use crate::message::outbox::Shown;
+use crate::store::parked::ParkedSize;
+use crate::store::parking::{Limits, OrderingScope, ParkedMessage, Queues};
+use crate::units::Lsn;
+
+/// What one statement writes at most; the first message always fits.
+const BATCH_MESSAGES: usize = 1_000;
+const BATCH_BYTES: u64 = 8 << 20;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Parking {
+    /// False if there is no table to park in.
+    pub(super) enabled: bool,
+    pub(super) queues: Queues,
+    /// The publisher has stopped for lack of room.
+    pub(super) full: bool,
+    /// Not written yet, in ticket order.
+    outgoing: VecDeque<(Ticket, ParkedMessage)>,
+    outgoing_bytes: u64,
+    /// The batch that is being written, with each row's commit LSN.
+    writing: Vec<(Ticket, Lsn, Option<OrderingScope>)>,
+    writing_bytes: u64,
+    /// For each committed batch: its lowest commit LSN, and what the stream must pass before that is confirmed.
+    unpassed: Vec<(Lsn, Lsn)>,
+    /// How far the server's WAL was flushed when a message was last parked.
+    pub(super) flushed: Lsn,
+}
+
+impl Parking {
+    pub(super) fn new(queues: Option<Queues>) -> Parking {
+        Parking { enabled: queues.is_some(), queues: queues.unwrap_or_default(), ..Parking::default() }
+    }
+
+    pub(super) fn uncommitted(&self) -> usize {
+        self.outgoing.len() + self.writing.len()
+    }
+
+    pub(super) fn has_room(&self, limits: Limits, messages: usize, bytes: u64) -> bool {
+        let bytes = bytes + self.outgoing_bytes + self.writing_bytes;
+        self.enabled && self.queues.has_room(limits, (messages + self.uncommitted()) as u64, bytes)
+    }
+
+    /// There must be room. Later messages of its topic and key wait from now on.
+    pub(super) fn add(&mut self, ticket: Ticket, message: ParkedMessage) {
+        if let Some(scope) = message.scope() {
+            self.queues.hold(scope, message.position);
+        }
+        self.outgoing_bytes += message.bytes();
+        let index = self.outgoing.partition_point(|(earlier, _)| *earlier < ticket);
+        self.outgoing.insert(index, (ticket, message));
+    }
+
+    /// The messages to write next, up to the first that `must_wait`. Only one batch is written at a time.
+    pub(super) fn next_batch(
+        &mut self,
+        mut must_wait: impl FnMut(Ticket, &ParkedMessage) -> bool,
+    ) -> Option<Vec<ParkedMessage>> {
+        if !self.writing.is_empty() {
+            return None;
+        }
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_MESSAGES
+            && self.writing_bytes < BATCH_BYTES
+            && self.outgoing.front().is_some_and(|(ticket, message)| !must_wait(*ticket, message))
+        {
+            let (ticket, message) = self.outgoing.pop_front()?;
+            self.outgoing_bytes -= message.bytes();
+            self.writing_bytes += message.bytes();
+            self.writing.push((ticket, message.position.commit_lsn, message.scope()));
+            batch.push(message);
+        }
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    /// The batch is committed below `flushed`. Returns its tickets.
+    pub(super) fn on_committed(&mut self, added: ParkedSize, flushed: Lsn) -> impl ExactSizeIterator<Item = Ticket> {
+        self.unpassed.extend(self.writing.iter().map(|(_, commit_lsn, _)| (*commit_lsn, flushed)).min());
+        self.writing_bytes = 0;
+        self.flushed = self.flushed.max(flushed);
+        self.queues.added(added.messages, added.bytes);
+        self.writing.drain(..).map(|(ticket, ..)| ticket)
+    }
+
+    /// Messages were deleted, and the table has none left of the `empty` queues.
+    pub(super) fn on_removed(&mut self, removed: ParkedSize, empty: &[OrderingScope]) {
+        self.queues.removed(removed.messages, removed.bytes);
+        // The table did not have these yet when it was read.
+        let writing = self.writing.iter().filter_map(|(.., scope)| scope.clone());
+        let uncommitted: Vec<_> =
+            writing.chain(self.outgoing.iter().filter_map(|(_, message)| message.scope())).collect();
+        for scope in empty.iter().filter(|scope| !uncommitted.contains(scope)) {
+            self.queues.open(scope);
+            tracing::info!(topic = &*scope.topic, key = %Shown(&scope.key), "nothing is parked any more for this key: its messages flow again");
+        }
+    }
+
+    /// Whether the stream has passed every commit that parked a message.
+    pub(super) fn is_passed(&self, received: Lsn) -> bool {
+        self.flushed <= received
+    }
+
+    /// How much of `watermark` may be confirmed.
+    pub(super) fn confirmable(&mut self, watermark: Lsn, received: Lsn) -> Lsn {
+        self.unpassed.retain(|(_, flushed)| *flushed > received);
+        self.unpassed.iter().map(|(commit_lsn, _)| *commit_lsn).fold(watermark, Lsn::min)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::parking::{ParkedState, Position};
+
+    const ONE: ParkedSize = ParkedSize { messages: 1, bytes: 5 };
+
+    fn message(commit_lsn: usize) -> ParkedMessage {
+        ParkedMessage {
+            position: Position { commit_lsn: Lsn(commit_lsn as u64), ordinal: 0 },
+            message_id: None,
+            topic: Some("orders".into()),
+            key: Some("a".into()),
+            value: Some("12345".into()),
+            headers: Vec::new(),
+            row: None,
+            state: ParkedState::Waiting,
+        }
+    }
+
+    fn with(tickets: &[usize]) -> Parking {
+        let mut parking = Parking::new(Some(Queues::default()));
+        for ticket in tickets {
+            parking.add(Ticket(*ticket), message(*ticket));
+        }
+        parking
+    }
+
+    #[test]
+    fn batches_are_written_in_ticket_order_one_at_a_time_and_take_room_meanwhile() {
+        let mut parking = with(&[4, 2, 3, 1]);
+        assert_eq!(parking.next_batch(|ticket, _| ticket == Ticket(3)), Some(vec![message(1), message(2)]));
+        assert_eq!(parking.next_batch(|_, _| false), None);
+        let room = |messages, bytes| parking.has_room(Limits { max_rows: 5, max_bytes: 25 }, messages, bytes);
+        assert!(room(1, 5) && !room(2, 0) && !room(1, 6));
+    }
+
+    #[test]
+    fn a_parked_row_is_confirmed_only_when_the_stream_has_passed_its_commit() {
+        let mut parking = with(&[10, 20]);
+        parking.next_batch(|_, _| false);
+        assert!(parking.on_committed(ONE, Lsn(90)).eq([Ticket(10), Ticket(20)]));
+        assert_eq!((parking.confirmable(Lsn(50), Lsn(89)), parking.is_passed(Lsn(89))), (Lsn(10), false));
+        assert_eq!((parking.confirmable(Lsn(50), Lsn(90)), parking.is_passed(Lsn(90))), (Lsn(50), true));
+    }
+
+    #[test]
+    fn a_key_stays_held_while_one_of_its_messages_is_uncommitted() {
+        let (mut parking, empty) = (with(&[1]), [message(1).scope().unwrap()]);
+        parking.on_removed(ONE, &empty);
+        parking.next_batch(|_, _| false);
+        parking.on_removed(ONE, &empty);
+        assert!(parking.queues.has(&empty[0]));
+        assert_eq!(parking.on_committed(ONE, Lsn(9)).len(), 1);
+        parking.on_removed(ONE, &empty);
+        assert!(parking.queues.is_empty());
+    }
+}

@@ -1,0 +1,239 @@
+//! The one way to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in the window,
+//! or waits behind a parked message, or meets `on_poison` and `on_route_error`.
+//!
+//! Nothing here waits: the caller's loop reads the rows, writes what is parked, and calls [`Publisher::turn`].
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::sink::Busy;
+use crate::kafka::{Delivery, KafkaSink, Ticket, TopicId};
+use crate::message::outbox::Mapping;
+use crate::message::router::{Origin, Record, Routed, Router};
+use crate::pgoutput::Row;
+use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
+use crate::relay::parking::Parking;
+use crate::store::parking::reference::Lookup;
+use crate::store::parking::{ParkedState, Position};
+use crate::units::Lsn;
+
+mod failures;
+mod park;
+mod retries;
+#[cfg(test)]
+mod tests;
+
+pub(super) use failures::PoisonRow;
+use retries::Retries;
+
+/// While the sink has timers of its own.
+const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
+
+/// Where the rows come from.
+#[derive(Clone, Copy)]
+pub(super) enum RowSource {
+    Stream {
+        epoch: u64,
+    },
+    /// A table knows no commit order, so its records carry their origin instead of a token.
+    Table(Origin),
+}
+
+/// Counts what becomes of rows: in the metrics for the stream, in the command's report for a table.
+pub(super) trait Observer {
+    fn sent(&mut self, _: Ticket, _: &Record) {}
+    fn delivered(&mut self, record: DeliveredRecord, sink: &KafkaSink);
+    /// A record that was sent will not reach this topic after all.
+    fn withdrawn(&mut self, _topic: &Arc<str>) {}
+    fn failed(&mut self, _reason: &'static str) {}
+    fn skipped(&mut self);
+    fn parked(&mut self, _: &ParkedState) {}
+    fn dead_lettered(&mut self) {}
+}
+
+pub(super) struct DeliveredRecord {
+    pub ticket: Ticket,
+    pub topic: TopicId,
+    pub bytes: usize,
+    pub publish_latency: Duration,
+    /// None for a message that was parked.
+    pub commit_time: Option<SystemTime>,
+}
+
+/// See the module.
+pub(super) struct Publisher<'a, O> {
+    pub config: &'a Config,
+    pub router: &'a mut Router,
+    pub sink: &'a mut KafkaSink,
+    source: RowSource,
+    pub observer: O,
+    pub tracker: AckTracker,
+    /// The sink has not accepted it yet. No other record is sent meanwhile.
+    pending: Option<(Ticket, Record)>,
+    pub parking: Parking,
+    pub retries: Retries,
+    /// How a value that is too large to be parked is found again.
+    pub lookup: Option<Lookup>,
+    /// Why no more rows are taken until the user acts.
+    pub stopped: Option<Diagnosis>,
+    pub last_delivery: Instant,
+    /// Set when a row is settled. The caller resets it.
+    pub rows_settled: bool,
+    /// Kept for its capacity.
+    deliveries: Vec<Delivery>,
+}
+
+impl<'a, O: Observer> Publisher<'a, O> {
+    pub fn new(
+        config: &'a Config,
+        router: &'a mut Router,
+        sink: &'a mut KafkaSink,
+        source: RowSource,
+        observer: O,
+        parking: Parking,
+        confirmed: Lsn,
+    ) -> Self {
+        Publisher {
+            config,
+            router,
+            sink,
+            source,
+            observer,
+            tracker: AckTracker::new(confirmed),
+            pending: None,
+            parking,
+            retries: Retries::default(),
+            lookup: None,
+            stopped: None,
+            last_delivery: Instant::now(),
+            rows_settled: false,
+            deliveries: Vec::new(),
+        }
+    }
+
+    pub fn window_has_room(&self) -> bool {
+        (self.tracker.window_messages() < self.config.window.messages || injected_bug!(ReadsWithoutBound))
+            && self.tracker.window_bytes() < self.config.window.bytes
+    }
+
+    pub fn can_send(&self) -> bool {
+        self.pending.is_none() && self.window_has_room()
+    }
+
+    /// When [`Publisher::turn`] is due even if the sink does not wake.
+    pub fn next_turn(&self, now: Instant) -> Option<Instant> {
+        (self.sink.needs_turns() || self.pending.is_some()).then(|| now + SINK_TURN_EVERY)
+    }
+
+    /// Takes a row, with what the router made of it. Only while [`Publisher::can_send`].
+    pub fn publish(
+        &mut self,
+        row: &Row,
+        mapping: &Mapping,
+        position: Position,
+        routed: Result<Routed, Box<PoisonRow>>,
+        now: Instant,
+    ) {
+        match routed {
+            Ok(Routed::Publish(record)) if self.is_held(&record, position) => self.park_behind(row, position, record),
+            Ok(Routed::Publish(record)) => {
+                let ticket = self.ticket(row, position);
+                self.observer.sent(ticket, &record);
+                self.send(ticket, record, now);
+            }
+            Ok(Routed::Skip(reason)) => {
+                tracing::debug!(reason = reason.as_str(), token = self.token_text(position), "the settings skip a row");
+                self.observer.skipped();
+            }
+            Err(poison) => self.on_poison(row, mapping, position, &poison, now),
+        }
+    }
+
+    fn is_held(&self, record: &Record, position: Position) -> bool {
+        let position = match self.source {
+            RowSource::Stream { .. } => position,
+            RowSource::Table(_) => Position::LAST,
+        };
+        self.parking.queues.holds(&record.topic, record.key.as_ref(), position)
+    }
+
+    fn token_text(&self, position: Position) -> Option<String> {
+        let RowSource::Stream { epoch } = self.source else { return None };
+        Some(position.token(epoch).to_string())
+    }
+
+    fn ticket(&mut self, row: &Row, position: Position) -> Ticket {
+        self.tracker.row(position.ordinal, row.frame.len() + ROW_OVERHEAD)
+    }
+
+    fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
+        if let Err(Busy(record)) = self.sink.send(ticket, record, now) {
+            self.pending = Some((ticket, record));
+        }
+    }
+
+    /// Handles the sink's delivery reports.
+    pub fn turn(&mut self, now: Instant) {
+        let mut deliveries = std::mem::take(&mut self.deliveries);
+        self.sink.turn(now, &mut deliveries);
+        for delivery in deliveries.drain(..) {
+            match delivery {
+                Delivery::Delivered { ticket, topic, bytes, publish_latency } => {
+                    let was_parked = self.retries.on_delivered(ticket);
+                    let commit_time = self.tracker.delivered(ticket).filter(|_| !was_parked);
+                    let record = DeliveredRecord { ticket, topic, bytes, publish_latency, commit_time };
+                    self.observer.delivered(record, self.sink);
+                }
+                Delivery::AlreadyDelivered { ticket } => {
+                    self.tracker.delivered(ticket);
+                    self.observer.skipped();
+                }
+                Delivery::Poison { ticket, reason, sentence, record } => {
+                    self.on_refused(ticket, reason, &sentence, *record);
+                    continue;
+                }
+            }
+            self.last_delivery = now;
+            self.rows_settled = true;
+        }
+        self.deliveries = deliveries;
+        self.apply_on_route_error();
+        if let Some((ticket, record)) = self.pending.take() {
+            self.send(ticket, record, now);
+        }
+    }
+
+    /// The records that can still be taken back because the producer does not have them, in ticket order.
+    fn unsent(&self) -> impl Iterator<Item = (Ticket, &Record)> {
+        self.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)))
+    }
+
+    /// The ticket stays in flight until the caller settles it.
+    fn take_back(&mut self, ticket: Ticket) -> Option<Record> {
+        let Some((_, record)) = self.pending.take_if(|(pending, _)| *pending == ticket) else {
+            return self.sink.take(ticket);
+        };
+        self.sink.pass(ticket);
+        Some(record)
+    }
+
+    /// Settles a ticket without publishing its record.
+    fn abandon(&mut self, ticket: Ticket) {
+        self.take_back(ticket);
+        self.tracker.delivered(ticket);
+    }
+
+    /// Everything that was read is in Kafka or parked.
+    pub fn is_idle(&self) -> bool {
+        self.tracker.is_idle() && self.parking.uncommitted() == 0 && !self.retries.is_busy()
+    }
+
+    /// It has stopped, and whatever could still be delivered is.
+    pub fn has_stopped_fully(&self) -> bool {
+        self.stopped.is_some() && (self.tracker.in_flight().0 == 0 || self.sink.only_frozen_left())
+    }
+}

@@ -1,0 +1,203 @@
+//! `on_poison` and `on_route_error`: whether a message that cannot be sent is parked, becomes a dead letter, is skipped, or stops
+//! the publisher.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Observer, Publisher, RowSource};
+use crate::config::{OnPoison, OnRouteError};
+use crate::diagnosis::Diagnosis;
+use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::{Ticket, Waiting};
+use crate::message::outbox::{Mapping, OutboxMessage, Poison, row_json};
+use crate::message::router::Record;
+use crate::pgoutput::Row;
+use crate::relay::condition::TOPIC_PATIENCE;
+use crate::relay::dead_letter;
+use crate::store::parking::{Limits, ParkedState, Position};
+
+/// Why a row cannot become a record.
+#[derive(Debug, thiserror::Error)]
+#[error("a row cannot be published: {description}: {poison}")]
+pub struct PoisonRow {
+    description: String,
+    poison: Poison,
+    message_id: Option<Bytes>,
+    message: Option<OutboxMessage>,
+}
+
+impl PoisonRow {
+    pub fn unreadable(description: String, message_id: Option<Bytes>, poison: Poison) -> Box<PoisonRow> {
+        Box::new(PoisonRow { description, poison, message_id, message: None })
+    }
+
+    pub fn unroutable(message: &OutboxMessage, poison: Poison) -> Box<PoisonRow> {
+        let (description, message_id) = (message.describe().to_string(), Some(message.message_id.clone()));
+        Box::new(PoisonRow { description, poison, message_id, message: Some(message.clone()) })
+    }
+}
+
+impl<O: Observer> Publisher<'_, O> {
+    /// `on_poison`, as far as it can be followed.
+    pub fn policy(&self) -> OnPoison {
+        match self.config.on_poison {
+            OnPoison::Park if !self.parking.enabled => OnPoison::Stop,
+            policy => policy,
+        }
+    }
+
+    pub(super) fn on_poison(
+        &mut self,
+        row: &Row,
+        mapping: &Mapping,
+        position: Position,
+        bad: &PoisonRow,
+        now: Instant,
+    ) {
+        let PoisonRow { description, poison, message_id, message } = bad;
+        let (reason, token) = (poison.reason.as_str(), self.token_text(position));
+        self.observer.failed(reason);
+        match (self.policy(), self.source) {
+            (OnPoison::Park, _) => {
+                // A row that is not a valid message still holds its key.
+                let message = message.clone().unwrap_or_else(|| mapping.readable(row));
+                let queue = (self.router.topic(&message, row).ok(), message.aggregate_id);
+                let state = ParkedState::because(reason, &poison.sentence);
+                self.park_row(row, position, message_id.as_deref(), queue, state, description);
+            }
+            (OnPoison::DeadLetter, source) => {
+                tracing::error!(reason, token, "sent a row that cannot be published to the dead-letter topic: {description}: {poison}");
+                let record = match source {
+                    RowSource::Stream { epoch } => self.router.as_it_is(row, message.as_ref(), position.token(epoch)),
+                    RowSource::Table(origin) => self.router.as_it_is_in_the_table(row, message.as_ref(), origin),
+                };
+                let ticket = self.ticket(row, position);
+                self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
+                self.observer.dead_lettered();
+            }
+            (OnPoison::Skip, _) => {
+                tracing::error!(
+                    reason,
+                    token,
+                    row = row_json(row),
+                    "skipped a row that cannot be published, as on_poison = \"skip\" asks: {description}: {poison}"
+                );
+                self.observer.skipped();
+            }
+            (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
+                format!("a row cannot be published: {description} (token {}): {poison}", position.token(epoch)),
+                "the WAL holds the row as it was written, so updating it in the table changes nothing: change the setting that the \
+                 reason names and restart walpost; or insert a corrected row, stop walpost, leave this one out with \
+                 WALPOST_ON_POISON=skip walpost run --until-caught-up, and start it again as before",
+            )),
+            (OnPoison::Stop, RowSource::Table(_)) => self.stop(Diagnosis::new(
+                bad.to_string(),
+                "correct the row in the table, or change the setting that the reason names; or leave it out: run this with \
+                 WALPOST_ON_POISON=skip",
+            )),
+        }
+    }
+
+    /// The broker has proved that a record can never be stored as it is.
+    pub(super) fn on_refused(&mut self, ticket: Ticket, reason: &'static str, error: &str, record: Record) {
+        self.observer.failed(reason);
+        if self.on_retry_refused(ticket, reason, error) {
+            return;
+        }
+        let description = record.describe();
+        match self.policy() {
+            OnPoison::Park => {
+                if !self.park_refused(ticket, reason, error) {
+                    self.sink.freeze(ticket);
+                    self.stop_full(&description);
+                }
+            }
+            OnPoison::DeadLetter if *record.topic != *self.config.dead_letter.topic => {
+                tracing::error!(
+                    reason,
+                    "sent a message that Kafka refuses to the dead-letter topic: {description}: {error}"
+                );
+                self.observer.withdrawn(&record.topic);
+                self.observer.dead_lettered();
+                self.sink.replace(ticket, dead_letter::of(self.config, record, reason, error));
+            }
+            OnPoison::Skip => {
+                tracing::error!(
+                    reason,
+                    topic = &*record.topic,
+                    record = record.to_json(),
+                    "skipped a message that Kafka refuses, as on_poison = \"skip\" asks: {description}: {error}"
+                );
+                self.abandon(ticket);
+                self.observer.withdrawn(&record.topic);
+                self.observer.skipped();
+                self.rows_settled = true;
+            }
+            // Also a dead letter that is refused itself.
+            OnPoison::Stop | OnPoison::DeadLetter => {
+                self.sink.freeze(ticket);
+                let fix = if reason == "too_large" {
+                    let bytes = record.value.as_ref().map_or(0, |value| value.len() as u64);
+                    let command = AdminCommands::new(self.config).raise_limit(&record.topic, bytes);
+                    format!("raise the topic's limit ({command})")
+                } else {
+                    "make the topic accept it".to_owned()
+                };
+                let skip = match self.source {
+                    RowSource::Stream { .. } => "restart it with on_poison = \"skip\"",
+                    RowSource::Table(_) => "run this with WALPOST_ON_POISON=skip",
+                };
+                let remedy = format!("{fix} and {}, or {skip} to leave the message out", self.restart());
+                self.stop(Diagnosis::new(format!("Kafka refuses a message: {description}: {error}"), remedy));
+            }
+        }
+    }
+
+    pub(super) fn apply_on_route_error(&mut self) {
+        let policy = self.config.on_route_error;
+        if policy == OnRouteError::Wait || self.stopped.is_some() {
+            return;
+        }
+        let Some(Waiting::Topic(blocked)) = self.sink.waiting() else { return };
+        // Only a refusal counts: unreachable brokers are not the topic's fault.
+        if blocked.refused_since.is_none_or(|since| since.elapsed() < TOPIC_PATIENCE) {
+            return;
+        }
+        let (topic, problem) = (&blocked.topic, &blocked.problem);
+        if policy == OnRouteError::Stop || !self.parking.enabled {
+            self.sink.freeze_all();
+            self.stop(blocked.diagnosis_with(&format!("then {}, because on_route_error is \"stop\"", self.restart())));
+        } else if !self.park_topic(topic, problem) {
+            self.sink.freeze_all();
+            self.stop_full(&format!("a row for the topic {topic:?}, which takes no records: {problem}"));
+        }
+    }
+
+    /// The first cause is the one that is shown.
+    pub fn stop(&mut self, cause: Diagnosis) {
+        self.stopped.get_or_insert(cause);
+    }
+
+    pub(super) fn stop_full(&mut self, row: &str) {
+        self.parking.full = true;
+        let Limits { max_rows, max_bytes } = self.config.parked;
+        let remedy = match self.source {
+            RowSource::Stream { .. } => {
+                "publish or discard it (walpost parked retry, walpost parked discard), or raise the limits and restart walpost; it \
+                 resumes automatically as soon as there is room"
+            }
+            RowSource::Table(_) => "or raise parked.max_rows and parked.max_bytes",
+        };
+        self.stop(Diagnosis::new(
+            format!("no more can be parked (parked.max_rows {max_rows}, parked.max_bytes {max_bytes}); next is {row}"),
+            format!("see what is parked (walpost parked list), {remedy}"),
+        ));
+    }
+
+    fn restart(&self) -> &'static str {
+        match self.source {
+            RowSource::Stream { .. } => "restart walpost",
+            RowSource::Table(_) => "run this again",
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Hands rows and records to [`crate::relay::parking`], together with the later ones of their topic and key.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Observer, Publisher};
+use crate::kafka::Ticket;
+use crate::message::router::Record;
+use crate::pgoutput::Row;
+use crate::store::parked::ParkedSize;
+use crate::store::parking::reference::{row_of_table_to_json, row_to_json};
+use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position, kept_bytes};
+use crate::units::Lsn;
+
+/// The parking reason under `on_route_error = "park"`. The others are in `PoisonReason` and `kafka::refusal`.
+const ROUTE: &str = "route";
+
+impl<O: Observer> Publisher<'_, O> {
+    fn park(&mut self, ticket: Ticket, message: ParkedMessage) {
+        if let ParkedState::Parked { reason, error } = &message.state {
+            tracing::error!(
+                reason,
+                topic = message.topic.as_deref(),
+                message_id = message.message_id.as_deref(),
+                commit_lsn = %message.position.commit_lsn,
+                "parked a message that cannot be sent as it is; later ones of its topic and key wait behind it (see walpost \
+                 parked list): {error}"
+            );
+        }
+        self.observer.parked(&message.state);
+        self.parking.add(ticket, message);
+    }
+
+    fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkedState) {
+        let position = self.tracker.position(ticket).unwrap_or_default();
+        let message_id = record.header(&self.config.headers.id).map(|id| String::from_utf8_lossy(id).into_owned());
+        let Record { topic, key, value, headers, .. } = record;
+        let message = ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
+        self.park(ticket, message.by_reference(self.lookup.as_ref()));
+    }
+
+    /// A ticket for a row that bypasses the sink. None if there is no room to park it.
+    fn reserve(&mut self, row: &Row, position: Position, bytes: u64) -> Option<Ticket> {
+        let ticket = self.parking.has_room(self.config.parked, 1, bytes).then(|| self.ticket(row, position))?;
+        self.sink.pass(ticket);
+        Some(ticket)
+    }
+
+    /// A new record whose key is held.
+    pub(super) fn park_behind(&mut self, row: &Row, position: Position, record: Record) {
+        match self.reserve(row, position, kept_bytes(record.value.as_ref())) {
+            Some(ticket) => self.park_record(ticket, record, ParkedState::Waiting),
+            None => self.stop_full(&record.describe()),
+        }
+    }
+
+    /// Parks the columns of a row that has no record.
+    pub(super) fn park_row(
+        &mut self,
+        row: &Row,
+        position: Position,
+        message_id: Option<&[u8]>,
+        (topic, key): (Option<Arc<str>>, Option<Bytes>),
+        state: ParkedState,
+        description: &str,
+    ) {
+        let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
+        let to_json = if self.config.postgres.others.is_empty() { row_to_json } else { row_of_table_to_json };
+        let (json, headers) = (to_json(row, self.lookup.as_ref(), message_id.as_deref()), Vec::new());
+        let message = ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(json), state };
+        match self.reserve(row, position, message.bytes()) {
+            Some(ticket) => self.park(ticket, message),
+            None => self.stop_full(description),
+        }
+    }
+
+    /// Parks a row in the queue of its whole table.
+    pub fn park_with_table(&mut self, row: &Row, position: Position, message_id: Option<&[u8]>, state: ParkedState) {
+        let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
+        let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
+        self.park_row(row, position, message_id, (Some(topic), Some(key)), state, &description);
+    }
+
+    /// A refused record, and the later ones of its topic and key. False if not all fit. The oldest are parked even then, so
+    /// that the user has something to discard.
+    pub(super) fn park_refused(&mut self, refused: Ticket, reason: &str, error: &str) -> bool {
+        let Some(record) = self.sink.held(refused) else { return true };
+        let scope = OrderingScope::of(&record.topic, record.key.as_ref());
+        if let Some(scope) = &scope {
+            self.withdraw_retries_to(scope);
+        }
+        let (tickets, all_fit) = self.unsent_that_fit(|ticket, record| {
+            ticket == refused || ticket > refused && scope.as_ref().is_some_and(|scope| scope.contains(record))
+        });
+        for ticket in tickets {
+            let Some(record) = self.take_back(ticket) else { continue };
+            let state = if ticket == refused { ParkedState::because(reason, error) } else { ParkedState::Waiting };
+            self.observer.withdrawn(&record.topic);
+            self.park_record(ticket, record, state);
+        }
+        all_fit
+    }
+
+    /// All unsent records of a topic. False if not all fit; then none is parked.
+    pub(super) fn park_topic(&mut self, topic: &str, problem: &str) -> bool {
+        let of_topic = self.unsent().filter(|(_, record)| &*record.topic == topic);
+        for ticket in of_topic.map(|(ticket, _)| ticket).collect::<Vec<_>>() {
+            self.on_retry_refused(ticket, ROUTE, problem);
+        }
+        let (tickets, true) = self.unsent_that_fit(|_, record| &*record.topic == topic) else { return false };
+        for ticket in tickets {
+            let Some(record) = self.take_back(ticket) else { continue };
+            let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), Position::LAST);
+            let state = if is_held { ParkedState::Waiting } else { ParkedState::because(ROUTE, problem) };
+            self.observer.withdrawn(&record.topic);
+            self.park_record(ticket, record, state);
+        }
+        true
+    }
+
+    /// The oldest `wanted` records that there is room for, and whether those are all.
+    fn unsent_that_fit(&self, wanted: impl Fn(Ticket, &Record) -> bool) -> (Vec<Ticket>, bool) {
+        let (mut tickets, mut bytes) = (Vec::new(), 0);
+        for (ticket, record) in self.unsent().filter(|(ticket, record)| wanted(*ticket, record)) {
+            bytes += kept_bytes(record.value.as_ref());
+            if !self.parking.has_room(self.config.parked, tickets.len() + 1, bytes) {
+                return (tickets, false);
+            }
+            tickets.push(ticket);
+        }
+        (tickets, true)
+    }
+
+    /// What to write to the table next; [`Publisher::on_parked`] follows.
+    ///
+    /// A message waits while an earlier record of its topic and key is in flight. If that one were refused too, and the process
+    /// died between the two commits, the later one could be retried first.
+    pub fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
+        self.parking.next_batch(|ticket, message| {
+            let must_wait = match message.scope().filter(|_| message.state != ParkedState::Waiting) {
+                None => false,
+                // The topics and keys of its rows are unknown.
+                Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),
+                Some(OrderingScope { topic, key }) => {
+                    self.sink.waits_before(ticket, &topic, self.router.partition_hash(Some(&key), &[]))
+                }
+            };
+            if injected_bug!(ConfirmsBeforeItIsParked) && !must_wait {
+                self.tracker.delivered(ticket);
+            }
+            must_wait
+        })
+    }
+
+    /// The batch is committed. Returns its length.
+    pub fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) -> u64 {
+        let tickets = self.parking.on_committed(added, flushed);
+        let count = tickets.len() as u64;
+        for ticket in tickets {
+            self.tracker.delivered(ticket);
+        }
+        self.rows_settled = true;
+        self.last_delivery = Instant::now();
+        count
+    }
+}

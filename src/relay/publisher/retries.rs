@@ -1,0 +1,232 @@
+//! Carries out `walpost parked retry` and `discard`. Parked messages are published in queue order, between transactions,
+//! through the same window as all other rows.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Observer, Publisher};
+use crate::kafka::Ticket;
+use crate::message::outbox::{Poison, PoisonReason, Shown};
+use crate::message::router::{Header, Record, Routed};
+use crate::relay::ack::ROW_OVERHEAD;
+use crate::relay::control::Request;
+use crate::relay::read_gate::ReadGate;
+use crate::relay::session::KnownTables;
+use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
+use crate::store::parking::{OrderingScope, again};
+
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// The value of the header `origin`.
+const ORIGIN: &[u8] = b"parked";
+
+/// One round of parked messages that are published again.
+#[derive(Default)]
+pub struct Retries {
+    phase: RetryPhase,
+    poll_at: Option<Instant>,
+    /// By id and queue, in order.
+    waiting: VecDeque<(i64, Option<OrderingScope>, Record)>,
+    in_flight: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
+    outcome: RetryOutcome,
+    /// No new transaction is read until a poll finds nothing to do.
+    pub exclusive: bool,
+}
+
+#[derive(Default, PartialEq)]
+enum RetryPhase {
+    #[default]
+    Idle,
+    Polling,
+    Publishing,
+    WritingOutcome,
+}
+
+impl Retries {
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self.phase, RetryPhase::Publishing | RetryPhase::WritingOutcome)
+    }
+
+    /// True if the record was a parked one.
+    pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
+        let Some((id, _)) = self.in_flight.remove(&ticket) else { return false };
+        self.outcome.done.push(id);
+        true
+    }
+}
+
+impl<O: Observer> Publisher<'_, O> {
+    /// Retries go before new transactions if the previous session ran out of room, which would happen again, and while the
+    /// table is more than half full.
+    pub fn retries_come_first(&self) -> bool {
+        let (queues, limits) = (&self.parking.queues, self.config.parked);
+        let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
+        !queues.is_empty() && (self.retries.exclusive || tight() && self.retries.phase != RetryPhase::Idle)
+    }
+
+    /// Advances the round. Returns what the control connection must do for it.
+    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<Request> {
+        if self.stopped.is_some() {
+            // The sink would hold them behind the row that stopped the relay, indefinitely.
+            self.withdraw_retries(|_| true);
+        }
+        let retries = &mut self.retries;
+        if gate.is_draining() {
+            retries.waiting.clear();
+        }
+        // Requests of the slot's previous holder may still reach the same keys.
+        let may_poll = !self.parking.queues.is_empty() && !gate.is_draining() && gate.quiet_until.is_none();
+        if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
+            retries.phase = RetryPhase::Polling;
+            return Some(Request::FindResolved);
+        }
+        if retries.phase == RetryPhase::Publishing && retries.waiting.is_empty() && retries.in_flight.is_empty() {
+            retries.phase = RetryPhase::WritingOutcome;
+            return Some(Request::Settle(std::mem::take(&mut retries.outcome)));
+        }
+        while gate.next_row.is_none() && self.can_send() {
+            let (id, queue, record) = self.retries.waiting.pop_front()?;
+            self.send_retry(id, queue, record, now);
+        }
+        None
+    }
+
+    fn send_retry(&mut self, id: i64, queue: Option<OrderingScope>, record: Record, now: Instant) {
+        // A row from the queue of a whole table must not overtake a parked message of its own topic and key.
+        if let Some(table) = queue.as_ref().filter(|queue| queue.is_table())
+            && let Some(own) = OrderingScope::of(&record.topic, record.key.as_ref())
+            && self.parking.queues.has(&own)
+        {
+            // If that message is part of this round, the row just waits for the next one.
+            if !self.retries.outcome.scopes.contains(&own) {
+                let (topic, key) = (&own.topic, Shown(&own.key));
+                let error =
+                    format!("a message of topic {topic:?} and key {key} is parked: publish or discard that one first");
+                self.retries.outcome.failed.push((id, PoisonReason::BadTable.as_str().to_owned(), error));
+            }
+            return self.withdraw_retries(|other| other == Some(table));
+        }
+        let bytes = record.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD;
+        let ticket = self.tracker.standalone(bytes, SystemTime::now());
+        self.retries.in_flight.insert(ticket, (id, queue));
+        self.send(ticket, record, now);
+    }
+
+    /// Begins a round with the result of a poll.
+    pub fn on_resolved(&mut self, messages: Vec<ResolvedMessage>, tables: &KnownTables, now: Instant) {
+        self.retries.poll_at = Some(now + POLL_EVERY);
+        self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
+        self.retries.exclusive &= !messages.is_empty();
+        let mut blocked = Vec::new();
+        for message in messages {
+            let (id, queue) = (message.id, message.scope());
+            if let Some(queue) = &queue {
+                if injected_bug!(OpensAKeyEarly) {
+                    self.parking.queues.open(queue);
+                }
+                // The queue of a whole table may grow as fast as it is emptied.
+                self.retries.exclusive |= message.resolution == Resolution::Publish && queue.is_table();
+                if blocked.contains(queue) {
+                    continue;
+                }
+                if !self.retries.outcome.scopes.contains(queue) {
+                    self.retries.outcome.scopes.push(queue.clone());
+                }
+            }
+            if message.resolution == Resolution::Discard {
+                tracing::warn!(id, message_id = message.message_id, "a parked message is discarded, as requested");
+                self.retries.outcome.done.push(id);
+            } else if self.stopped.is_none() {
+                match self.record_of(message, tables) {
+                    Ok(Some(record)) => self.retries.waiting.push_back((id, queue, record)),
+                    Ok(None) => {
+                        self.observer.skipped();
+                        self.retries.outcome.done.push(id);
+                    }
+                    Err(poison) => {
+                        self.retries.outcome.failed.push((id, poison.reason.as_str().to_owned(), poison.sentence));
+                        blocked.extend(queue);
+                    }
+                }
+            }
+        }
+    }
+
+    /// None if the settings skip the row, and it was parked only because its whole table was.
+    fn record_of(&mut self, parked: ResolvedMessage, tables: &KnownTables) -> Result<Option<Record>, Poison> {
+        if let Some(why) = parked.missing {
+            return Err(Poison::new(PoisonReason::ValueGone, why));
+        }
+        let with_table = parked.scope().is_some_and(|scope| scope.is_table());
+        let mut record = match (&parked.row, parked.topic, parked.value) {
+            (Some(columns), _, None) if parked.headers.is_empty() => {
+                let (row, mapping) = again::read(columns, self.config, self.router, |was| tables.called(was))?;
+                match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
+                    Routed::Publish(record) => record,
+                    Routed::Skip(_) if with_table => return Ok(None),
+                    Routed::Skip(_) => {
+                        let why =
+                            "the settings leave such rows out now: discard the parked one (walpost parked discard)";
+                        return Err(Poison::new(PoisonReason::BadHeaders, why));
+                    }
+                }
+            }
+            (_, Some(topic), value) => {
+                let partition_hash = self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
+                Record { topic: topic.into(), key: parked.key, value, headers: parked.headers, partition_hash }
+            }
+            (_, None, _) => return Err(Poison::new(PoisonReason::BadTopic, "the parked message names no topic")),
+        };
+        let origin = &self.config.headers.origin;
+        if !origin.is_empty() {
+            // A message that a recovery parked already has this header.
+            record.headers.retain(|header| *header.name != **origin);
+            record.headers.push(Header { name: origin.as_str().into(), value: Some(Bytes::from_static(ORIGIN)) });
+        }
+        Ok(Some(record))
+    }
+
+    /// True if the refused record was a parked one. The rest of its queue then stays in the table.
+    pub(super) fn on_retry_refused(&mut self, ticket: Ticket, reason: &str, error: &str) -> bool {
+        let Some((id, queue)) = self.retries.in_flight.remove(&ticket) else { return false };
+        self.abandon(ticket);
+        self.retries.outcome.failed.push((id, reason.to_owned(), error.to_owned()));
+        if queue.is_some() {
+            self.withdraw_retries(|other| other == queue.as_ref());
+        }
+        true
+    }
+
+    /// A streamed record of `scope` is about to be parked. Its queue must wait for it, and so must whole tables with a row in
+    /// that scope.
+    pub(super) fn withdraw_retries_to(&mut self, scope: &OrderingScope) {
+        let records = self.unsent().filter(|(_, record)| scope.contains(record));
+        let queues = records.filter_map(|(ticket, _)| self.retries.in_flight.get(&ticket)?.1.clone());
+        let tables: Vec<_> = queues.filter(OrderingScope::is_table).collect();
+        self.withdraw_retries(|queue| queue.is_some_and(|queue| queue == scope || tables.contains(queue)));
+    }
+
+    /// Leaves the unsent messages of the `wanted` queues in the table.
+    fn withdraw_retries(&mut self, wanted: impl Fn(Option<&OrderingScope>) -> bool) {
+        self.retries.waiting.retain(|(_, queue, _)| !wanted(queue.as_ref()));
+        let in_flight = &self.retries.in_flight;
+        if in_flight.is_empty() {
+            return;
+        }
+        let is_wanted = |ticket: &Ticket| in_flight.get(ticket).is_some_and(|(_, queue)| wanted(queue.as_ref()));
+        for ticket in self.unsent().map(|(ticket, _)| ticket).filter(is_wanted).collect::<Vec<_>>() {
+            self.retries.in_flight.remove(&ticket);
+            self.abandon(ticket);
+        }
+    }
+
+    /// The round's outcome is committed.
+    pub fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
+        self.retries.phase = RetryPhase::Idle;
+        // After any progress there may be more.
+        self.retries.poll_at = (removed.messages == 0).then(|| now + POLL_EVERY);
+        self.parking.on_removed(removed, empty);
+    }
+}

@@ -1,0 +1,98 @@
+//! The sink gets no turn here, so it never learns its topics and holds every record, as it does after a refusal.
+
+use super::*;
+use crate::config::OnPoison;
+use crate::kafka::stand_in::StandIn;
+use crate::message::outbox::{Poison, PoisonReason};
+use crate::relay::table_publisher::Tally;
+use crate::store::parking::Queues;
+
+type TestPublisher<'a> = Publisher<'a, &'a mut Tally>;
+
+fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>)) {
+    let broker = StandIn::start().unwrap();
+    let mut config = Config { read_back: false, ..Config::default() };
+    config.kafka.brokers = Some(broker.brokers());
+    configure(&mut config);
+    for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(Origin::Replay)] {
+        let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
+        let (mut router, mut tally) = (Router::new(&config).unwrap(), Tally::default());
+        let parking = Parking::new(Some(Queues::default()));
+        let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
+        publisher.tracker.begin(Lsn(9), SystemTime::now());
+        test(&mut publisher);
+    }
+}
+
+/// Publishes a row for each letter, which is its key. A capital letter is a poison row.
+fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
+    for (ordinal, letter) in (0..).zip(keys.chars()) {
+        let key = letter.to_ascii_lowercase().to_string();
+        let columns = [("message_id", "1"), ("aggregate_type", "order"), ("aggregate_id", &key), ("payload", "{}")];
+        let json = serde_json::json!(columns.map(|(name, text)| (name, 25, text))).to_string();
+        let (row, mapping) =
+            crate::store::parking::again::read(&json, publisher.config, publisher.router, |_| None).unwrap();
+        let (message, position) = (mapping.message(&row).unwrap(), Position { commit_lsn: Lsn(9), ordinal });
+        let routed = match letter.is_lowercase() {
+            true => Ok(publisher.router.route(&message, &row, position.token(1)).unwrap()),
+            false => Err(PoisonRow::unroutable(&message, Poison::new(PoisonReason::BadHeaders, "bad"))),
+        };
+        assert!(publisher.can_send());
+        publisher.publish(&row, &mapping, position, routed, Instant::now());
+    }
+}
+
+fn refuse_first(publisher: &mut TestPublisher<'_>) {
+    let record = publisher.sink.held(Ticket(0)).unwrap().clone();
+    publisher.on_refused(Ticket(0), "too_large", "too large", record);
+}
+
+/// Each message's ordinal, and whether it only waits.
+fn parked(publisher: &mut TestPublisher<'_>) -> Vec<(u32, bool)> {
+    let batch = publisher.next_parked_batch().unwrap_or_default();
+    batch.iter().map(|message| (message.position.ordinal, message.state == ParkedState::Waiting)).collect()
+}
+
+#[test]
+fn a_key_is_parked_in_reading_order_even_if_a_later_row_fails_first() {
+    for_each_source(
+        |_| {},
+        |publisher| {
+            publish(publisher, "abaAa");
+            assert_eq!(parked(publisher), [], "earlier records of the key are in flight");
+            refuse_first(publisher);
+            assert_eq!(parked(publisher), [(0, false), (2, true), (3, false), (4, true)]);
+            assert_eq!((publisher.observer.set_aside, publisher.observer.waiting), (2, 2));
+            assert_eq!(publisher.tracker.in_flight().0, 5);
+            publisher.on_parked(Default::default(), Lsn(20));
+            assert_eq!(publisher.tracker.in_flight().0, 1);
+        },
+    );
+}
+
+#[test]
+fn without_room_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher_stops() {
+    for_each_source(
+        |config| config.parked.max_rows = 2,
+        |publisher| {
+            publish(publisher, "aaa");
+            refuse_first(publisher);
+            assert_eq!(parked(publisher), [(0, false), (1, true)]);
+            assert!(publisher.parking.full && publisher.stopped.is_some());
+        },
+    );
+}
+
+#[test]
+fn a_refused_dead_letter_stops_the_publisher() {
+    for_each_source(
+        |config| config.on_poison = OnPoison::DeadLetter,
+        |publisher| {
+            publish(publisher, "a");
+            refuse_first(publisher);
+            assert_eq!((publisher.observer.set_aside, &publisher.stopped), (1, &None));
+            refuse_first(publisher);
+            assert!(publisher.stopped.is_some());
+        },
+    );
+}

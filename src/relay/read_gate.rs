@@ -1,0 +1,107 @@
+//! How far the stream has been read, and whether the next frame may be. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::relay::ack::Remembered;
+use crate::store::parking::Position;
+use crate::units::Lsn;
+
+/// A lost control connection must not delay rows for longer.
+pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
+
+/// The stream's own reasons to pause reading. The publisher has others.
+#[derive(Default)]
+pub(super) struct ReadGate {
+    /// Of the open transaction. None between transactions.
+    pub(super) next_row: Option<Position>,
+    /// The last commit, or a later position that the server reported.
+    pub(super) read_to: Lsn,
+    /// Nothing is read that committed here or later.
+    pub(super) ends_before: Option<Lsn>,
+    pub(super) remembered: Remembered,
+    /// The slot's previous holder may have requests in flight until then.
+    pub(super) quiet_until: Option<Instant>,
+    /// Set while the publication is checked for changes.
+    pub(super) checking_until: Option<Instant>,
+    /// The deadline of a graceful stop.
+    pub(super) draining_until: Option<Instant>,
+}
+
+impl ReadGate {
+    /// `parked_passed`: see [`ReadGate::may_stop`].
+    pub(super) fn is_open(&self, parked_passed: bool) -> bool {
+        let drained = self.is_draining() && self.may_stop(parked_passed);
+        let at_end = self.next_row.is_none() && self.ends_before.is_some_and(|end| self.read_to >= end);
+        !drained && !at_end && self.quiet_until.is_none() && self.checking_until.is_none()
+    }
+
+    /// Whether stopping here repeats nothing, once all that was read is confirmed: not inside a transaction, not before rows
+    /// that an interrupted session delivered, and not before the stream has passed the commits that parked messages.
+    pub(super) fn may_stop(&self, parked_passed: bool) -> bool {
+        parked_passed
+            && (self.next_row.is_none() || injected_bug!(StopsInATransaction))
+            && (!self.remembered.awaits(self.read_to) || injected_bug!(StopsBeforeWhatItRemembers))
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining_until.is_some()
+    }
+
+    /// The server has sent everything before `lsn`. Inside a transaction that means nothing.
+    pub(super) fn advance(&mut self, lsn: Lsn) {
+        if self.next_row.is_none() {
+            self.read_to = self.read_to.max(lsn);
+        }
+    }
+
+    /// Ends the pauses whose time is over.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.quiet_until.take_if(|until| now >= *until);
+        self.checking_until.take_if(|until| now >= *until);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        [self.quiet_until, self.checking_until, self.draining_until].into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::relay::ack::AckTracker;
+
+    #[test]
+    fn reading_resumes_when_the_last_pause_is_over() {
+        let (first, last) = (Instant::now(), Instant::now() + PUBLICATION_CHECK_WITHIN);
+        let mut gate = ReadGate { quiet_until: Some(first), checking_until: Some(last), ..ReadGate::default() };
+        for deadline in [first, last] {
+            assert_eq!((gate.is_open(true), gate.next_deadline()), (false, Some(deadline)));
+            gate.expire(deadline);
+        }
+        assert!(gate.is_open(true));
+    }
+
+    #[test]
+    fn a_graceful_stop_reads_on_until_nothing_would_repeat() {
+        let remembered = AckTracker::new(Lsn(100)).into_remembered();
+        let mut gate = ReadGate { draining_until: Some(Instant::now()), remembered, ..ReadGate::default() };
+        assert!(gate.is_open(true), "an earlier session delivered more");
+        gate.advance(Lsn(100));
+        assert!(!gate.is_open(true) && gate.is_open(false));
+        gate.next_row = Some(Position::default());
+        assert!(gate.is_open(true));
+    }
+
+    #[test]
+    fn a_keepalive_inside_a_transaction_does_not_reach_the_end() {
+        let mut gate =
+            ReadGate { ends_before: Some(Lsn(50)), next_row: Some(Position::default()), ..ReadGate::default() };
+        gate.advance(Lsn(60));
+        gate.next_row = None;
+        assert!(gate.is_open(true));
+        gate.advance(Lsn(50));
+        assert!(!gate.is_open(true));
+    }
+}

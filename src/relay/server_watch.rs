@@ -1,0 +1,223 @@
+//! The server's silence, clock and shutdown. A server that does not answer hangs; one that answers and withholds WAL waits for a
+//! standby. Neither may look like an idle stream.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use crate::catalog::provider::Provider;
+use crate::catalog::slot::SlotFacts;
+use crate::catalog::synchronous::SynchronousStandbys;
+use crate::relay::condition::ServerStall;
+use crate::relay::start::APPLICATION_NAME;
+use crate::units::Lsn;
+
+/// While it decodes a large transaction that is not ours, the server takes half of `wal_sender_timeout` to answer: 30 s by default.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(40);
+/// A connected standby confirms much sooner.
+const STANDBY_WITHIN: Duration = Duration::from_secs(10);
+/// What `pg_stat_activity` calls the wait for `synchronized_standby_slots`.
+const STANDBY_WAIT: &str = "WaitForStandbyConfirmation";
+/// This many reply requests within this time, without a row between them, come only from a server that shuts down: it waits
+/// for us to confirm everything. An idle one rarely asks, because it hears from us every second.
+const SHUTDOWN_KEEPALIVES: u32 = 50;
+const SHUTDOWN_WITHIN: Duration = Duration::from_secs(15);
+/// A server clock that was set back is accepted after twice this time.
+const CLOCK_PERIOD: Duration = Duration::from_secs(10);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct ServerWatch {
+    pub(super) clock: ServerClock,
+    /// Of the newest transaction that was read.
+    pub(super) commit_time: Option<SystemTime>,
+    data_sent_at: Option<SystemTime>,
+    unanswered_since: Option<Instant>,
+    /// Since when every poll has found it waiting for a standby, and what had been received then.
+    standby_wait: Option<(Instant, Lsn)>,
+    standbys: SynchronousStandbys,
+    pub(super) counts_us_as_standby: bool,
+    /// When the first one since the last row arrived, and how many there were.
+    reply_requests: Option<(Instant, u32)>,
+}
+
+impl ServerWatch {
+    pub(super) fn on_status_sent(&mut self, reply_requested: bool, now: Instant) {
+        self.unanswered_since = reply_requested.then(|| self.unanswered_since.unwrap_or(now));
+    }
+
+    pub(super) fn on_read(&mut self) {
+        self.unanswered_since = None;
+    }
+
+    pub(super) fn on_data(&mut self, sent: SystemTime, now: Instant) {
+        self.clock.on_frame(sent, now);
+        self.data_sent_at = Some(sent);
+        self.reply_requests = None;
+    }
+
+    pub(super) fn on_keepalive(&mut self, sent: SystemTime, reply_requested: bool, now: Instant) {
+        self.clock.on_frame(sent, now);
+        if reply_requested {
+            let recent = self.reply_requests.filter(|(since, _)| now - *since < SHUTDOWN_WITHIN);
+            let (since, count) = recent.unwrap_or((now, 0));
+            self.reply_requests = Some((since, count + 1));
+        }
+    }
+
+    pub(super) fn on_slot(&mut self, slot: Option<&SlotFacts>, received: Lsn, now: Instant) {
+        let event = slot.and_then(|slot| slot.holder.as_ref()?.wait_event.as_deref());
+        let since = self.standby_wait.filter(|(_, before)| *before == received);
+        self.standby_wait = (event == Some(STANDBY_WAIT)).then(|| since.unwrap_or((now, received)));
+    }
+
+    /// True if the server must be told at once that we are not a standby.
+    pub(super) fn on_standbys(&mut self, standbys: SynchronousStandbys) -> bool {
+        let counted = std::mem::replace(&mut self.counts_us_as_standby, standbys.count(APPLICATION_NAME));
+        if self.counts_us_as_standby && standbys.names != self.standbys.names {
+            tracing::warn!(
+                "synchronous_standby_names = '{}' counts every replication client as a standby, including walpost: walpost opts \
+                 out, so no commit waits for Kafka, but each waits for another standby; {}",
+                standbys.names,
+                standbys.remedy(Provider::Owner)
+            );
+        }
+        self.standbys = standbys;
+        self.counts_us_as_standby && !counted
+    }
+
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.reply_requests.is_some_and(|(_, count)| count > SHUTDOWN_KEEPALIVES)
+    }
+
+    /// How long after its commit the last frame was sent.
+    pub(super) fn send_lag(&self) -> Option<Duration> {
+        self.data_sent_at?.duration_since(self.commit_time?).ok()
+    }
+
+    pub(super) fn stall(&self, now: Instant) -> Option<ServerStall> {
+        match (self.standby_wait, self.unanswered_since) {
+            (Some((since, _)), _) if now - since >= STANDBY_WITHIN => Some(ServerStall::ForStandby),
+            (_, Some(since)) if now - since >= ANSWERS_WITHIN => Some(ServerStall::NoAnswer),
+            _ => self.standbys.commits_wait.then_some(ServerStall::CommitsWait),
+        }
+    }
+}
+
+/// Ages of commits are measured on the server's clock alone, so that a wrong local clock makes no row look old. A frame may
+/// have waited before it was read, so the timestamp that is furthest ahead is the most accurate.
+#[derive(Default)]
+pub(super) struct ServerClock {
+    /// Of this period and the previous one.
+    furthest: Option<(Instant, SystemTime)>,
+    /// Of this period.
+    newer: Option<(Instant, SystemTime)>,
+    period_start: Option<Instant>,
+}
+
+impl ServerClock {
+    fn on_frame(&mut self, sent: SystemTime, now: Instant) {
+        if self.period_start.is_none_or(|start| now - start > CLOCK_PERIOD) {
+            (self.furthest, self.newer, self.period_start) = (self.newer, None, Some(now));
+        }
+        for known in [&mut self.furthest, &mut self.newer] {
+            if known.is_none_or(|(at, time)| time + (now - at) < sent) {
+                *known = Some((now, sent));
+            }
+        }
+    }
+
+    /// None before the first frame.
+    fn now(&self, now: Instant) -> Option<SystemTime> {
+        self.furthest.map(|(at, time)| time + (now - at))
+    }
+
+    pub(super) fn age(&self, at: SystemTime, now: Instant) -> Option<Duration> {
+        self.now(now).map(|server| server.duration_since(at).unwrap_or_default())
+    }
+
+    /// How far it is ahead of ours.
+    pub(super) fn skew_seconds(&self, now: Instant) -> Option<f64> {
+        self.now(now).map(|server| match server.duration_since(SystemTime::now()) {
+            Ok(ahead) => ahead.as_secs_f64(),
+            Err(behind) => -behind.duration().as_secs_f64(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_does_not_answer_is_not_idle() {
+        let (mut server, start) = (ServerWatch::default(), Instant::now());
+        for second in 0..100 {
+            server.on_status_sent(true, start + Duration::from_secs(second));
+        }
+        assert_eq!(server.stall(start + Duration::from_secs(39)), None);
+        assert_eq!(server.stall(start + Duration::from_secs(40)), Some(ServerStall::NoAnswer));
+        server.on_read();
+        server.on_status_sent(true, start + Duration::from_secs(100));
+        assert_eq!(server.stall(start + Duration::from_secs(139)), None);
+        // While reading is closed nothing is asked, and nothing is owed.
+        server.on_status_sent(false, start + Duration::from_secs(139));
+        assert_eq!(server.stall(start + Duration::from_secs(500)), None);
+    }
+
+    #[test]
+    fn a_server_that_waits_for_a_standby_all_the_time_is_not_idle() {
+        let (mut server, start) = (ServerWatch::default(), Instant::now());
+        let waiting: SlotFacts = serde_json::from_value(serde_json::json!({
+            "slot_name": "s", "slot_type": "logical", "temporary": false, "active": true,
+            "holder": {"pid": 1, "user": null, "application": null, "address": null, "since": null, "wait_event": STANDBY_WAIT}
+        }))
+        .expect("a slot");
+        let mut at = |seconds, slot: Option<&SlotFacts>, received| {
+            let now = start + Duration::from_secs(seconds);
+            server.on_slot(slot, Lsn(received), now);
+            server.stall(now)
+        };
+        assert_eq!(at(0, Some(&waiting), 7), None);
+        // It waits at this moment, too, and has sent something in between.
+        assert_eq!(at(20, Some(&waiting), 8), None);
+        assert_eq!(at(30, Some(&waiting), 8), Some(ServerStall::ForStandby));
+        assert_eq!(at(40, None, 8), None);
+    }
+
+    #[test]
+    fn frames_that_waited_make_nothing_look_younger_and_a_clock_put_back_is_believed_in_time() {
+        let (start, epoch) = (Instant::now(), SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000));
+        let (moment, server) = (|s| start + Duration::from_secs(s), |s| epoch + Duration::from_secs(s));
+        let mut clock = ServerClock::default();
+        assert_eq!(clock.age(epoch, start), None);
+        clock.on_frame(server(0), moment(0));
+        // Sent long before it is read.
+        clock.on_frame(server(1), moment(5));
+        assert_eq!(clock.age(server(2), moment(8)), Some(Duration::from_secs(6)));
+        assert_eq!(clock.age(server(9), moment(8)), Some(Duration::ZERO), "a commit after now is not old");
+        // An hour back, or an hour of ours forward.
+        for second in 9..40 {
+            clock.on_frame(server(second) - Duration::from_secs(3_600), moment(second));
+        }
+        assert_eq!(clock.now(moment(40)), Some(server(40) - Duration::from_secs(3_600)));
+        clock.on_frame(server(41), moment(41));
+        assert_eq!(clock.now(moment(42)), Some(server(42)), "and forward at once");
+    }
+
+    #[test]
+    fn only_a_server_that_asks_without_a_pause_is_shutting_down() {
+        let (mut patient, mut urgent) = (ServerWatch::default(), ServerWatch::default());
+        let mut now = Instant::now();
+        for _ in 0..=SHUTDOWN_KEEPALIVES {
+            assert!(!urgent.is_shutting_down());
+            urgent.on_keepalive(SystemTime::UNIX_EPOCH, true, now);
+        }
+        assert!(urgent.is_shutting_down());
+        for _ in 0..10_000 {
+            now += Duration::from_secs(1);
+            patient.on_keepalive(SystemTime::UNIX_EPOCH, true, now);
+            assert!(!patient.is_shutting_down());
+        }
+    }
+}

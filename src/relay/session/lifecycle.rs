@@ -1,0 +1,107 @@
+//! What a session starts with, and how it ends.
+
+use super::KnownTables;
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::KafkaSink;
+use crate::message::router::Router;
+use crate::pgoutput::decoder::DecodeError;
+use crate::postgres::StreamError;
+use crate::postgres::replication::stream::Stream;
+use crate::postgres::socket::Socket;
+use crate::relay::ack::Remembered;
+use crate::relay::control::Control;
+use crate::relay::shutdown::Shutdown;
+use crate::status::{Telemetry, TopicMetrics};
+use crate::store::parking::Queues;
+use crate::units::Lsn;
+
+/// What a session borrows from the relay, which outlives it.
+pub struct SessionContext<'a> {
+    pub config: &'a Config,
+    pub telemetry: &'a Telemetry,
+    pub sink: &'a mut KafkaSink,
+    pub router: &'a mut Router,
+    pub topics: &'a mut Vec<TopicMetrics>,
+    pub shutdown: &'a mut Shutdown,
+    /// What the server repeatedly failed to send in earlier sessions.
+    pub unreadable: Option<&'a Diagnosis>,
+}
+
+/// Where a session begins.
+pub struct SessionStart<S = Socket> {
+    pub stream: Stream<S>,
+    pub control: Control,
+    pub epoch: u64,
+    pub confirmed: Lsn,
+    pub remembered: Remembered,
+    /// Nothing is produced earlier: the slot's previous holder may still have requests in flight.
+    pub quiet_until: Option<tokio::time::Instant>,
+    /// End once this is confirmed.
+    pub until: Option<Lsn>,
+    /// Nothing is read that committed here or later.
+    pub ends_before: Option<Lsn>,
+    /// The slot has nothing to send that committed later: other shards have taken over.
+    pub closes_at: Option<Lsn>,
+    pub tables: KnownTables,
+    /// What is parked. None if there is no table to park in.
+    pub queues: Option<Queues>,
+    /// Retry parked messages before reading anything: the previous session ran out of room.
+    pub parked_first: bool,
+}
+
+/// Why a session ended.
+#[derive(Debug)]
+pub enum SessionEnd {
+    /// Told to stop, or caught up.
+    Drained(Drained),
+    Failed(SessionError),
+    /// The server is shutting down and must not wait for us.
+    ServerStopping(String),
+    /// The publication no longer matches the checkpoint.
+    PublicationChanged(Diagnosis),
+    /// A manual decision is required. Only for a relay that is to end when caught up.
+    Stopped,
+    /// Parking was full, and a retry or a discard may make room.
+    RoomAgain,
+    /// Other shards have taken over, and everything that this slot had to send is confirmed.
+    Closed,
+}
+
+/// How far a graceful stop got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Drained {
+    /// Rows that Kafka did not confirm in time.
+    pub undelivered: usize,
+    /// Everything that was read is confirmed to Postgres: nothing will repeat.
+    pub confirmed: bool,
+    /// The relay had stopped at a row, which is not among the undelivered ones.
+    pub stopped: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    #[error("the replication connection failed")]
+    Stream(#[from] StreamError),
+    #[error("the server sent invalid pgoutput")]
+    Decode(#[from] DecodeError),
+    #[error("the Kafka client cannot tell what it has stored ({0}); unconfirmed rows are published again")]
+    Sink(String),
+    #[error("the row in walpost.checkpoint is gone or belongs to another epoch: {0}")]
+    CheckpointLost(String),
+}
+
+/// What a session leaves to the next one.
+pub struct SessionResult {
+    pub confirmed: Lsn,
+    /// The furthest WAL position that the server has reported, read or written for us.
+    pub received: Lsn,
+    /// Known to be committed to the checkpoint.
+    pub recorded: Lsn,
+    /// None if no row may be skipped when it comes again, whatever was delivered.
+    pub remembered: Option<Remembered>,
+    /// The confirmed position moved.
+    pub progressed: bool,
+    /// It ended with [`SessionEnd::RoomAgain`].
+    pub makes_room: bool,
+}

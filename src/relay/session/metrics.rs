@@ -1,0 +1,123 @@
+//! The stream's rows in metrics and traces. Consecutive equal deliveries (rows of one transaction, records acknowledged
+//! together) are observed at once, because a histogram costs more than the tracker.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use crate::config::Config;
+use crate::kafka::{KafkaSink, Ticket, TopicId};
+use crate::message::router::Record;
+use crate::relay::publisher::{DeliveredRecord, Observer};
+use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, Traces};
+
+/// Keeps the buffer of deliveries within the CPU cache.
+const FLUSH_AT: usize = 512;
+
+/// See the module.
+pub(super) struct StreamMetrics<'a> {
+    config: &'a Config,
+    pub(super) metrics: &'a Metrics,
+    /// By [`TopicId`].
+    topics: &'a mut Vec<TopicMetrics>,
+    traces: Option<Arc<Traces>>,
+    /// Records in flight that continue a trace, with topic and message id.
+    spans: HashMap<Ticket, (Trace, Arc<str>, Option<String>)>,
+    /// Since the last flush.
+    delivered: Vec<DeliveredRecord>,
+}
+
+impl<'a> StreamMetrics<'a> {
+    pub(super) fn new(config: &'a Config, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
+        let (metrics, traces) = (&telemetry.metrics, telemetry.traces());
+        StreamMetrics { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
+    }
+
+    /// Looks a topic's metrics up once.
+    pub(super) fn topic(&mut self, topic: TopicId, sink: &KafkaSink) -> &TopicMetrics {
+        for id in (0..=topic.0).skip(self.topics.len()) {
+            self.topics.push(self.metrics.topic(&sink.topic_name(TopicId(id))));
+        }
+        &self.topics[topic.0 as usize]
+    }
+
+    pub(super) fn flush(&mut self, clock: impl FnOnce() -> SystemTime) {
+        if self.delivered.is_empty() {
+            return;
+        }
+        let now = clock();
+        for run in self.delivered.chunk_by(|a, b| a.publish_latency == b.publish_latency) {
+            self.metrics.observe_publish(run[0].publish_latency, run.len() as u64);
+        }
+        for run in self.delivered.chunk_by(|a, b| a.topic == b.topic && a.commit_time == b.commit_time) {
+            let (topic, messages) = (&self.topics[run[0].topic.0 as usize], run.len() as u64);
+            let latency = run[0].commit_time.and_then(|at| now.duration_since(at).ok()).unwrap_or(Duration::ZERO);
+            topic.published(messages, run.iter().map(|record| record.bytes as u64).sum());
+            topic.observe_end_to_end(latency, messages);
+            self.metrics.observe_finely(latency, messages);
+        }
+        self.delivered.clear();
+    }
+}
+
+impl Observer for StreamMetrics<'_> {
+    fn sent(&mut self, ticket: Ticket, record: &Record) {
+        let Some(traces) = &self.traces else { return };
+        let text = |name| record.header(name).and_then(|value| str::from_utf8(value).ok());
+        let Some(trace) = text("traceparent").and_then(|parent| traces.of(parent, text("tracestate"))) else { return };
+        // Parked and skipped records leave their spans behind.
+        if self.spans.len() / 2 >= self.config.window.messages {
+            self.spans.clear();
+        }
+        self.spans.insert(ticket, (trace, record.topic.clone(), text(&self.config.headers.id).map(str::to_owned)));
+    }
+
+    fn delivered(&mut self, record: DeliveredRecord, sink: &KafkaSink) {
+        if let Some(traces) = self.traces.as_ref().filter(|_| !self.spans.is_empty())
+            && let Some(((trace, topic, id), commit_time)) = self.spans.remove(&record.ticket).zip(record.commit_time)
+        {
+            traces.published(&trace, &topic, id, commit_time);
+        }
+        self.topic(record.topic, sink);
+        self.delivered.push(record);
+        if self.delivered.len() >= FLUSH_AT {
+            self.flush(SystemTime::now);
+        }
+    }
+
+    fn failed(&mut self, reason: &'static str) {
+        self.metrics.failed(reason);
+    }
+
+    fn skipped(&mut self) {
+        self.metrics.messages_skipped.inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_delivery_is_counted_once_however_they_are_grouped() {
+        let (config, telemetry) = (Config::default(), Telemetry::new("0", &[]));
+        let metrics = &telemetry.metrics;
+        let topics = [metrics.topic("a"), metrics.topic("b")];
+        let mut known = topics.to_vec();
+        let (clock, mut observer) = (SystemTime::now(), StreamMetrics::new(&config, &telemetry, &mut known));
+        let at = |seconds| Some(clock - Duration::from_secs(seconds));
+        let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
+        for (topic, commit_time, millis) in added {
+            let (ticket, topic, publish_latency) = (Ticket(0), TopicId(topic), Duration::from_millis(millis));
+            observer.delivered.push(DeliveredRecord { ticket, topic, bytes: 10, publish_latency, commit_time });
+        }
+        observer.flush(|| clock);
+        observer.flush(|| clock);
+        assert_eq!((metrics.messages_published.get(), metrics.bytes_published.get()), (6, 60));
+        assert_eq!(metrics.publish_latency.get_sample_count(), 6);
+        let sum = metrics.publish_latency.get_sample_sum();
+        assert!((sum - 0.010).abs() < 1e-9, "{sum}");
+        let observed = topics.each_ref().map(|topic| topic.observed());
+        assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (2, 8.0)]);
+    }
+}

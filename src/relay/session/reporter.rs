@@ -1,0 +1,127 @@
+//! Shows a session in the status and the log.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use super::StreamPublisher;
+use crate::catalog::slot::SlotFacts;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::Ticket;
+use crate::relay::condition::{self, OldestRecord, SessionFacts};
+use crate::relay::read_gate::ReadGate;
+use crate::relay::server_watch::ServerWatch;
+use crate::status::{EndStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
+
+const RETAINED_WAL_WARNING_EVERY: Duration = Duration::from_secs(60);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct StateReporter {
+    pub(super) slot: Option<Box<SlotFacts>>,
+    /// What the server failed to send in earlier sessions. Cleared once anything is confirmed.
+    pub(super) unreadable: Option<Diagnosis>,
+    /// The record that has waited longest, and the first report that found it so.
+    oldest: Option<(Ticket, Instant, SystemTime)>,
+    /// When the retained WAL was last logged, and how much it was.
+    retained_wal: Option<(Instant, u64)>,
+    /// Of a logical message that is not transactional.
+    pub(super) warned_of_message: bool,
+}
+
+impl StateReporter {
+    pub(super) fn report(
+        &mut self,
+        to: &Telemetry,
+        publisher: &StreamPublisher,
+        gate: &ReadGate,
+        server: &ServerWatch,
+    ) {
+        let (sink, tracker, now) = (&publisher.sink, &publisher.tracker, Instant::now());
+        let oldest = sink.oldest().map(|record| {
+            self.oldest.take_if(|(ticket, ..)| *ticket != record.ticket);
+            let (_, began, since) = *self.oldest.get_or_insert_with(|| (record.ticket, now, SystemTime::now()));
+            OldestRecord { record, lasts: now - began, since }
+        });
+        let (connected, error) = sink.connection();
+        let (state, Diagnosis { reason, remedy }) = condition::of(&SessionFacts {
+            stopped: publisher.stopped.as_ref(),
+            draining: gate.is_draining(),
+            waiting: sink.waiting(),
+            rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
+            since_delivery: now - publisher.last_delivery,
+            oldest,
+            short: sink.short().cloned(),
+            kafka_error: error.map(str::to_owned),
+            kafka_connected: connected,
+            behind: server.commit_time.filter(|_| !tracker.is_idle()).and_then(|at| server.clock.age(at, now)),
+            quiet: gate.quiet_until.is_some(),
+            server: server.stall(now),
+            unreadable: self.unreadable.as_ref(),
+        });
+        to.connected(Target::Kafka, EndStatus { connected: Some(connected), error: error.map(str::to_owned) });
+        if let Some(skew) = server.clock.skew_seconds(now) {
+            to.metrics.clock_skew.set(skew);
+        }
+        to.oldest_unconfirmed(tracker.oldest_commit_time().and_then(|at| now.checked_sub(server.clock.age(at, now)?)));
+        to.set_state(state, reason, remedy);
+        self.warn_of_retained_wal(state, now);
+    }
+
+    /// Postgres retains WAL while nothing is confirmed. Logs how much, and what limits it.
+    fn warn_of_retained_wal(&mut self, state: State, now: Instant) {
+        let holding = matches!(state, State::Stalled | State::WaitingForTopic | State::Stopped);
+        let Some(slot) = self.slot.as_ref().filter(|_| holding) else {
+            self.retained_wal = None;
+            return;
+        };
+        let retained = slot.retained_bytes().unwrap_or(0);
+        let (warned_at, before) = *self.retained_wal.get_or_insert((now, retained));
+        if now - warned_at < RETAINED_WAL_WARNING_EVERY {
+            return;
+        }
+        self.retained_wal = Some((now, retained));
+        let grown = retained.saturating_sub(before);
+        let (held, grown) = (human_bytes(retained), human_bytes(grown));
+        match slot.safe_wal_size {
+            Some(left) => tracing::warn!(
+                retained_wal_bytes = retained,
+                safe_wal_bytes = left,
+                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago; after {} more it invalidates the slot \
+                 (max_slot_wal_keep_size)",
+                human_bytes(u64::try_from(left).unwrap_or(0))
+            ),
+            None => tracing::warn!(
+                retained_wal_bytes = retained,
+                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago, and nothing bounds it but the \
+                 disk (max_slot_wal_keep_size is -1)"
+            ),
+        }
+    }
+}
+
+/// Puts the slot as it was seen into the status; None: there is none.
+pub fn show_slot(telemetry: &Telemetry, slot: Option<&SlotFacts>) {
+    telemetry.update(|status| {
+        let name = status.slot.name.take();
+        status.lag_bytes = slot.and_then(SlotFacts::lag_bytes);
+        status.slot = slot.map_or_else(SlotStatus::default, slot_status);
+        status.slot.name = name;
+    });
+    if let Some(spilled) = slot.and_then(|slot| u64::try_from(slot.spill_bytes?).ok()) {
+        telemetry.metrics.spilled(spilled);
+    }
+}
+
+/// What the status shows of a slot.
+pub fn slot_status(slot: &SlotFacts) -> SlotStatus {
+    SlotStatus {
+        name: Some(slot.name.clone()),
+        active: Some(slot.active),
+        wal_status: slot.wal_status.and_then(|status| WalStatus::from_postgres(status.as_str())),
+        restart_lsn: slot.restart_lsn,
+        confirmed_flush_lsn: slot.confirmed_flush_lsn,
+        retained_wal_bytes: slot.retained_bytes(),
+        safe_wal_bytes: slot.safe_wal_size,
+    }
+}

@@ -1,0 +1,363 @@
+//! Feeds rows of a table to the same publisher as the stream uses, for `recover`, `backfill` and `replay`, and counts them.
+
+use std::collections::{BTreeMap, HashSet};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
+
+use crate::catalog::setup_plan::ColumnsError;
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::{KafkaSink, Waiting};
+use crate::message::outbox::{Field, Mapping};
+use crate::message::router::{Origin, Routed, Router};
+use crate::names::TableName;
+use crate::pgoutput::Relation;
+use crate::postgres::query::QueryError;
+use crate::postgres::{Client, ConnectError};
+use crate::relay::condition::STALLED_AFTER;
+use crate::relay::parking::Parking;
+use crate::relay::publisher::{DeliveredRecord, Observer, PoisonRow, Publisher, RowSource};
+use crate::store::checkpoint;
+use crate::store::parked::{self, ParkedStore};
+use crate::store::parking::reference::Lookup;
+use crate::store::parking::{OrderingScope, ParkedState, Position, Queues, again};
+use crate::table::reader::{TableReader, TableRow};
+use crate::units::{Lsn, counted};
+
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// This many topics are counted by name.
+const TOPICS_MAX: usize = 1_000;
+
+/// Why not all rows were published. Those that were stay in Kafka, and repeat in the next attempt.
+#[derive(Debug, thiserror::Error)]
+pub enum PublishError {
+    #[error("the table could not be read")]
+    Read(#[from] Box<ConnectError>),
+    /// A message cannot be sent, and the user must decide.
+    #[error("{}", .0.reason)]
+    Stopped(Diagnosis),
+    #[error("rows could not be parked")]
+    Parked(#[from] QueryError),
+    #[error("a record was lost between walpost and librdkafka ({0})")]
+    Sink(String),
+}
+
+/// What became of the rows that were read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// Became records, which Kafka has once publishing is complete.
+    pub rows: u64,
+    /// Left out by the settings.
+    pub skipped: u64,
+    /// Left out because [`TablePublisher::to`] is their own topic.
+    pub at_home: u64,
+    /// Already in `walpost.parked_messages`.
+    pub parked: u64,
+    /// Added there behind a parked message of their topic and key.
+    pub waiting: u64,
+    /// Newly parked, or sent to the dead-letter topic.
+    pub set_aside: u64,
+    /// Of `rows`, those that a polling relay has marked as published.
+    pub marked: u64,
+    /// In a dry run: the rows that cannot become records, and what is wrong with the first.
+    pub unsendable: u64,
+    pub first_unsendable: Option<String>,
+    /// The `id` (or message id) of the first and the last of `rows` in the last table.
+    pub first_id: Option<String>,
+    pub last_id: Option<String>,
+    pub topics: BTreeMap<Arc<str>, u64>,
+    delivered: u64,
+}
+
+impl Tally {
+    fn topic(&mut self, topic: &Arc<str>) -> &mut u64 {
+        let by_name = self.topics.contains_key(topic) || self.topics.len() < TOPICS_MAX;
+        self.topics.entry(if by_name { topic.clone() } else { "(other topics)".into() }).or_default()
+    }
+}
+
+impl Observer for &mut Tally {
+    fn delivered(&mut self, _: DeliveredRecord, _: &KafkaSink) {
+        self.delivered += 1;
+    }
+
+    fn withdrawn(&mut self, topic: &Arc<str>) {
+        self.rows = self.rows.saturating_sub(1);
+        let count = self.topic(topic);
+        *count = count.saturating_sub(1);
+    }
+
+    fn skipped(&mut self) {
+        self.skipped += 1;
+    }
+
+    fn parked(&mut self, state: &ParkedState) {
+        match state {
+            ParkedState::Waiting => self.waiting += 1,
+            ParkedState::Parked { .. } => self.set_aside += 1,
+        }
+    }
+
+    fn dead_lettered(&mut self) {
+        self.set_aside += 1;
+    }
+}
+
+/// A table whose columns fit its settings.
+pub struct TableSource<'a> {
+    config: &'a Config,
+    router: Router,
+    layout: TableLayout,
+    is_new: bool,
+}
+
+struct TableLayout {
+    mapping: Mapping,
+    lookup: Option<Lookup>,
+    id_column: Option<usize>,
+    /// The queue of the whole table, if the slot carries several.
+    scope: Option<OrderingScope>,
+}
+
+impl<'a> TableSource<'a> {
+    pub fn new(config: &'a Config, relation: &Arc<Relation>) -> Result<TableSource<'a>, ColumnsError> {
+        let mapping = Mapping::of_stream(relation, config)?;
+        let mut router = Router::new(config)?;
+        router.bind(relation, &mapping)?;
+        let id_column = Mapping::resolve(relation, &config.columns, config.preset)?.column(Field::Id);
+        let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
+        let layout = TableLayout { lookup: Lookup::of(relation, &mapping), mapping, id_column, scope };
+        Ok(TableSource { config, router, layout, is_new: true })
+    }
+}
+
+enum PreparedRow {
+    Routed(Result<Routed, Box<PoisonRow>>),
+    WaitsWithTable { message_id: Bytes },
+    LeftOut,
+}
+
+/// One run over any number of tables. After an error or a cancellation it cannot be used again.
+pub struct TablePublisher<'a> {
+    origin: Origin,
+    /// Every record goes to this topic instead of its own.
+    pub to: Option<Arc<str>>,
+    store: Option<(&'a Client, ParkedStore)>,
+    parking: Parking,
+    parked_ids: HashSet<String>,
+    next_row: Position,
+    pub tally: Tally,
+}
+
+impl<'a> TablePublisher<'a> {
+    pub fn new(origin: Origin) -> TablePublisher<'a> {
+        let (parking, parked_ids, next_row, tally) = Default::default();
+        TablePublisher { origin, to: None, store: None, parking, parked_ids, next_row, tally }
+    }
+
+    /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With `settings`, rows
+    /// that were parked as columns first move to the queues that these settings give them.
+    pub async fn load_parked(
+        &mut self,
+        client: &'a Client,
+        store: ParkedStore,
+        settings: Option<&Config>,
+    ) -> Result<(), QueryError> {
+        if checkpoint::schema_version(client).await?.is_none_or(|version| version < parked::SINCE_VERSION) {
+            return Ok(());
+        }
+        let load = async {
+            // An invalid template is reported by `TableSource::new`.
+            if let Some((config, Ok(mut router))) = settings.map(|config| (config, Router::new(config))) {
+                let name =
+                    |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
+                store.place(client, &mut 0, |row| again::unit(row, config, &mut router, name)).await?;
+            }
+            self.parked_ids = store.message_ids(client).await?;
+            store.load(client).await
+        };
+        match load.await {
+            Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(
+                "the role may not use walpost.parked_messages (walpost setup --grants), so nothing can be parked"
+            ),
+            queues => (self.parking, self.store) = (Parking::new(Some(queues?)), Some((client, store))),
+        }
+        Ok(())
+    }
+
+    /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and before all
+    /// that it will send.
+    pub fn park_before(&mut self, lsn: Lsn) {
+        self.next_row.commit_lsn = Lsn(lsn.0.saturating_sub(1));
+    }
+
+    /// A dry run over the rows that `reader` has open.
+    pub async fn count(&mut self, source: &mut TableSource<'_>, reader: &mut TableReader) -> Result<(), ConnectError> {
+        let mut tally = self.take_tally(source);
+        let queues = &self.parking.queues;
+        while !reader.is_at_end() {
+            reader.fetch().await?;
+            while let Some(row) = reader.row().await? {
+                match self.prepare(&row, &source.layout, &mut source.router, queues, &mut tally) {
+                    PreparedRow::Routed(Ok(Routed::Publish(record))) => {
+                        tally.waiting += u64::from(queues.holds(&record.topic, record.key.as_ref(), Position::LAST));
+                    }
+                    PreparedRow::Routed(Ok(Routed::Skip(_))) => tally.skipped += 1,
+                    PreparedRow::Routed(Err(poison)) => {
+                        tally.unsendable += 1;
+                        tally.first_unsendable.get_or_insert_with(|| poison.to_string());
+                    }
+                    PreparedRow::WaitsWithTable { .. } => tally.waiting += 1,
+                    PreparedRow::LeftOut => {}
+                }
+            }
+        }
+        self.tally = tally;
+        Ok(())
+    }
+
+    /// Publishes the rows that `reader` has open. Returns when each is confirmed by Kafka or committed as parked.
+    pub async fn publish(
+        &mut self,
+        source: &mut TableSource<'_>,
+        reader: &mut TableReader,
+        sink: &mut KafkaSink,
+    ) -> Result<(), PublishError> {
+        let (mut tally, parking) = (self.take_tally(source), take(&mut self.parking));
+        let (TableSource { config, router, layout, .. }, rows) = (source, RowSource::Table(self.origin));
+        let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID);
+        publisher.lookup.clone_from(&layout.lookup);
+        // All rows count as one transaction that never ends.
+        publisher.tracker.begin(self.next_row.commit_lsn, SystemTime::now());
+        let mut progress = interval_at(Instant::now() + PROGRESS_EVERY, PROGRESS_EVERY);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let now = Instant::now();
+            publisher.turn(now);
+            if let Some(cause) = publisher.stopped {
+                return Err(PublishError::Stopped(cause));
+            }
+            if let Some(reason) = publisher.sink.fault() {
+                return Err(PublishError::Sink(reason.to_owned()));
+            }
+            // Parked rows are written as late as possible, for large batches.
+            let done = reader.is_at_end() && publisher.tracker.in_flight().0 == publisher.parking.uncommitted();
+            if let Some((client, store)) = self.store.as_ref().filter(|_| done || !publisher.window_has_room()) {
+                while let Some(batch) = publisher.next_parked_batch() {
+                    let (added, flushed) = store.park(client, &batch).await?;
+                    publisher.on_parked(added, flushed);
+                }
+            }
+            if reader.is_at_end() && publisher.tracker.in_flight().0 == 0 {
+                self.parking = publisher.parking;
+                self.tally = tally;
+                return Ok(());
+            }
+            let (open, next_turn) = (publisher.can_send(), publisher.next_turn(now));
+            if open && reader.wants_fetch() {
+                reader.fetch().await.map_err(Box::new)?;
+            }
+            tokio::select! {
+                biased;
+                _ = progress.tick() => log_progress(&publisher),
+                // Deliveries make room, so they come before new rows.
+                () = publisher.sink.woken() => {}
+                row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(Box::new)? {
+                    self.on_row(&row, layout, &mut publisher, now);
+                },
+                () = sleep_until(next_turn.unwrap_or(now)), if next_turn.is_some() => {}
+            }
+        }
+    }
+
+    fn take_tally(&mut self, source: &mut TableSource<'_>) -> Tally {
+        if take(&mut source.is_new) {
+            // Ids of different tables form no range.
+            (self.tally.first_id, self.tally.last_id) = (None, None);
+        }
+        take(&mut self.tally)
+    }
+
+    fn on_row(&mut self, read: &TableRow, layout: &TableLayout, publisher: &mut Publisher<&mut Tally>, now: Instant) {
+        if publisher.tracker.in_flight().0 == publisher.parking.uncommitted() {
+            publisher.last_delivery = now;
+        }
+        let position = self.next_row;
+        // Rows with equal ordinals keep the order in which they are inserted.
+        self.next_row.ordinal = (position.ordinal + 1).min(u32::MAX - 1);
+        match self.prepare(read, layout, publisher.router, &publisher.parking.queues, publisher.observer) {
+            PreparedRow::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
+            PreparedRow::WaitsWithTable { message_id } => {
+                publisher.park_with_table(&read.row, position, Some(&message_id), ParkedState::Waiting)
+            }
+            PreparedRow::LeftOut => {}
+        }
+    }
+
+    /// Routes a row, and counts it if it is sent or left out.
+    fn prepare(
+        &self,
+        TableRow { row, marked }: &TableRow,
+        layout: &TableLayout,
+        router: &mut Router,
+        queues: &Queues,
+        tally: &mut Tally,
+    ) -> PreparedRow {
+        let id_or = |fallback: &[u8]| {
+            let id = layout.id_column.and_then(|column| row.text(column));
+            String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
+        };
+        let unreadable = |poison| PoisonRow::unreadable(format!("id {}", id_or(b"unknown")), None, poison);
+        let message = match layout.mapping.message(row) {
+            Ok(message) => message,
+            Err(poison) => return PreparedRow::Routed(Err(unreadable(poison))),
+        };
+        // It is published from the parked table when its turn comes.
+        if str::from_utf8(&message.message_id).is_ok_and(|id| self.parked_ids.contains(id)) {
+            tally.parked += 1;
+            return PreparedRow::LeftOut;
+        }
+        if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
+            return PreparedRow::WaitsWithTable { message_id: message.message_id };
+        }
+        let mut routed = router.route_from_table(&message, row, self.origin);
+        if let Ok(Routed::Publish(record)) = &mut routed {
+            if let Some(to) = &self.to {
+                // In its own topic it would land among newer records of its key.
+                if record.topic == *to {
+                    tally.at_home += 1;
+                    return PreparedRow::LeftOut;
+                }
+                record.topic = to.clone();
+            }
+            if !queues.holds(&record.topic, record.key.as_ref(), Position::LAST) {
+                let id = tally.last_id.insert(id_or(&message.message_id));
+                tally.first_id.get_or_insert_with(|| id.clone());
+                tally.rows += 1;
+                tally.marked += u64::from(*marked);
+                *tally.topic(&record.topic) += 1;
+            }
+        }
+        PreparedRow::Routed(routed.map_err(|poison| PoisonRow::unroutable(&message, poison)))
+    }
+}
+
+fn log_progress(publisher: &Publisher<&mut Tally>) {
+    let confirmed = publisher.observer.delivered;
+    let in_flight = publisher.tracker.in_flight().0 - publisher.parking.uncommitted();
+    let (rows, seconds) = (counted(confirmed, "row"), STALLED_AFTER.as_secs());
+    if in_flight == 0 || publisher.last_delivery.elapsed() < STALLED_AFTER {
+        return tracing::info!(confirmed, in_flight, "published so far: {rows}");
+    }
+    let why = match (publisher.sink.waiting(), publisher.sink.connection().1) {
+        (Some(Waiting::Topic(blocked)), _) => blocked.diagnosis().to_string(),
+        (Some(Waiting::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
+        (None, Some(error)) => format!("last connection error: {error}"),
+        (None, None) => "the brokers do not answer; no connection error is known".to_owned(),
+    };
+    tracing::warn!(confirmed, in_flight, "Kafka has confirmed nothing for over {seconds} s, and {rows} before: {why}");
+}
