@@ -40,3 +40,8 @@ SELECT pg_try_advisory_lock(hashtextextended('walpost sweep ' || $1::text, 0))
 -- Whether this role may do it with the rows of the table. $1 the table's oid, $2 UPDATE or DELETE. A right on one column is enough for an
 -- UPDATE of that column.
 SELECT CASE $2::text WHEN 'UPDATE' THEN has_any_column_privilege($1::oid, 'UPDATE') ELSE has_table_privilege($1::oid, $2::text) END
+
+-- name: member_like
+-- An expression: the last member of the JSON object `parent` whose normalised name is one of `names`.
+(SELECT value FROM json_each_text(CASE json_typeof(parent) WHEN 'object' THEN parent END) WITH ORDINALITY
+ WHERE translate(lower(key), '_- ', '') IN (names) ORDER BY ordinality DESC LIMIT 1)

@@ -37,7 +37,7 @@ pub use field::Field;
 pub use found::Found;
 pub use mapping::Mapping;
 pub use mapping_error::{MappingError, MissingColumn};
-pub use mark::Mark;
+pub use mark::{MARK, Mark};
 pub use poison::{Poison, PoisonReason};
 
 pub(crate) use filters::base64;
@@ -72,7 +72,7 @@ pub fn row_id(row: &Row, columns: &Columns) -> Option<Bytes> {
     let (message_id, id) = ("message_id".to_owned(), "id".to_owned());
     let names = columns.message_id.iter().chain([&message_id]).chain(&columns.id).chain([&id]);
     let column = |name: &String| row.relation.columns.iter().position(|column| column.name == *name);
-    names.filter_map(column).find_map(|index| row.text(index))
+    Mapping::id_of(row, columns).or_else(|| names.filter_map(column).find_map(|index| row.text(index)))
 }
 
 /// The text of a column without taking a hold on the frame; None for NULL or where there is no such column.

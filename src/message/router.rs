@@ -236,11 +236,8 @@ impl Router {
                 }),
             },
         };
-        let by_name = if self.template_is_default && mapping.found(Field::AggregateType).is_none() {
-            topic_column(relation, mapping)
-        } else {
-            None
-        };
+        let infers_topic = self.template_is_default && mapping.found(Field::AggregateType).is_none();
+        let by_name = topic_column(relation, mapping).filter(|_| infers_topic);
         let topic = match by_name {
             Some(column) => vec![Source::Column(column, relation.columns[column].name.as_str().into())],
             None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
@@ -262,6 +259,7 @@ impl Router {
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
         let binding = Binding {
             topic,
+            uses_row_topic: infers_topic || !mapping.is_by_name(Field::Topic),
             columns: columns.collect::<Result<_, _>>()?,
             key_column: name_of(Field::AggregateId),
             payload_column: name_of(Field::Payload),

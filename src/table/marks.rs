@@ -28,7 +28,7 @@ impl Marks {
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
         Some(Marks {
             table: table.sql(),
-            message_id: mapping.sql(field)?,
+            message_id: if column.is_some() { mapping.sql(field)? } else { mapping.message_id_sql()? },
             message_id_type: column.map_or("text", |column| &column.type_name).to_owned(),
             row_id: number(table, mapping).map(|id| quote_ident(&id.name)),
             mark: mapping.mark()?.value.clone(),

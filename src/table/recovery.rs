@@ -28,8 +28,7 @@ pub(crate) const GENERATED_COLUMNS: u32 = 180_000;
 /// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
 pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
-/// A mark that polling relays set on a row that they have published.
-pub const MARK: &str = "published_at";
+pub use crate::message::outbox::MARK;
 
 /// The oldest transaction first. Its rows have lain down in about the order in which they were inserted. (What is older than 2^31
 /// transactions has a negative age: see `statement!(catalog, rows_at_risk)`.)

@@ -10,6 +10,7 @@ use super::found::Found;
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::{Field, Mark, OutboxMessage, Poison, PoisonReason};
 use crate::config::{Columns, Config, Preset};
+use crate::diagnosis::Diagnosis;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 
@@ -37,6 +38,8 @@ pub struct Mapping {
     by_name: Vec<Field>,
     /// Settings that name a column which these rows lack.
     lacking: Vec<String>,
+    /// Fields that stay unmapped because several columns could hold them.
+    ambiguous: Vec<(Field, Vec<String>)>,
     rows: Rows,
     preset_is_set: bool,
     mark: Option<Mark>,
@@ -73,6 +76,7 @@ impl Mapping {
             found: [const { None }; Field::ALL.len()],
             by_name: Vec::new(),
             lacking: Vec::new(),
+            ambiguous: Vec::new(),
             rows,
             preset_is_set: preset.is_some(),
             mark: None,
@@ -124,8 +128,7 @@ impl Mapping {
                 _ => false,
             };
             let candidates = unclear.iter().find(|(of, _)| *of == field).map(|(_, names)| names.clone());
-            // A key that is NULL is what `on_null_key` says; without a payload there would be nothing to send.
-            if rows == Rows::OfTheLog && !configured.is_empty() && field != Field::Payload {
+            if rows == Rows::OfTheLog && !configured.is_empty() {
                 mapping.lacking.extend_from_slice(configured);
             } else if required || !configured.is_empty() || candidates.is_some() {
                 missing.push((field, candidates.unwrap_or_default()));
@@ -146,6 +149,7 @@ impl Mapping {
             (Field::Headers, Field::Headers.other_names()),
         ] {
             if field.configured(columns).is_empty()
+                && self.found(field).is_none()
                 && let Some(found) = payload.beside(names)
             {
                 self.found[field as usize] = Some(found);
@@ -186,10 +190,9 @@ impl Mapping {
                     self.found[field as usize] = Some(Found::column(relation, *first));
                     self.by_name.push(field);
                 }
-                _ if was_readable => {}
                 all => {
                     let names = all.iter().filter_map(|at| relation.columns.get(*at)).map(|column| column.name.clone());
-                    unclear.push((field, names.collect()));
+                    if was_readable { &mut self.ambiguous } else { &mut unclear }.push((field, names.collect()));
                 }
             }
         }
@@ -244,6 +247,28 @@ impl Mapping {
     /// Columns that the settings name and these rows of the log lack, because they are older: there they count as NULL.
     pub fn lacking(&self) -> &[String] {
         &self.lacking
+    }
+
+    /// Fields of `table` that records will lack until a setting chooses between their candidate columns. These are no errors, because an
+    /// upgrade must not stop a relay that already reads the table.
+    pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
+        let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
+        let warning = |(field, columns): &(Field, Vec<String>)| {
+            let (table, field, columns) = (table_name(table), field.name(), columns.join("\" and \""));
+            Diagnosis::new(
+                format!(
+                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no {field}"
+                ),
+                format!("set columns.{field} to the right one and run `walpost setup`"),
+            )
+        };
+        mapping.ambiguous.iter().map(warning).collect()
+    }
+
+    /// The id of a row that cannot become a message. Clean-up recognises a parked row by it.
+    pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
+        let mapping = Mapping::resolve_rows(&row.relation, columns, None, Rows::OfTheLog).ok()?;
+        mapping.message_id(row).ok()?
     }
 
     /// What a text of the settings names: a field, a column, or a part of one.
@@ -301,6 +326,13 @@ impl Mapping {
         self.found(field)?.sql()
     }
 
+    /// The message id as text, in SQL. None: it has a filter, which SQL lacks.
+    pub fn message_id_sql(&self) -> Option<String> {
+        let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
+        let ids: Option<Vec<String>> = ids.map(|id| Some(format!("{}::text", id.sql()?))).collect();
+        Some(format!("coalesce({})", ids?.join(", ")))
+    }
+
     /// The row by the meaning of its columns.
     pub fn message(&self, row: &Row) -> Result<OutboxMessage, Poison> {
         let Some(message_id) = self.message_id(row)? else {
@@ -309,6 +341,12 @@ impl Mapping {
                 _ => self.no_message_id(),
             });
         };
+        // Not left to `on_null_payload`: a tombstone or a skip would lose an event whose payload is in another column.
+        if self.found(Field::Payload).is_none() {
+            let sentence = "the row was written without the column that columns.payload names; list its own payload column there too, \
+                            as in [\"new\", \"old\"]";
+            return Err(Poison::new(PoisonReason::NullPayload, sentence));
+        }
         Ok(OutboxMessage {
             message_id,
             aggregate_type: self.text(row, Field::AggregateType)?,

@@ -5,6 +5,9 @@ use super::field::{INTEGERS, TIMES};
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::{Column, Relation};
 
+/// The column in which polling relays mark a published row, unless `columns.published_at` names another.
+pub const MARK: &str = "published_at";
+
 const BOOL: u32 = 16;
 const DATE: u32 = 1082;
 
@@ -28,7 +31,7 @@ impl Mark {
             relation.columns.iter().find(same).or_else(|| relation.columns.iter().find(|column| column.name == folded))
         };
         if texts.is_empty() {
-            return Ok(column("published_at").map(of_column).transpose().unwrap_or_default());
+            return Ok(column(MARK).map(of_column).transpose().unwrap_or_default());
         }
         for text in texts {
             if let Some(found) = column(text.trim_matches('"')) {

@@ -12,7 +12,7 @@ use super::expression::{Arrows, Expression, Filter, Source, Step};
 use super::field::plain;
 use super::filters::{base64, kebab, last_part, lower, snake};
 use super::whole_row::whole_row;
-use crate::names::quote_ident;
+use crate::names::{fill, quote_ident};
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
 
@@ -107,14 +107,16 @@ impl Reader {
     /// The same in SQL, for whoever reads the table. None: SQL has no word for it.
     pub fn sql(&self) -> Option<String> {
         let column = self.column.as_ref().filter(|_| self.filters.is_empty())?;
-        if column.path.iter().any(|step| matches!(step, Step::Like(_))) {
-            return None;
-        }
         let name = quote_ident(&column.name);
-        Some(match (column.path.as_slice(), column.is_bytea) {
-            ([], _) => name,
-            (path, true) => format!("(convert_from({name}, 'UTF8')::json{})", Arrows(path, column.as_json)),
-            (path, false) => format!("({name}::json{})", Arrows(path, column.as_json)),
+        let json =
+            if column.is_bytea { format!("convert_from({name}, 'UTF8')::json") } else { format!("{name}::json") };
+        Some(match column.path.as_slice() {
+            [] => name,
+            [parent @ .., Step::Like(names)] => {
+                let (parent, names) = (format!("{json}{}", Arrows(parent, true)), format!("'{}'", names.join("', '")));
+                fill(statement!(cleanup, member_like), &[("parent", &parent), ("names", &names)])
+            }
+            path => format!("({json}{})", Arrows(path, column.as_json)),
         })
     }
 

@@ -251,7 +251,24 @@ fn a_column_that_older_rows_of_the_log_lack_is_null_there() {
     assert_eq!(mapping.lacking(), ["kind", "tenant_id"]);
     assert_eq!(mapping.message(&row(&relation, &[("id", b"1")])).unwrap().event_type, None);
     config.columns.payload = vec!["body".into()];
-    assert!(Mapping::of_stream(&relation, &config).is_err(), "there would be nothing to send");
+    let message = Mapping::of_stream(&relation, &config).unwrap().message(&row(&relation, &[("id", b"1")]));
+    assert_eq!(message.unwrap_err().reason, PoisonReason::NullPayload, "there would be nothing to send");
+}
+
+#[test]
+fn two_event_types_beside_a_known_layout_are_a_warning() {
+    let mut config = crate::config::Config::default();
+    let relation = relation(&["id", "aggregate_id", "payload", "type", "event_name"]);
+    assert!(Mapping::warnings(&relation, &config)[0].reason.contains("\"type\" and \"event_name\""));
+    config.columns.event_type = vec!["type".into()];
+    assert!(Mapping::warnings(&relation, &config).is_empty());
+}
+
+#[test]
+fn an_unreadable_row_has_the_id_that_its_message_would_have() {
+    let columns = Columns { aggregate_id: vec!["body->>'key'".into()], ..Columns::default() };
+    let row = row(&relation(&["EventId", "body"]), &[("EventId", b"e-1"), ("body", b"no JSON")]);
+    assert_eq!(row_id(&row, &columns).unwrap(), "e-1");
 }
 
 #[test]

@@ -13,6 +13,8 @@ use crate::pgoutput::Row;
 #[derive(Debug)]
 pub(super) struct Binding {
     pub(super) topic: Vec<Source>,
+    /// False if the row's topic is only guessed from a member's name, which must not override a usable template.
+    pub(super) uses_row_topic: bool,
     /// One for each of [`super::own_headers::OwnHeaders::columns`]; None: these rows are older than the column.
     pub(super) columns: Vec<Option<Found>>,
     pub(super) key_column: Arc<str>,
@@ -52,8 +54,8 @@ pub(super) fn topic_name(
     row: &Row,
 ) -> Result<Arc<str>, Poison> {
     let name: &[u8] = match &message.topic {
-        Some(topic) => topic,
-        None => {
+        Some(topic) if binding.uses_row_topic => topic,
+        _ => {
             scratch.clear();
             for source in &binding.topic {
                 match source {

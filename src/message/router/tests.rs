@@ -152,6 +152,19 @@ fn a_topic_column_wins_unless_it_is_null_or_empty() {
 }
 
 #[test]
+fn members_of_an_envelope_override_neither_columns_nor_the_template() {
+    let mut config = config();
+    config.columns.payload = vec!["payload->'data'".into()];
+    let values = usual(&[("topic", b"trips"), ("payload", br#"{"destination": "Berlin", "uuid": "x", "data": 1}"#)]);
+    let record = record_in(&config, &WALPOST, &values);
+    assert_eq!((&*record.topic, headers(&record).remove(0)), ("trips", some("id", "u-1")));
+    let bare = ["id", "aggregate_id", "payload"];
+    assert_eq!(&*record_in(&config, &bare, &values).topic, "Berlin");
+    config.route.topic = "orders".to_owned();
+    assert_eq!(&*record_in(&config, &bare, &values).topic, "orders");
+}
+
+#[test]
 fn a_template_names_fields_and_columns() {
     let mut config = config();
     config.route.topic = "{region}.{aggregate_type}-{type}".to_owned();
