@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
 /// A byte position in the write-ahead log, printed as Postgres prints `pg_lsn`: two hexadecimal halves and a slash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -67,6 +68,84 @@ pub fn counted(count: u64, one: &str) -> String {
     format!("{} {one}{end}", human_count(count))
 }
 
+/// `1.5 MiB`; whole numbers below 1 KiB.
+pub fn human_bytes(bytes: u64) -> String {
+    let mut value = bytes as f64;
+    let mut unit = "B";
+    for next in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
+        // 1023.95 would be rounded to 1024.0.
+        if value < 1023.95 {
+            break;
+        }
+        value /= 1024.0;
+        unit = next;
+    }
+    if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
+}
+
+/// `12 ms`, `3.2 s`, `4 min 10 s`, `2 h 5 min`, `3 d 4 h`.
+pub fn human_seconds(seconds: f64) -> String {
+    let seconds = seconds.max(0.0);
+    if seconds < 1.0 {
+        return format!("{:.0} ms", seconds * 1000.0);
+    }
+    if seconds < 60.0 {
+        return format!("{seconds:.1} s");
+    }
+    let whole = seconds as u64;
+    match whole {
+        0..3_600 => format!("{} min {} s", whole / 60, whole % 60),
+        3_600..86_400 => format!("{} h {} min", whole / 3_600, whole % 3_600 / 60),
+        _ => format!("{} d {} h", whole / 86_400, whole % 86_400 / 3_600),
+    }
+}
+
+/// An estimated time: one unit is enough.
+pub fn human_estimate(seconds: f64) -> String {
+    match seconds as u64 {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// `1,204/s`, and with a tenth below ten.
+pub fn human_rate(per_second: f64) -> String {
+    if per_second > 0.0 && per_second < 9.95 {
+        format!("{per_second:.1}/s")
+    } else {
+        format!("{}/s", human_count(per_second.round() as u64))
+    }
+}
+
+/// `just now`, `4 min ago`: no more digits than matter.
+pub fn ago(seconds: u64) -> String {
+    match seconds {
+        0..10 => "just now".to_owned(),
+        10..60 => format!("{seconds} s ago"),
+        60..3_600 => format!("{} min ago", seconds / 60),
+        3_600..86_400 => format!("{} h ago", seconds / 3_600),
+        _ => format!("{} d ago", seconds / 86_400),
+    }
+}
+
+/// `2026-11-30T22:41:05Z`.
+pub fn utc(at: SystemTime) -> String {
+    let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    // Years are counted from March on, so that the day of the leap year is a year's last; 719,468 days lie between the first
+    // March of all and 1970.
+    let days = seconds / 86_400 + 719_468;
+    let (era, day) = (days / 146_097, days % 146_097);
+    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    let day = day - (153 * month + 2) / 5 + 1;
+    let (year, month) = (400 * era + year + u64::from(month >= 10), if month < 10 { month + 3 } else { month - 9 });
+    let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,6 +165,29 @@ mod tests {
     fn a_distance_is_never_negative() {
         assert_eq!(Lsn(10).bytes_since(Lsn(4)), 6);
         assert_eq!(Lsn(4).bytes_since(Lsn(10)), 0);
+    }
+
+    #[test]
+    fn units_are_those_a_person_reads() {
+        assert_eq!(
+            [0, 1023, 1024, 1_048_575, 5 << 20, u64::MAX].map(human_bytes),
+            ["0 B", "1023 B", "1.0 KiB", "1.0 MiB", "5.0 MiB", "16384.0 PiB"]
+        );
+        assert_eq!([0, 999, 1000, 1_234_567].map(human_count), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!(
+            [-1.0, 0.012, 3.21, 250.9, 7_500.0, 273_600.0].map(human_seconds),
+            ["0 ms", "12 ms", "3.2 s", "4 min 10 s", "2 h 5 min", "3 d 4 h"]
+        );
+    }
+
+    #[test]
+    fn a_moment_is_a_date_and_a_time() {
+        let at = |seconds| utc(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds));
+        assert_eq!(at(0), "1970-01-01T00:00:00Z");
+        assert_eq!(at(951_782_399), "2000-02-28T23:59:59Z");
+        assert_eq!(at(951_782_400), "2000-02-29T00:00:00Z");
+        assert_eq!(at(1_796_082_065), "2026-11-30T23:41:05Z");
+        assert_eq!(at(4_107_542_400), "2100-03-01T00:00:00Z");
     }
 
     proptest! {

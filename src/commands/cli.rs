@@ -100,8 +100,8 @@ pub enum Command {
     /// What cannot be sent as it is (too large, refused by the topic, a row that makes no record) is set aside in
     /// walpost.parked_messages, and later messages of the same topic and key wait behind it. `retry` and `discard` leave a
     /// wish there, which the running relay follows within a second or two: it alone publishes, in order.
-    #[command(subcommand_required = true, arg_required_else_help = true)]
-    Parked(parked::ParkedArgs),
+    #[command(subcommand)]
+    Parked(parked::ParkedCommand),
     /// Show what would be published, live, and publish nothing
     ///
     /// Reads through a slot of its own, which the server drops when this ends, whatever happens. Needs the publication that

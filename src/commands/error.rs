@@ -9,7 +9,7 @@ use crate::kafka::SettingsRefused;
 use crate::message::outbox::MappingError;
 use crate::message::router::TemplateError;
 use crate::names::TableNameError;
-use crate::postgres::error::may_pass;
+use crate::postgres::error::{StreamError, may_pass};
 use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
 use crate::relay::GaveUp;
 use crate::relay::table_publisher::PublishError;
@@ -126,6 +126,7 @@ conversions! { error:
     io::Error => exit::TEMPORARY, context("could not write the output");
     AddressError => exit::CONFIGURATION, with_remedy(error.remedy());
     ConnectError => by_kind(error.kind()), with_remedy(error.remedy());
+    StreamError => by_kind(error.kind()), with_remedy(error.remedy());
     SqlError => by_sqlstate(error.code().map(|code| code.code()));
 
     QueryError => by_sqlstate(error.sqlstate());

@@ -1,11 +1,13 @@
 //! One file per command, with its arguments. To add one, name it in [`cli::Command`] and in `dispatch` below.
 
+mod background;
 pub mod bench;
 mod certificates;
 pub mod cli;
 pub mod completions;
 pub mod config;
 mod confirm;
+mod connect;
 mod console;
 mod error;
 pub mod demo;

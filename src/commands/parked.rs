@@ -1,127 +1,104 @@
-//! `walpost parked`: shows what is set aside, and says what is to become of it. Only the relay itself publishes or deletes:
-//! these commands leave a wish in the table, which a running relay follows within a second or two.
+//! `walpost parked`: lists parked messages, and retries or discards them. Only the relay itself publishes or deletes:
+//! these commands store a request in the table, which a running relay applies within a second or two.
 
-use std::io::{BufRead, Write};
+use std::io::Write;
 
 use serde_json::{Value as Json, json};
 
-use crate::catalog::CatalogError;
-use crate::commands::setup::{by_kind, by_sqlstate};
-use crate::commands::shards;
-use crate::commands::{CommandError, CommandResult, Console};
+use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{PoisonReason, Shown};
-use crate::postgres::{AddressError, ConnectError, Connector, Session};
-use crate::status::{human_bytes, human_seconds};
+use crate::postgres::{QueryError, Session};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
-use crate::units::counted;
+use crate::units::{counted, human_bytes, human_seconds};
 
-/// What the command line asks for.
-#[derive(Clone, Debug)]
-pub enum ParkedOptions {
-    /// `all`: also what waits behind others. At most `limit`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum ParkedCommand {
+    /// What waits for a decision, oldest first
     List {
+        /// Also what waits behind another message
+        #[arg(long)]
         all: bool,
+        /// List at most this many
+        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(i64).range(1..))]
         limit: i64,
+        /// Print JSON
+        #[arg(long)]
         json: bool,
     },
+    /// Show one message in full
     Show {
+        #[arg(value_name = "ID")]
         id: i64,
+        /// Print JSON
+        #[arg(long)]
         json: bool,
     },
+    /// Publish messages, each with what waits behind it
     Retry {
-        which: Which,
+        #[command(flatten)]
+        which: ParkedSelection,
+        /// Print JSON
+        #[arg(long)]
         json: bool,
     },
-    /// `yes`: do not ask.
+    /// Delete messages; what waits behind them is published
     Discard {
-        which: Which,
+        #[command(flatten)]
+        which: ParkedSelection,
+        /// Do not ask
+        #[arg(long)]
         yes: bool,
+        /// Print JSON
+        #[arg(long)]
         json: bool,
     },
 }
 
-/// Parked messages: these, or all that wait for a person.
-#[derive(Clone, Debug)]
-pub enum Which {
-    These(Vec<i64>),
-    All,
+#[derive(Clone, Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub struct ParkedSelection {
+    /// The messages' ids, as `walpost parked list` shows them
+    #[arg(value_name = "ID")]
+    pub ids: Vec<i64>,
+    /// All that wait for a decision
+    #[arg(long)]
+    pub all: bool,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum ParkedCommandError {
-    #[error("{}; {}", .0, .0.remedy())]
-    Address(AddressError),
-    #[error("{}; {}", .0, .0.remedy())]
-    Connect(Box<ConnectError>),
-    #[error("nothing is parked here: there is no table walpost.parked_messages; `walpost setup` makes it")]
-    NoTable,
-    #[error(transparent)]
-    Catalog(#[from] CatalogError),
-    #[error("no message with the id {id} is parked for slot {slot}; see `walpost parked list`")]
-    Unknown { id: i64, slot: String },
-    #[error("to discard messages is to lose them; say --yes, because there is no terminal to ask on")]
-    NotConfirmed,
-    #[error("nothing was discarded")]
-    Declined,
-    #[error("could not write the output")]
-    Output(#[from] std::io::Error),
-}
-
-impl ParkedCommandError {
-    /// The exit code of a one-shot command.
-    pub fn exit_code(&self) -> u8 {
+impl ParkedCommand {
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+        let (_, session) = connect::postgres(config, "walpost parked").await?;
+        let shards = shards::of(&session, config).await?;
+        let slots: &Vec<String> = &shards.into_iter().map(|shard| shard.postgres.slot).collect();
         match self {
-            ParkedCommandError::Address(_) | ParkedCommandError::NoTable => 78,
-            ParkedCommandError::Connect(error) => by_kind(error.kind()),
-            ParkedCommandError::Catalog(error) => by_sqlstate(error.sqlstate()),
-            ParkedCommandError::Unknown { .. } | ParkedCommandError::Declined => 1,
-            ParkedCommandError::NotConfirmed => 2,
-            ParkedCommandError::Output(_) => 75,
+            ParkedCommand::List { all, limit, json } => {
+                let entries = parked::list(&session, slots, *all, *limit).await.map_err(missing)?;
+                list(&entries, slots, &AdminCommands::new(config), *json, out)
+            }
+            ParkedCommand::Show { id, json } => show(find(&session, slots, *id).await?, *json, out),
+            ParkedCommand::Retry { which, json } => resolve(&session, slots, "retry", which, *json, out).await,
+            ParkedCommand::Discard { which, yes, json } => {
+                if !yes {
+                    let what = match which.all {
+                        true => "all parked messages that wait for a decision".to_owned(),
+                        false => counted(which.ids.len() as u64, "parked message"),
+                    };
+                    let prompt =
+                        format!("Discard {what} of slot {}? They will never be published. [y/N] ", named(slots));
+                    out.ask(&prompt, &["y", "Y", "yes"], "discard the messages for good")?;
+                }
+                resolve(&session, slots, "discard", which, *json, out).await
+            }
         }
     }
 }
 
-/// Connects and does what is asked. `ask` is where an answer is read from; None: there is no terminal.
-pub async fn run(
-    config: &Config,
-    options: ParkedOptions,
-    ask: Option<&mut (dyn BufRead + Send)>,
-    out: &mut (dyn Write + Send),
-) -> Result<(), ParkedCommandError> {
-    let connector = Connector::new(&config.postgres).map_err(ParkedCommandError::Address)?;
-    let session = connector.sql("walpost parked").await;
-    let session = session.map_err(|error| ParkedCommandError::Connect(Box::new(error)))?;
-    let shards = shards::of(&session, config).await?;
-    let slots: Vec<String> = shards.into_iter().map(|shard| shard.postgres.slot).collect();
-    let slots = slots.as_slice();
-    match options {
-        ParkedOptions::List { all, limit, json } => {
-            let found = parked::list(&session, slots, all, limit).await.map_err(missing)?;
-            list(&found, slots, &AdminCommands::new(config), json, out)
-        }
-        ParkedOptions::Show { id, json } => show(&session, slots, id, json, out).await,
-        ParkedOptions::Retry { which, json } => wish(&session, slots, "retry", &which, json, out).await,
-        ParkedOptions::Discard { which, yes, json } => {
-            if !yes {
-                let Some(answers) = ask else { return Err(ParkedCommandError::NotConfirmed) };
-                let what = match &which {
-                    Which::These(ids) => counted(ids.len() as u64, "parked message"),
-                    Which::All => "all parked messages that wait for a decision".to_owned(),
-                };
-                let slot = named(slots);
-                write!(out, "Discard {what} of slot {slot}? What is discarded is never published. [y/N] ")?;
-                out.flush()?;
-                let mut answer = String::new();
-                answers.read_line(&mut answer)?;
-                if !matches!(answer.trim(), "y" | "Y" | "yes") {
-                    return Err(ParkedCommandError::Declined);
-                }
-            }
-            wish(&session, slots, "discard", &which, json, out).await
-        }
-    }
+async fn find(session: &Session, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {
+    let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
+    let details = parked::show(session, slots, id).await.map_err(missing)?;
+    details.ok_or(CommandError::new(exit::FOUND, reason, "see `walpost parked list`"))
 }
 
 /// More than one where the outbox is divided.
@@ -129,9 +106,10 @@ fn named(slots: &[String]) -> String {
     slots.join(", ")
 }
 
-fn missing(error: crate::postgres::QueryError) -> ParkedCommandError {
+fn missing(error: QueryError) -> CommandError {
+    let reason = "nothing is parked here: there is no table walpost.parked_messages";
     match error.sqlstate() {
-        Some("42P01" | "3F000") => ParkedCommandError::NoTable,
+        Some("42P01" | "3F000") => CommandError::new(exit::CONFIGURATION, reason, "`walpost setup` creates it"),
         _ => error.into(),
     }
 }
@@ -141,16 +119,14 @@ fn list(
     slots: &[String],
     commands: &AdminCommands,
     as_json: bool,
-    out: &mut (dyn Write + Send),
-) -> Result<(), ParkedCommandError> {
+    out: &mut dyn Write,
+) -> CommandResult {
     if as_json {
         let messages: Vec<Json> = found.iter().map(json_of).collect();
-        writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?;
-        return Ok(());
+        return Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?);
     }
     if found.is_empty() {
-        writeln!(out, "nothing is parked for slot {}", named(slots))?;
-        return Ok(());
+        return Ok(writeln!(out, "nothing is parked for slot {}", named(slots))?);
     }
     for message in found {
         let age = human_seconds(message.age_seconds);
@@ -178,36 +154,26 @@ fn list(
     }
     writeln!(
         out,
-        "`walpost parked show ID` shows one whole; `walpost parked retry ID` publishes it and what waits behind it; `walpost \
-         parked discard ID` gives it up"
+        "`walpost parked show ID` shows one in full; `walpost parked retry ID` publishes it and what waits behind it; `walpost \
+         parked discard ID` deletes it"
     )?;
     Ok(())
 }
 
-async fn show(
-    session: &Session,
-    slots: &[String],
-    id: i64,
-    as_json: bool,
-    out: &mut (dyn Write + Send),
-) -> Result<(), ParkedCommandError> {
-    let found = parked::show(session, slots, id).await.map_err(missing)?;
-    let Some(ParkedDetails { message, value, headers, row, position, epoch }) = found else {
-        return Err(ParkedCommandError::Unknown { id, slot: named(slots) });
-    };
-    let mut whole = json_of(&message);
+fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> CommandResult {
+    let ParkedDetails { message, value, headers, row, position, epoch } = details;
+    let mut document = json_of(&message);
     let parsed = |text: &str| serde_json::from_str::<Json>(text).unwrap_or(Json::Null);
-    whole["value"] = value.as_deref().map_or(Json::Null, text_of);
-    whole["headers"] = parsed(&headers);
-    whole["row"] = row.as_deref().map_or(Json::Null, parsed);
-    whole["epoch"] = epoch.into();
-    whole["commit_lsn"] = position.commit_lsn.to_string().into();
-    whole["ordinal"] = position.ordinal.into();
+    document["value"] = value.as_deref().map_or(Json::Null, text_of);
+    document["headers"] = parsed(&headers);
+    document["row"] = row.as_deref().map_or(Json::Null, parsed);
+    document["epoch"] = epoch.into();
+    document["commit_lsn"] = position.commit_lsn.to_string().into();
+    document["ordinal"] = position.ordinal.into();
     if as_json {
-        writeln!(out, "{whole:#}")?;
-        return Ok(());
+        return Ok(writeln!(out, "{document:#}")?);
     }
-    for (name, value) in whole.as_object().into_iter().flatten() {
+    for (name, value) in document.as_object().into_iter().flatten() {
         match value {
             Json::Null => {}
             Json::String(text) => writeln!(out, "{name:<11}  {text}")?,
@@ -222,39 +188,29 @@ async fn show(
     Ok(())
 }
 
-async fn wish(
+async fn resolve(
     session: &Session,
     slots: &[String],
-    wish: &str,
-    which: &Which,
+    resolution: &str,
+    which: &ParkedSelection,
     as_json: bool,
-    out: &mut (dyn Write + Send),
-) -> Result<(), ParkedCommandError> {
-    let ids = match which {
-        Which::These(ids) => ids.as_slice(),
-        Which::All => &[],
-    };
-    for id in ids {
-        if parked::show(session, slots, *id).await.map_err(missing)?.is_none() {
-            return Err(ParkedCommandError::Unknown { id: *id, slot: named(slots) });
-        }
+    out: &mut dyn Write,
+) -> CommandResult {
+    for id in &which.ids {
+        find(session, slots, *id).await?;
     }
-    let changed = parked::wish(session, slots, wish, ids, matches!(which, Which::All)).await.map_err(missing)?;
+    let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await.map_err(missing)?;
     if as_json {
-        writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": wish, "ids": changed }))?;
+        writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;
     } else if changed.is_empty() {
         writeln!(out, "nothing to do: no parked message waits for a decision, or that was asked for already")?;
     } else {
-        let does = if wish == "retry" {
-            "publishes, with what waits behind,"
-        } else {
-            "deletes, and publishes what waits behind,"
-        };
+        let count = counted(changed.len() as u64, "message");
         writeln!(
             out,
-            "{} that the running relay {does} within a second or two; `walpost parked list` shows what is left",
-            counted(changed.len() as u64, "message")
+            "{count} to {resolution}: the running relay does so within a second or two, then publishes what waits behind"
         )?;
+        writeln!(out, "`walpost parked list` shows what is left")?;
     }
     Ok(())
 }
@@ -275,92 +231,10 @@ fn json_of(message: &ParkedEntry) -> Json {
     })
 }
 
-/// Bytes that are no text are shown as `\x` and hexadecimal digits.
+/// Bytes that are not UTF-8 are shown as `\x` and hexadecimal digits.
 fn text_of(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),
         Err(_) => format!("\\x{}", hex::encode(bytes)).into(),
-    }
-}
-
-#[derive(Clone, Debug, clap::Args)]
-pub struct ParkedArgs {
-    #[command(subcommand)]
-    pub command: ParkedCommand,
-}
-
-#[derive(Clone, Debug, clap::Subcommand)]
-pub enum ParkedCommand {
-    /// What waits for a decision, oldest first
-    List {
-        /// Also what waits behind another message
-        #[arg(long)]
-        all: bool,
-        /// At most so many
-        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(i64).range(1..))]
-        limit: i64,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
-    /// One message, whole
-    Show {
-        #[arg(value_name = "ID")]
-        id: i64,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
-    /// Publish messages after all, each with what waits behind it
-    Retry {
-        #[command(flatten)]
-        which: WhichParked,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
-    /// Give messages up; what waits behind them is published
-    Discard {
-        #[command(flatten)]
-        which: WhichParked,
-        /// Do not ask
-        #[arg(long)]
-        yes: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
-}
-
-#[derive(Clone, Debug, clap::Args)]
-#[group(required = true, multiple = false)]
-pub struct WhichParked {
-    /// The messages' ids, as `walpost parked list` shows them
-    #[arg(value_name = "ID")]
-    pub ids: Vec<i64>,
-    /// All that wait for a decision
-    #[arg(long)]
-    pub all: bool,
-}
-
-impl ParkedArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        let which = |which: &WhichParked| if which.all { Which::All } else { Which::These(which.ids.clone()) };
-        let options = match &self.command {
-            ParkedCommand::List { all, limit, json } => ParkedOptions::List { all: *all, limit: *limit, json: *json },
-            ParkedCommand::Show { id, json } => ParkedOptions::Show { id: *id, json: *json },
-            ParkedCommand::Retry { which: these, json } => ParkedOptions::Retry { which: which(these), json: *json },
-            ParkedCommand::Discard { which: these, yes, json } => {
-                ParkedOptions::Discard { which: which(these), yes: *yes, json: *json }
-            }
-        };
-        run(
-            config,
-            options,
-            console.answers.as_mut().map(|answers| answers as _),
-            &mut Console { out: console.out, answers: None },
-        )
-        .await
-        .map_err(|error| CommandError::caused_by(error.exit_code(), error))
     }
 }

@@ -76,6 +76,12 @@ pub enum PruneError {
     Output(#[from] std::io::Error),
 }
 
+impl From<PruneError> for CommandError {
+    fn from(error: PruneError) -> CommandError {
+        CommandError::caused_by(error.exit_code(), error)
+    }
+}
+
 impl PruneError {
     pub fn exit_code(&self) -> u8 {
         match self {

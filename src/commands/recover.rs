@@ -41,7 +41,6 @@ mod print;
 mod publishing;
 
 pub use error::RecoverError;
-pub(crate) use error::by_publishing;
 
 use plan::{Found, Outcome, Plan, look};
 use preview::{confirm, preview};

@@ -6,24 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 
-use crate::catalog::slot;
 use crate::commands::certificates;
 use crate::commands::setup::{self, SetupError, SetupOptions};
-use crate::commands::shards;
-use crate::commands::{CommandError, CommandResult, Console, exit};
+use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, Session};
-use crate::relay::session::slot_status;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{Prepare, StartBlocked, held, split_remedy};
 use crate::relay::{Relay, RunOptions};
 use crate::status::server::{self, Server};
-use crate::status::{Events, ProcessStatus, SlotStatus, Target, Telemetry, Traces};
+use crate::status::{Events, ProcessStatus, Target, Telemetry, Traces};
 
 mod fleet;
 mod sweeper;
@@ -58,15 +55,15 @@ impl RunArgs {
 
 pub(super) use super::error::by_end;
 
-/// The last words to Postgres and Kafka take no longer, where both answer.
-const LAST_WORDS_WITHIN: Duration = Duration::from_secs(3);
+/// The final checkpoint and closing the connections take no longer, if both servers answer.
+const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs the relay, or one for each shard. `events`: what is logged, for the status.
 pub async fn run(mut config: Config, options: RunOptions, events: Events) -> CommandResult {
     let limit = config.shutdown.timeout;
     let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1))).map_err(CommandError::signals)?;
-    // What is left of it belongs to the last words.
-    config.shutdown.timeout = limit - LAST_WORDS_WITHIN.min(limit / 3);
+    // The rest is reserved for closing.
+    config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
         Some(endpoint) => Some(Arc::new(Traces::to(endpoint, &config.name).map_err(|error| {
@@ -75,13 +72,15 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         None => None,
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
-    let whole = Prepared::new(config.clone(), options, telemetry.clone(), shutdown.clone())?;
-    let board = ProcessStatus::with_events(telemetry, whole.connector.place(), events);
-    board.certificates.watch(certificates::shown(&config, &whole.connector));
-    let admin = Admin::start(&config.http, board.clone()).await?;
+    let connector = Connector::new(&config.postgres)?;
+    // A mistake in the settings is reported before anything starts.
+    Router::new(&config)?;
+    let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
+    status.certificates.watch(certificates::shown(&config, &connector));
+    let admin = start_admin_server(config.http.clone(), status.clone()).await?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        postgres = whole.connector.describe(),
+        postgres = connector.describe(),
         brokers = config.kafka.brokers.as_deref().unwrap_or_default(),
         table = config.postgres.table,
         slot = config.postgres.slot,
@@ -90,15 +89,16 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost starts: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    sweeper::start(&config, &board, &shutdown)?;
-    systemd::start(board.clone(), shutdown.clone())?;
-    let until_caught_up = whole.options.until_caught_up;
-    let outcome = fleet::run(&config, whole, until_caught_up, &board, shutdown).await;
+    sweeper::start(&config, &status, &shutdown)?;
+    systemd::start(status.clone(), shutdown.clone())?;
+    let outcome = fleet::run(&config, options, telemetry, &status, shutdown).await;
     systemd::stopping();
     if let Some(traces) = traces {
         let _ = tokio::task::spawn_blocking(move || traces.end()).await;
     }
-    admin.stop().await;
+    if let Some(admin) = admin {
+        admin.stop().await;
+    }
     outcome
 }
 
@@ -111,74 +111,34 @@ fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
     telemetry
 }
 
-/// All that a relay is made of, looked through, so that a mistake in the settings is found before anything runs.
-struct Prepared {
+/// A relay with its own connections to Postgres and Kafka.
+pub(super) fn new_relay(
     config: Config,
     options: RunOptions,
-    connector: Connector,
-    router: Router,
     telemetry: Arc<Telemetry>,
     shutdown: Shutdown,
+) -> CommandResult<Relay> {
+    let (connector, router) = (Connector::new(&config.postgres)?, Router::new(&config)?);
+    let config = Arc::new(config);
+    let sink = KafkaSink::start(config.clone())?;
+    Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
 }
 
-impl Prepared {
-    fn new(
-        config: Config,
-        options: RunOptions,
-        telemetry: Arc<Telemetry>,
-        shutdown: Shutdown,
-    ) -> CommandResult<Prepared> {
-        let (connector, router) = (Connector::new(&config.postgres)?, Router::new(&config)?);
-        Ok(Prepared { config, options, connector, router, telemetry, shutdown })
+/// Starts the admin server on its own thread: it answers while the loop is busy, and a request delays no row.
+async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandResult<Option<Server>> {
+    if http.listen.is_none() {
+        return Ok(None);
     }
-
-    fn relay(self) -> CommandResult<Relay> {
-        let Prepared { config, options, connector, router, telemetry, shutdown } = self;
-        let config = Arc::new(config);
-        let sink = KafkaSink::start(config.clone())?;
-        Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
-    }
-}
-
-/// The admin server, on a thread of its own: it answers while the loop is busy, and whoever asks it holds up no row.
-#[derive(Default)]
-struct Admin {
-    /// None where there is no server, or once it is stopped.
-    runtime: Option<Runtime>,
-    server: Option<Server>,
-}
-
-impl Admin {
-    async fn start(http: &Http, board: Arc<ProcessStatus>) -> CommandResult<Admin> {
-        if http.listen.is_none() {
-            return Ok(Admin::default());
-        }
-        let http = http.clone();
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("admin").enable_all().build();
-        let mut admin = Admin { runtime: Some(runtime.map_err(CommandError::thread)?), server: None };
-        if let Some(runtime) = &admin.runtime {
-            // A panic ends the process, so the task ends by itself.
-            if let Ok(served) = runtime.spawn(async move { server::serve(&http, board).await }).await {
-                admin.server = served.map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
-            }
-        }
-        Ok(admin)
-    }
-
-    async fn stop(mut self) {
-        if let Some(server) = self.server.take() {
-            server.stop().await;
-        }
-    }
-}
-
-impl Drop for Admin {
-    fn drop(&mut self) {
-        // A runtime may not be waited for inside another one.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
+    let (sender, started) = oneshot::channel();
+    background::spawn("admin", || async move {
+        let _ = sender.send(server::serve(&http, status).await);
+        // The server's tasks run on this runtime.
+        std::future::pending::<()>().await;
+    })?;
+    started
+        .await
+        .expect("a panic ends the process")
+        .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))
 }
 
 /// What `run --setup` does before the first look: the same as `walpost setup`.
@@ -199,7 +159,7 @@ impl Prepare for Setup {
                 Err(_) => None,
             };
             let watcher = watcher.as_deref();
-            let mut said = LogLines::default();
+            let mut said = LogWriter::default();
             let made =
                 setup::apply_to_shards(&session.client, watcher, &self.config, &SetupOptions::default(), &mut said)
                     .await;
@@ -219,17 +179,17 @@ impl Prepare for Setup {
     }
 }
 
-/// Logs each line as soon as it is whole: what waits says so while it waits.
+/// Logs each line as soon as it is complete, so that a step that waits is visible meanwhile.
 #[derive(Default)]
-struct LogLines {
-    begun: Vec<u8>,
+struct LogWriter {
+    partial_line: Vec<u8>,
 }
 
-impl Write for LogLines {
+impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.begun.extend_from_slice(bytes);
-        while let Some(end) = self.begun.iter().position(|&byte| byte == b'\n') {
-            let line: Vec<u8> = self.begun.drain(..=end).collect();
+        self.partial_line.extend_from_slice(bytes);
+        while let Some(end) = self.partial_line.iter().position(|&byte| byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
             let line = String::from_utf8_lossy(&line);
             if !line.trim().is_empty() {
                 tracing::info!("setup: {}", line.trim_end());
@@ -241,16 +201,4 @@ impl Write for LogLines {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// What Postgres says of the slot, for a status without a relay; of a divided outbox, of the slot that is worst off. None: it
-/// cannot be asked, or there is none.
-pub async fn look_at_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
-    let session = Connector::new(&config.postgres).ok()?.sql("walpost status").await.ok()?;
-    let mut found = Vec::new();
-    for shard in shards::of(&session, config).await.ok()? {
-        found.push(slot::facts(&session, &shard.postgres.slot).await.ok()??);
-    }
-    let worst = found.iter().max_by_key(|facts| (facts.lost().is_some(), facts.lag_bytes()))?;
-    Some((slot_status(worst), worst.lag_bytes()))
 }

@@ -5,8 +5,10 @@ use std::future::Future;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use crate::commands::{CommandResult, Console};
+use crate::catalog::slot;
+use crate::commands::{CommandResult, Console, connect, shards};
 use crate::config::Config;
+use crate::relay::session::slot_status;
 use crate::status::client::{Answer, Silence, ask};
 use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text};
 
@@ -136,8 +138,20 @@ pub struct StatusArgs {
 
 impl StatusArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        Ok(run(config, self.json, super::run::look_at_slot(config), console).await?)
+        Ok(run(config, self.json, read_slot(config), console).await?)
     }
+}
+
+/// What Postgres says of the slot, for a status without a relay; of a divided outbox, of the slot that is worst off. None: it
+/// cannot be asked, or there is none.
+async fn read_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
+    let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
+    let mut found = Vec::new();
+    for shard in shards::of(&session, config).await.ok()? {
+        found.push(slot::facts(&session, &shard.postgres.slot).await.ok()??);
+    }
+    let worst = found.iter().max_by_key(|facts| (facts.lost().is_some(), facts.lag_bytes()))?;
+    Some((slot_status(worst), worst.lag_bytes()))
 }
 
 #[cfg(test)]

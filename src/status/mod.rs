@@ -31,8 +31,8 @@ pub mod server;
 mod swept;
 mod traces;
 
-pub use crate::units::human_count;
-pub use describe::{facts, human_bytes, human_seconds, utc};
+pub use crate::units::{human_bytes, human_count, human_seconds, utc};
+pub use describe::facts;
 pub use events::Events;
 pub use fine::FineLatencies;
 pub use health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
@@ -41,7 +41,7 @@ pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, History, Recent, TopicStatus};
-pub use summary::{Severity, Summary, ago, consequence, glance, human_rate, in_words, mood};
+pub use summary::{Severity, Summary, consequence, glance, in_words, mood};
 pub use swept::CleanupMetrics;
 pub use traces::{Traces, TracesError};
 

@@ -7,11 +7,11 @@ use std::sync::LazyLock;
 
 use openssl::{base64, sha::sha256};
 
-use super::describe::{facts, human_bytes};
+use super::describe::facts;
 use super::health::Status;
 use super::recent::{EventStatus, Recent};
-use super::summary::{Severity, ago, consequence, glance, human_rate, in_words, mood};
-use crate::units::human_count;
+use super::summary::{Severity, consequence, glance, in_words, mood};
+use crate::units::{ago, human_bytes, human_count, human_rate};
 
 mod chart;
 

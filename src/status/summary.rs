@@ -1,8 +1,7 @@
 //! The status in a few short answers that a person takes in at a glance, for the page and for `walpost top`. Pure.
 
-use super::describe::{human_bytes, human_seconds};
 use super::health::{State, Status, WalStatus};
-use crate::units::{counted, human_count};
+use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
 /// With less time than this until the slot is given up, somebody should know.
 const ROOM_SECONDS_MIN: f64 = 3600.0;
@@ -64,26 +63,6 @@ pub fn glance(status: &Status) -> Vec<Summary> {
     vec![lag(status), published(status), in_flight(status), parked(status), room(status), ends(status)]
 }
 
-/// `1,204/s`, and with a tenth below ten.
-pub fn human_rate(per_second: f64) -> String {
-    if per_second > 0.0 && per_second < 9.95 {
-        format!("{per_second:.1}/s")
-    } else {
-        format!("{}/s", human_count(per_second.round() as u64))
-    }
-}
-
-/// `just now`, `4 min ago`: no more digits than matter.
-pub fn ago(seconds: u64) -> String {
-    match seconds {
-        0..10 => "just now".to_owned(),
-        10..60 => format!("{seconds} s ago"),
-        60..3_600 => format!("{} min ago", seconds / 60),
-        3_600..86_400 => format!("{} h ago", seconds / 3_600),
-        _ => format!("{} d ago", seconds / 86_400),
-    }
-}
-
 fn unknown() -> String {
     "unknown".to_owned()
 }
@@ -143,7 +122,7 @@ fn room(status: &Status) -> Summary {
             match recent.and_then(|recent| recent.safe_wal_seconds) {
                 Some(seconds) => Summary {
                     label: LABEL,
-                    value: human_time(seconds),
+                    value: human_estimate(seconds),
                     detail: format!("until {bytes} are used up, as it goes now"),
                     alarming: seconds < ROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
                 },
@@ -158,16 +137,6 @@ fn room(status: &Status) -> Summary {
             let facts: Vec<String> = kept.into_iter().chain(grows).collect();
             calm(LABEL, "no limit".to_owned(), format!("but the disk; {}", facts.join(", ")))
         }
-    }
-}
-
-/// An estimate: one unit is enough.
-fn human_time(seconds: f64) -> String {
-    match seconds as u64 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", seconds / 86_400),
     }
 }
 
@@ -189,6 +158,7 @@ fn ends(status: &Status) -> Summary {
 mod tests {
     use super::*;
     use crate::status::{EndStatus, Recent};
+    use crate::units::ago;
 
     fn answer(status: &Status, label: &str) -> (String, String, bool) {
         let found = glance(status).into_iter().find(|answer| answer.label == label).unwrap();

@@ -40,7 +40,7 @@ fn a_replay_ends_with_the_latest_state_of_each_key_and_goes_on_where_it_was_cut_
 
     let busy = scene.walpost("replay --key a --yes").output(seconds(30));
     assert_eq!(busy.code, 75, "{}", busy.stderr);
-    assert!(busy.stderr.contains("Stop the relay"), "{}", busy.stderr);
+    assert!(busy.stderr.contains("stop the relay"), "{}", busy.stderr);
     // To another topic a relay may run, and nothing is added.
     let other = format!("{topic}.again");
     scene.walpost("replay --ids 3..4 --yes --to").arg(&other).succeeds(seconds(60));

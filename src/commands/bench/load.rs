@@ -1,132 +1,89 @@
 //! The writers of the measurement.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval_at};
+use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
+use tokio::time::{Instant, interval_at};
 
-use super::BenchError;
-use crate::catalog::CatalogError;
-use crate::names::{fill, quote_ident, statement_of};
-use crate::postgres::{Client, Connector, SqlError};
+use super::BenchArgs;
+use crate::commands::CommandResult;
+use crate::names::quote_ident;
+use crate::postgres::{Connector, query};
+use crate::sql::fill;
 use crate::units::Lsn;
 
-/// Rows of one statement of the backlog, so that progress is seen and a signal is heard.
+/// Rows per statement of the backlog, so that progress shows and a signal is handled.
 const ROWS_AT_ONCE: u32 = 20_000;
-/// What a row has around its text.
+/// The JSON around a payload's text.
 const FRAME_BYTES: u32 = 40;
 
-/// What is written.
-#[derive(Clone, Copy)]
-pub struct Row {
-    /// Of the payload, about.
-    pub bytes: u32,
-    pub keys: u32,
-}
-
-impl Row {
-    fn text_bytes(self) -> i32 {
-        i32::try_from(self.bytes.saturating_sub(FRAME_BYTES).max(1)).unwrap_or(i32::MAX)
-    }
-}
-
-/// The scratch table, and what goes into it.
-pub struct Load<'a> {
+/// Writes to the scratch table.
+pub struct LoadGenerator<'a> {
     pub connector: &'a Connector,
     pub table: &'a str,
-    pub row: Row,
+    pub args: BenchArgs,
 }
 
 /// What was written at a steady rate.
-pub struct Written {
+pub struct WrittenRows {
     pub rows: u64,
     pub took: Duration,
 }
 
-/// What was written at once.
-pub struct WrittenAtOnce {
-    pub wal_bytes: u64,
-}
-
-impl Load<'_> {
-    /// Writes rows as fast as they go, and tells how many there are.
-    pub async fn backlog(
-        &self,
-        rows: u32,
-        rows_per_commit: u32,
-        mut told: impl FnMut(u64),
-    ) -> Result<WrittenAtOnce, BenchError> {
-        let session = self.connector.sql("walpost bench").await.map_err(Box::new)?;
-        let before = end_of_log(&session.client).await?;
-        let per_commit = rows_per_commit.max(1);
-        // A statement ends with a transaction.
-        let at_once = ROWS_AT_ONCE.div_ceil(per_commit).saturating_mul(per_commit);
-        let mut first = 1;
-        while first <= rows {
-            let last = rows.min(first.saturating_add(at_once - 1));
-            let table = quote_ident(self.table);
-            let numbers = [first, last, per_commit, self.row.keys.max(1)].map(|number| number.to_string());
-            let words = [
-                ("outbox_messages", table.as_str()),
-                ("first_row", &numbers[0]),
-                ("last_row", &numbers[1]),
-                ("rows_per_commit", &numbers[2]),
-                ("key_count", &numbers[3]),
-                ("text_bytes", &self.row.text_bytes().to_string()),
-            ];
-            let statement = fill(statement!(bench, backlog), &words);
-            session.client.batch_execute(&statement).await.map_err(BenchError::Write)?;
-            told(last.into());
-            first = last + 1;
-        }
-        Ok(WrittenAtOnce { wal_bytes: end_of_log(&session.client).await?.bytes_since(before) })
+impl LoadGenerator<'_> {
+    fn text_bytes(&self) -> i32 {
+        self.args.payload_bytes.saturating_sub(FRAME_BYTES).max(1).cast_signed()
     }
 
-    /// Commits one row after the other, `rate` a second over all `writers`, for so long. A writer that falls behind
-    /// catches up as fast as it can.
-    pub async fn steady(&self, rate: u32, writers: u32, time: Duration) -> Result<Written, BenchError> {
-        let writers = writers.clamp(1, rate.max(1));
-        let statement = fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
-        let (statement, rows) = (Arc::<str>::from(statement), Arc::new(AtomicU64::new(0)));
+    /// Writes rows as fast as possible. Returns the bytes of WAL that this produced.
+    pub async fn backlog(&self, progress: impl Fn(u64)) -> CommandResult<u64> {
+        let BenchArgs { rows, rows_per_commit, keys, .. } = self.args;
+        let session = self.connector.sql("walpost bench").await?;
+        // Written, flushed or not: the backlog's commits do not flush.
+        let end_of_wal = || query::read(&session, "the end of the WAL").one::<Lsn>(statement!(bench, log), &[]);
+        let before = end_of_wal().await?;
+        // A statement ends with a transaction.
+        let at_once = ROWS_AT_ONCE.next_multiple_of(rows_per_commit);
+        for first in (1..=rows).step_by(at_once as usize) {
+            let last = rows.min(first + at_once - 1);
+            let words: [(_, &str); 6] = [
+                ("outbox_messages", &quote_ident(self.table)),
+                ("first_row", &first.to_string()),
+                ("last_row", &last.to_string()),
+                ("rows_per_commit", &rows_per_commit.to_string()),
+                ("key_count", &keys.to_string()),
+                ("text_bytes", &self.text_bytes().to_string()),
+            ];
+            query::write(&session, "the scratch table").batch(&fill(statement!(bench, backlog), &words)).await?;
+            progress(last.into());
+        }
+        Ok(end_of_wal().await?.bytes_since(before))
+    }
+
+    /// Commits single rows at `--rate` for `time`. A writer that falls behind catches up as fast as it can.
+    pub async fn steady(&self, time: Duration) -> CommandResult<WrittenRows> {
+        let writers = self.args.writers.min(self.args.rate);
+        let statement = &fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
         let mut sessions = Vec::new();
         for _ in 0..writers {
-            sessions.push(self.connector.sql("walpost bench").await.map_err(Box::new)?);
+            sessions.push(self.connector.sql("walpost bench").await?);
         }
-        let started = Instant::now();
-        let mut tasks: JoinSet<Result<(), SqlError>> = JoinSet::new();
-        let every = Duration::from_secs(1) * writers / rate.max(1);
-        for (index, session) in (0..).zip(sessions) {
-            let (statement, rows, row) = (statement.clone(), rows.clone(), self.row);
-            // One after the other: all at once would be a burst.
-            let first = tokio::time::Instant::now() + every * index / writers;
-            tasks.spawn(async move {
-                let insert = session.client.prepare(&statement).await?;
-                let mut pace = interval_at(first, every);
-                pace.set_missed_tick_behavior(MissedTickBehavior::Burst);
-                while started.elapsed() < time {
-                    pace.tick().await;
-                    let number = rows.fetch_add(1, Ordering::Relaxed).cast_signed();
-                    session.client.execute(&insert, &[&number, &i64::from(row.keys.max(1)), &row.text_bytes()]).await?;
-                }
-                Ok(())
-            });
-        }
-        while let Some(ended) = tasks.join_next().await {
-            // A task that panicked has ended the process.
-            ended.unwrap_or(Ok(())).map_err(BenchError::Write)?;
-        }
-        Ok(Written { rows: rows.load(Ordering::Relaxed), took: started.elapsed() })
+        let (started, rows, keys) = (Instant::now(), &AtomicU64::new(0), i64::from(self.args.keys));
+        let every = Duration::from_secs(1) * writers / self.args.rate;
+        let tasks = (0..).zip(sessions).map(|(index, session)| async move {
+            let failed = |error| query::write(&session, "the scratch table").failed(error);
+            let insert = session.prepare(statement).await.map_err(failed)?;
+            // Staggered: all at once would be a burst.
+            let mut pace = interval_at(started + every * index / writers, every);
+            while started.elapsed() < time {
+                pace.tick().await;
+                let number = rows.fetch_add(1, Ordering::Relaxed).cast_signed();
+                session.execute(&insert, &[&number, &keys, &self.text_bytes()]).await.map_err(failed)?;
+            }
+            CommandResult::Ok(())
+        });
+        tasks.collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
+        Ok(WrittenRows { rows: rows.load(Ordering::Relaxed), took: started.elapsed() })
     }
-}
-
-/// Written, flushed or not: the backlog is not flushed by its commits.
-async fn end_of_log(client: &Client) -> Result<Lsn, CatalogError> {
-    let what = "the end of the log";
-    let read = |source| CatalogError::Read { what, source };
-    let statement = statement_of(statement!(bench, log));
-    let row = client.query_one(statement.as_str(), &[]).await.map_err(read)?;
-    let text: String = row.try_get(0).map_err(read)?;
-    text.parse().map_err(|source| CatalogError::Lsn { what, source })
 }

@@ -16,15 +16,15 @@ const REACHED: f64 = 0.95;
 
 /// Everything that was measured.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct BenchReport {
     pub payload_bytes: u32,
-    pub backlog: Option<Backlog>,
-    pub steady: Option<Steady>,
+    pub backlog: Option<BacklogResult>,
+    pub steady: Option<SteadyResult>,
 }
 
 /// A backlog that was drained.
 #[derive(Debug)]
-pub struct Backlog {
+pub struct BacklogResult {
     pub rows: u64,
     pub rows_per_commit: u32,
     pub wal_bytes: u64,
@@ -35,12 +35,12 @@ pub struct Backlog {
     pub took: Duration,
     /// Of all records: key, value, headers.
     pub bytes: u64,
-    pub shares: Shares,
+    pub shares: LoopTime,
 }
 
 /// A steady load.
 #[derive(Debug)]
-pub struct Steady {
+pub struct SteadyResult {
     pub asked: u32,
     /// Commits a second.
     pub reached: f64,
@@ -50,21 +50,21 @@ pub struct Steady {
     pub latencies: FineLatencies,
     /// The server's clock minus ours, in seconds: part of every latency.
     pub clock_skew: Option<f64>,
-    pub shares: Shares,
+    pub shares: LoopTime,
 }
 
 /// What the relay's loop did, in seconds, then as shares of one.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Shares {
+pub struct LoopTime {
     pub work: f64,
     pub postgres: f64,
     pub kafka: f64,
 }
 
-impl Shares {
+impl LoopTime {
     /// Seconds so far.
-    pub fn of(metrics: &Metrics) -> Shares {
-        Shares {
+    pub fn of(metrics: &Metrics) -> LoopTime {
+        LoopTime {
             work: metrics.seconds(Activity::Work),
             postgres: metrics.seconds(Activity::WaitingForPostgres),
             kafka: metrics.seconds(Activity::WaitingForKafka),
@@ -72,53 +72,53 @@ impl Shares {
     }
 
     /// The shares of the time since `before`; nothing where no time has passed.
-    pub fn since(self, before: Shares) -> Shares {
+    pub fn since(self, before: LoopTime) -> LoopTime {
         let [work, postgres, kafka] =
             [self.work - before.work, self.postgres - before.postgres, self.kafka - before.kafka];
         let all = work + postgres + kafka;
         if all <= 0.0 {
-            return Shares::default();
+            return LoopTime::default();
         }
-        Shares { work: work / all, postgres: postgres / all, kafka: kafka / all }
+        LoopTime { work: work / all, postgres: postgres / all, kafka: kafka / all }
     }
 }
 
 /// Who could not go faster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
+pub enum Bottleneck {
     Postgres,
     Walpost,
     Kafka,
 }
 
-impl Limit {
+impl Bottleneck {
     /// Of a drain: whom the loop waited for, or itself.
-    pub fn of(shares: Shares) -> Limit {
+    pub fn of(shares: LoopTime) -> Bottleneck {
         if shares.kafka > WAITS && shares.kafka >= shares.work {
-            Limit::Kafka
+            Bottleneck::Kafka
         } else if shares.work > BUSY {
-            Limit::Walpost
+            Bottleneck::Walpost
         } else {
-            Limit::Postgres
+            Bottleneck::Postgres
         }
     }
 
     pub fn as_str(self) -> &'static str {
         match self {
-            Limit::Postgres => "postgres",
-            Limit::Walpost => "walpost",
-            Limit::Kafka => "kafka",
+            Bottleneck::Postgres => "postgres",
+            Bottleneck::Walpost => "walpost",
+            Bottleneck::Kafka => "kafka",
         }
     }
 
     fn meaning(self) -> &'static str {
         match self {
-            Limit::Postgres => {
+            Bottleneck::Postgres => {
                 "Postgres: walpost waited for its walsender, which decodes and sends on one core; fewer and larger \
                  transactions cost it less a row"
             }
-            Limit::Walpost => "walpost: its loop was busy, on one core",
-            Limit::Kafka => {
+            Bottleneck::Walpost => "walpost: its loop was busy, on one core",
+            Bottleneck::Kafka => {
                 "Kafka: the window was full of records that no broker had acknowledged; more partitions, brokers that \
                  are nearer, linger.ms and compression.type are what to try"
             }
@@ -126,7 +126,7 @@ impl Limit {
     }
 }
 
-impl Backlog {
+impl BacklogResult {
     fn rows_a_second(&self) -> f64 {
         self.rows_measured as f64 / self.took.as_secs_f64().max(1e-9)
     }
@@ -136,15 +136,15 @@ impl Backlog {
     }
 }
 
-impl Steady {
+impl SteadyResult {
     fn kept_up(&self) -> bool {
         self.reached >= f64::from(self.asked) * REACHED
     }
 }
 
-impl Report {
+impl BenchReport {
     pub fn to_json(&self) -> String {
-        let shares = |shares: &Shares| {
+        let shares = |shares: &LoopTime| {
             json!({
                 "work": rounded(shares.work), "waiting_for_postgres": rounded(shares.postgres),
                 "waiting_for_kafka": rounded(shares.kafka),
@@ -160,7 +160,7 @@ impl Report {
                 "rows_per_second": backlog.rows_a_second().round(),
                 "bytes_per_second": backlog.bytes_a_second().round(),
                 "loop": shares(&backlog.shares),
-                "limit": Limit::of(backlog.shares).as_str(),
+                "limit": Bottleneck::of(backlog.shares).as_str(),
             })
         });
         let steady = self.steady.as_ref().map(|steady| {
@@ -188,7 +188,7 @@ fn rounded(value: f64) -> f64 {
     (value * 1e3).round() / 1e3
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for BenchReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(backlog) = &self.backlog {
             let count = |value: f64| human_count(value.round() as u64);
@@ -208,7 +208,7 @@ impl fmt::Display for Report {
                 human_bytes(backlog.bytes_a_second().round() as u64)
             )?;
             writeln!(f, "  its loop    {}", backlog.shares)?;
-            writeln!(f, "  the limit   {}", Limit::of(backlog.shares).meaning())?;
+            writeln!(f, "  the limit   {}", Bottleneck::of(backlog.shares).meaning())?;
         }
         if let Some(steady) = &self.steady {
             let millis = |share| format!("{:.1}", steady.latencies.quantile(share).as_secs_f64() * 1e3);
@@ -239,7 +239,7 @@ impl fmt::Display for Report {
     }
 }
 
-impl fmt::Display for Shares {
+impl fmt::Display for LoopTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let percent = |share: f64| (share * 100.0).round();
         write!(
@@ -256,19 +256,19 @@ impl fmt::Display for Shares {
 mod tests {
     use super::*;
 
-    fn shares(work: f64, postgres: f64, kafka: f64) -> Shares {
-        Shares { work, postgres, kafka }
+    fn shares(work: f64, postgres: f64, kafka: f64) -> LoopTime {
+        LoopTime { work, postgres, kafka }
     }
 
     #[test]
     fn the_limit_is_whom_the_loop_waited_for_or_itself() {
-        assert_eq!(Limit::of(shares(0.3, 0.65, 0.05)), Limit::Postgres);
-        assert_eq!(Limit::of(shares(0.9, 0.05, 0.05)), Limit::Walpost);
-        assert_eq!(Limit::of(shares(0.4, 0.1, 0.5)), Limit::Kafka);
-        assert_eq!(Limit::of(shares(0.62, 0.0, 0.38)), Limit::Postgres, "neither was busy nor waited for");
-        assert_eq!(Limit::of(Shares::default()), Limit::Postgres);
+        assert_eq!(Bottleneck::of(shares(0.3, 0.65, 0.05)), Bottleneck::Postgres);
+        assert_eq!(Bottleneck::of(shares(0.9, 0.05, 0.05)), Bottleneck::Walpost);
+        assert_eq!(Bottleneck::of(shares(0.4, 0.1, 0.5)), Bottleneck::Kafka);
+        assert_eq!(Bottleneck::of(shares(0.62, 0.0, 0.38)), Bottleneck::Postgres, "neither was busy nor waited for");
+        assert_eq!(Bottleneck::of(LoopTime::default()), Bottleneck::Postgres);
         assert_eq!(shares(3.0, 1.0, 0.0).since(shares(1.0, 0.0, -1.0)), shares(0.5, 0.25, 0.25));
-        assert_eq!(shares(1.0, 1.0, 1.0).since(shares(1.0, 1.0, 1.0)), Shares::default());
+        assert_eq!(shares(1.0, 1.0, 1.0).since(shares(1.0, 1.0, 1.0)), LoopTime::default());
     }
 
     #[test]
@@ -276,9 +276,9 @@ mod tests {
         let mut latencies = FineLatencies::default();
         latencies.add(Duration::from_millis(2), 990);
         latencies.add(Duration::from_millis(20), 10);
-        let report = Report {
+        let report = BenchReport {
             payload_bytes: 250,
-            backlog: Some(Backlog {
+            backlog: Some(BacklogResult {
                 rows: 100_000,
                 rows_per_commit: 100,
                 wal_bytes: 50 << 20,
@@ -288,7 +288,7 @@ mod tests {
                 bytes: 40_000_000,
                 shares: shares(0.3, 0.6, 0.1),
             }),
-            steady: Some(Steady {
+            steady: Some(SteadyResult {
                 asked: 1_000,
                 reached: 800.0,
                 published: 800.0,

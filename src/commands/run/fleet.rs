@@ -1,5 +1,5 @@
 //! One relay, or one for each shard where the outbox is divided: on a thread of its own each, so that as many cores can share the
-//! work. When the outbox is divided anew, the relays end one after the other, and others go on in their place.
+//! work. When the outbox is resharded, the relays end one after the other, and others replace them.
 //!
 //! ```text
 //!  the slot in the settings ──divided──▶ a relay for each shard ──all closed──▶ look again
@@ -7,44 +7,37 @@
 //! ```
 
 use std::sync::Arc;
-use std::thread;
 
 use futures_util::future::join_all;
-use tokio::runtime::Builder;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
-use super::{CommandError, Prepared, telemetry_of};
+use super::{new_relay, telemetry_of};
+use crate::commands::{CommandResult, background};
 use crate::config::Config;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{GaveUp, Outcome, RunOptions};
-use crate::status::{ProcessStatus, Traces};
+use crate::relay::{Outcome, RunOptions};
+use crate::status::{ProcessStatus, Telemetry, Traces};
 use crate::store::division::{Division, ShardState};
 
-/// Runs `whole`, the relay of the slot in the settings, or those of its shards, until all is done.
+/// Runs the relay of the slot in the settings, or those of its shards, until all is done.
 pub(super) async fn run(
     config: &Config,
-    whole: Prepared,
-    until_caught_up: bool,
-    board: &ProcessStatus,
+    mut options: RunOptions,
+    telemetry: Arc<Telemetry>,
+    status: &ProcessStatus,
     shutdown: Shutdown,
-) -> Result<(), CommandError> {
-    let telemetry = whole.telemetry.clone();
-    let mut whole = Some(whole);
+) -> CommandResult {
+    let until_caught_up = options.until_caught_up;
     loop {
-        let relay = match whole.take() {
-            Some(relay) => relay,
-            None => {
-                board.show(vec![telemetry.clone()]);
-                let options = RunOptions { until_caught_up, ..RunOptions::default() };
-                Prepared::new(config.clone(), options, telemetry.clone(), shutdown.clone())?
-            }
-        };
-        let division = match relay.relay()?.run().await? {
+        status.show(vec![telemetry.clone()]);
+        // Only the first relay runs the setup.
+        let options = RunOptions { until_caught_up, prepare: options.prepare.take(), ..RunOptions::default() };
+        let division = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             Outcome::Done => return Ok(()),
             Outcome::Closed => continue,
             Outcome::Divided(division) => division,
         };
-        if !shards(config, &division, until_caught_up, board, &shutdown, telemetry.traces()).await? {
+        if !shards(config, &division, until_caught_up, status, &shutdown, telemetry.traces()).await? {
             return Ok(());
         }
     }
@@ -55,14 +48,14 @@ async fn shards(
     config: &Config,
     division: &Division,
     until_caught_up: bool,
-    board: &ProcessStatus,
+    status: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<Traces>>,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let places = division.served_by(config.shard);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is divided: this process relays the slots {}", names.join(", "));
-    // Whoever fails ends the others, too.
+    // A relay that fails stops the others.
     let (stop, stopped) = watch::channel(false);
     let mut relays = Vec::new();
     // Those that are open wait for those that close.
@@ -74,28 +67,23 @@ async fn shards(
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
         let outbox = Some(config.postgres.slot.clone());
         let options = RunOptions { until_caught_up, outbox, ..RunOptions::default() };
-        relays.push(Prepared::new(shard, options, telemetry, Shutdown::when(stopped.clone()))?);
+        let relay = new_relay(shard, options, telemetry.clone(), Shutdown::when(stopped.clone()))?;
+        relays.push((telemetry, &place.slot, relay));
     }
-    board.show(relays.iter().map(|relay| relay.telemetry.clone()).collect());
-    let mut ends = Vec::new();
-    for relay in relays {
-        let telemetry = relay.telemetry.clone();
-        ends.push((telemetry, spawn(relay)?));
-    }
-    let mut asked = shutdown.clone();
-    let stop = &stop;
-    let all = async {
-        let ends = ends.into_iter().map(|(telemetry, end)| async move {
+    status.show(relays.iter().map(|(telemetry, ..)| telemetry.clone()).collect());
+    let (mut ends, mut asked, stop) = (Vec::new(), shutdown.clone(), &stop);
+    for (telemetry, slot, relay) in relays {
+        let end = background::spawn(slot, || relay.run())?;
+        ends.push(async move {
             let outcome = end.await;
-            board.hide(&telemetry);
+            status.hide(&telemetry);
             if !matches!(outcome, Ok(Ok(_))) {
                 let _ = stop.send(true);
             }
             outcome
         });
-        join_all(ends).await
-    };
-    let mut all = std::pin::pin!(all);
+    }
+    let mut all = std::pin::pin!(join_all(ends));
     let ends = tokio::select! {
         biased;
         ends = &mut all => ends,
@@ -106,7 +94,7 @@ async fn shards(
     };
     let mut is_closed = true;
     for end in ends {
-        // A relay that is gone without a word has panicked, which ends the process.
+        // A relay that ended without a result has panicked, which ends the process.
         let Ok(outcome) = end else { continue };
         is_closed &= matches!(outcome?, Outcome::Closed | Outcome::Divided(_));
     }
@@ -119,20 +107,6 @@ fn share(mut config: Config, relays: usize) -> Config {
     config.window.messages = (config.window.messages / relays).max(1);
     config.window.bytes = (config.window.bytes / relays).max(1 << 20);
     config
-}
-
-fn spawn(relay: Prepared) -> Result<oneshot::Receiver<Result<Outcome, GaveUp>>, CommandError> {
-    let slot = relay.config.postgres.slot.clone();
-    let relay = relay.relay()?;
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
-    let (told, ended) = oneshot::channel();
-    let run = move || {
-        // Nobody listens any more where another relay could not be started.
-        let _ = told.send(runtime.block_on(relay.run()));
-        runtime.shutdown_background();
-    };
-    thread::Builder::new().name(slot).spawn(run).map_err(CommandError::thread)?;
-    Ok(ended)
 }
 
 #[cfg(test)]

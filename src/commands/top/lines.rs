@@ -1,9 +1,8 @@
 //! What `walpost top` shows, as lines for a terminal of any size. Pure.
 
 use crate::status::client::{Answer, Silence};
-use crate::status::{
-    Recent, Severity, Status, ago, consequence, glance, human_bytes, human_count, human_rate, in_words, mood,
-};
+use crate::status::{Recent, Severity, Status, consequence, glance, in_words, mood};
+use crate::units::{ago, human_bytes, human_count, human_rate};
 
 /// What came of asking.
 pub type Heard = Result<Answer, Silence>;

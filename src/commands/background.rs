@@ -1,0 +1,39 @@
+//! What runs beside a command: tasks with a thread of their own, and signal handlers.
+
+use std::thread;
+
+use futures_util::future::select_all;
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::{CommandError, CommandResult};
+
+pub const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT");
+pub const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
+pub const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
+
+/// Runs a task on a new thread with its own runtime. Dropping the receiver does not stop it.
+pub fn spawn<F: Future<Output: Send + 'static>>(
+    name: &str,
+    task: impl FnOnce() -> F + Send + 'static,
+) -> CommandResult<oneshot::Receiver<F::Output>> {
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(CommandError::thread)?;
+    let (sender, result) = oneshot::channel();
+    let run = move || {
+        let _ = sender.send(runtime.block_on(task()));
+        runtime.shutdown_background();
+    };
+    thread::Builder::new().name(name.to_owned()).spawn(run).map_err(CommandError::thread)?;
+    Ok(result)
+}
+
+/// Handles the signals from now on. The future yields the name of the first that arrives.
+pub fn first_signal(signals: &'static [(SignalKind, &str)]) -> CommandResult<impl Future<Output = &'static str>> {
+    let handlers: Result<Vec<_>, _> = signals.iter().map(|(kind, _)| signal(*kind)).collect();
+    let mut handlers = handlers.map_err(CommandError::signals)?;
+    Ok(async move {
+        let (_, index, _) = select_all(handlers.iter_mut().map(|handler| Box::pin(handler.recv()))).await;
+        signals[index].1
+    })
+}

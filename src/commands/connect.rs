@@ -1,0 +1,39 @@
+//! How a one-shot command reaches Postgres and Kafka.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{CommandError, CommandResult};
+use crate::config::Config;
+use crate::kafka::KafkaSink;
+use crate::postgres::{Connector, Session};
+
+/// Opens an SQL session. The connector opens more.
+pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<(Connector, Session)> {
+    let connector = Connector::new(&config.postgres)?;
+    let session = connector.sql(application_name).await?;
+    Ok((connector, session))
+}
+
+/// Waits until a broker answers.
+pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> CommandResult<String> {
+    let until = Instant::now() + within;
+    loop {
+        sink.turn(Instant::now(), &mut Vec::new());
+        let failure = match sink.cluster() {
+            Some(Ok(cluster)) => return Ok(cluster.id.clone()),
+            Some(Err(failure)) => Some(failure.clone()),
+            None => None,
+        };
+        if Instant::now() >= until {
+            let error = sink.connection().1.or(failure.as_deref());
+            return Err(CommandError::no_broker(error.unwrap_or("no answer in time")));
+        }
+        if failure.is_some() {
+            sink.ask_cluster();
+        }
+        let pause = Duration::from_millis(if failure.is_some() { 1_000 } else { 100 });
+        let _ = timeout(pause, sink.woken()).await;
+    }
+}

@@ -1,0 +1,126 @@
+//! Occupies the slots of an outbox, so that relays stand by during a replay.
+
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::APPLICATION_NAME;
+use crate::catalog::TableFacts;
+use crate::commands::{CommandError, CommandResult, exit, shards};
+use crate::config::Config;
+use crate::diagnosis::ErrorText as _;
+use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
+use crate::postgres::{Connector, ErrorKind, Session};
+use crate::store::checkpoint::{self, Recorder, State};
+use crate::store::parked;
+use crate::units::Lsn;
+
+/// Requests of a relay that died may still reach the brokers for so long.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+/// Detects a lost connection to a slot before its next holder publishes.
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
+
+/// Nothing is read from the slots, and nothing is confirmed.
+pub struct SlotLock {
+    /// Ends when a connection is lost.
+    task: JoinHandle<()>,
+    recorders: Vec<Recorder>,
+}
+
+impl Drop for SlotLock {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl SlotLock {
+    pub async fn acquire(
+        config: &Config,
+        connector: &Connector,
+        session: &Session,
+        table: &TableFacts,
+    ) -> CommandResult<SlotLock> {
+        let mut held = Vec::new();
+        // A key's rows may have come through any of them, whichever the settings name.
+        for config in shards::of(session, &Config { shard: None, ..config.clone() }).await? {
+            let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+            let connection = Connection::connect(connector, APPLICATION_NAME).await?;
+            let stream = match connection.start_replication(slot, publication, Lsn::INVALID).await {
+                Err(error) if error.kind() == ErrorKind::SlotInUse => return Err(in_use(slot)),
+                stream => stream?,
+            };
+            let parked = parked::size(session, slot).await?.messages;
+            if parked > 0 {
+                let reason = format!("{parked} messages are parked, and what waits behind them is not in Kafka");
+                let remedy =
+                    "publish or discard them first (`walpost parked list`), or publish to another topic with --to";
+                return Err(CommandError::new(exit::DECISION, reason, remedy));
+            }
+            held.push((config, stream));
+        }
+        let (mut streams, mut recorders, mut signed_off) = (Vec::new(), Vec::new(), true);
+        let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
+        for (config, stream) in held {
+            let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+            streams.push(stream);
+            let Some(record) = checkpoint::read(session, slot).await? else { continue };
+            signed_off &= record.state == State::SignedOff;
+            let (version, table) = (session.server_version(), (table.schema.as_str(), table.name.as_str()));
+            let recorder = Recorder::new(version, publication, table, slot, record.epoch, &holder);
+            // Should this die, the next relay waits for what it may have sent.
+            if !recorder.sign_on(session, None).await? {
+                return Err(in_use(slot));
+            }
+            recorders.push(recorder);
+        }
+        if !signed_off {
+            tracing::info!(
+                "waiting {} s for what the last relay, which did not sign off, may still send",
+                TAKEOVER_DELAY.as_secs()
+            );
+            sleep(TAKEOVER_DELAY).await;
+        }
+        Ok(SlotLock { task: tokio::spawn(async move { keep_alive(&mut streams).await }), recorders })
+    }
+
+    /// Records that nothing is in flight, so that a relay begins at once.
+    pub async fn sign_off(&self, session: &Session) {
+        for record in &self.recorders {
+            if let Err(error) = record.sign_off(session).await {
+                tracing::warn!(
+                    "the next relay will wait {} s before it publishes: {}",
+                    TAKEOVER_DELAY.as_secs(),
+                    error.text()
+                );
+            }
+        }
+    }
+
+    /// Ends when the slots are no longer held; never without a lock. Cancel-safe.
+    pub async fn lost(held: &mut Option<SlotLock>) {
+        match held {
+            Some(held) => _ = (&mut held.task).await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+async fn keep_alive(streams: &mut [Stream]) {
+    loop {
+        for stream in &mut *streams {
+            let silent = StandbyStatusUpdate::new(Lsn::INVALID, Lsn::INVALID);
+            if let Err(error) = stream.send_status(&silent).await {
+                tracing::warn!("a slot is no longer held: {error}");
+                return;
+            }
+        }
+        sleep(KEEPALIVE_EVERY).await;
+    }
+}
+
+fn in_use(slot: &str) -> CommandError {
+    let reason = format!("slot {slot} is in use: a key's old records would be mixed with new ones");
+    let remedy = "stop the relay, run this, and start it again (rows wait in the WAL meanwhile), or publish to another topic with --to";
+    CommandError::new(exit::TEMPORARY, reason, remedy)
+}
