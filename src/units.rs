@@ -49,6 +49,12 @@ impl FromStr for Lsn {
     }
 }
 
+impl<'de> serde::Deserialize<'de> for Lsn {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Lsn, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
 /// `1,234,567`.
 pub fn human_count(count: u64) -> String {
     let digits = count.to_string();

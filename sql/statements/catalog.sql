@@ -70,7 +70,7 @@ WHERE c.relname = $2::text
 -- name: table_elsewhere
 -- Tables of that name in any schema, also in other letter case: for a hint when the search path does not reach it, and for a name that was
 -- written without its quotes. $1 name.
-SELECT n.nspname, has_schema_privilege(n.oid, 'USAGE'), current_setting('search_path'), c.relname, pg_table_is_visible(c.oid)
+SELECT n.nspname, c.relname, has_schema_privilege(n.oid, 'USAGE'), pg_table_is_visible(c.oid)
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE lower(c.relname) = lower($1::text) AND c.relkind IN ('r', 'p')
 ORDER BY n.nspname, c.relname
@@ -95,9 +95,7 @@ SELECT jsonb_build_object(
     'owned', pg_has_role(p.pubowner, 'USAGE'),
     'all_tables', p.puballtables,
     'inserts', p.pubinsert,
-    'updates', p.pubupdate,
-    'deletes', p.pubdelete,
-    'truncates', p.pubtruncate,
+    'other_operations', jsonb_build_object('updates', p.pubupdate, 'deletes', p.pubdelete, 'truncates', p.pubtruncate),
     'via_root', p.pubviaroot,
     'in_itself', EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = $4::oid),
     'in_ancestor', EXISTS (

@@ -4,10 +4,14 @@ SELECT max(version) FROM walpost.schema_version
 
 -- name: read
 -- $1 slot.
-SELECT relay_name, system_identifier, timeline, database_oid, table_oid, kafka_cluster_id, fingerprint, epoch,
-       confirmed_lsn::text, horizon::text, pending_horizon::text, pending_lsn::text, state,
-       extract(epoch FROM clock_timestamp() - updated_at)::float8, holder
-FROM walpost.checkpoint
+SELECT (to_jsonb(c) || jsonb_build_object(
+    'database_oid', database_oid::int8,
+    'table_oid', table_oid::int8,
+    'horizon', horizon::text::numeric,
+    'pending', CASE WHEN (pending_horizon, pending_lsn) IS NOT NULL THEN jsonb_build_array(pending_horizon::text::numeric, pending_lsn) END,
+    'age_seconds', extract(epoch FROM clock_timestamp() - updated_at)
+))::text
+FROM walpost.checkpoint c
 WHERE slot_name = $1::text
 
 -- name: begin

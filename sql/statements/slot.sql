@@ -6,11 +6,12 @@ SELECT (to_jsonb(s) || jsonb_build_object(
     'catalog_xmin_age', age(s.catalog_xmin),
     'holder', (
         SELECT jsonb_build_object(
-            'pid', a.pid, 'user', a.usename, 'application', a.application_name,
+            'pid', holder.pid, 'user', a.usename, 'application', a.application_name,
             'address', coalesce(host(a.client_addr), CASE WHEN a.client_port = -1 THEN 'local socket' END),
             'since', to_char(a.backend_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS "UTC"'),
             'wait_event', a.wait_event)
-        FROM pg_stat_activity a WHERE a.pid = s.active_pid),
+        FROM (SELECT s.active_pid AS pid) holder LEFT JOIN pg_stat_activity a USING (pid)
+        WHERE holder.pid IS NOT NULL),
     'divisions', EXISTS (
         SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = 'walpost' AND c.relname = 'shards' AND has_schema_privilege(n.oid, 'USAGE')),
@@ -22,7 +23,8 @@ WHERE s.slot_name = $1::text
 -- name: open_transactions
 -- Who keeps a slot from being made, or its restart_lsn from moving: transactions with an id, oldest first. Their text
 -- is hidden from roles that are neither theirs nor members of pg_read_all_stats. $1 the most to list.
-SELECT pid, usename, application_name, datname, state, seconds, prepared
+SELECT jsonb_build_object('pid', pid, 'user', usename, 'application', application_name, 'database', datname, 'state', state,
+                          'seconds', seconds, 'prepared', prepared)::text
 FROM (SELECT a.pid, a.usename::text, a.application_name, a.datname::text, a.state,
              extract(epoch FROM clock_timestamp() - a.xact_start)::float8 AS seconds, NULL AS prepared,
              age(a.backend_xid) AS age

@@ -1,110 +1,161 @@
-//! What a change of the fingerprint means, in words. The fingerprint itself is made by the server
-//! (`statement!(fingerprint, fingerprint)`); here two of them are compared. Pure.
+//! The fingerprint: `key=value` pairs that change whenever the publication or the table does. The server computes it, and the checkpoint
+//! stores it.
 
-use super::publication_age::Younger;
+use std::fmt;
 
-/// A part that is in the record alone.
-const YOUNGER: &str = "younger";
-const PUBLICATION: &str = "publication";
-const TABLE: &str = "table";
+use super::COLUMN_LISTS;
+use crate::postgres::{Client, QueryError, query};
 
-/// How [`difference`] says it.
-pub const REPLACED: &str = "the table was replaced by another one of its name";
-/// And this: the settings name it, or it has got the other one's name.
-pub const ANOTHER: &str = "the table is another one than was read, and that one is still there and published";
+/// Ends a stored fingerprint that must never match again.
+const CHANGED: &str = " changed";
 
-/// The fingerprint of a record whose slot cannot send every row that committed behind its position. It will not equal another one.
-pub fn lacking(fingerprint: &str, younger: Younger) -> String {
-    format!("{fingerprint}{} changed", note(younger))
+/// The SQL expression, where `$1` is the publication, `$2` the table's schema and `$3` its name.
+pub fn expression(version: u32) -> String {
+    let schemas = if version >= COLUMN_LISTS { statement!(fingerprint, schemas) } else { "'none'" };
+    statement!(fingerprint, fingerprint).replace("{schemas}", schemas)
 }
 
-/// What stands in it behind the fingerprint.
-pub(crate) fn note(younger: Younger) -> String {
-    let what = match younger {
-        Younger::Publication => PUBLICATION,
-        Younger::Table => TABLE,
-    };
-    format!(" {YOUNGER}={what}")
+/// The current fingerprint.
+pub async fn read(
+    client: &Client,
+    version: u32,
+    publication: &str,
+    schema: &str,
+    table: &str,
+) -> Result<String, QueryError> {
+    let statement = format!("SELECT {}", expression(version));
+    query::read(client, "the publication's fingerprint").one(&statement, &[&publication, &schema, &table]).await
 }
 
-/// What the slot of a record was found to be older than.
-pub fn younger(recorded: &str) -> Option<Younger> {
-    match recorded.split(' ').find_map(|part| part.strip_prefix(YOUNGER)?.strip_prefix('='))? {
-        PUBLICATION => Some(Younger::Publication),
-        TABLE => Some(Younger::Table),
-        _ => None,
-    }
+/// What was created after the slot, so that the slot cannot send all rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Younger {
+    Publication,
+    /// The table's entry in the publication.
+    Table,
 }
 
-/// What was done to the publication or the table between two fingerprints, as one clause that follows a colon.
-pub fn difference(recorded: &str, now: &str) -> String {
-    let part = |fingerprint: &str, name: &str| -> String {
-        let parts = fingerprint.split(' ').filter_map(|part| part.split_once('='));
-        parts.filter(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).collect()
-    };
-    let mut said = Vec::new();
-    for name in ["publication", "tables", "names", "schemas", "table"] {
-        let (before, after) = (part(recorded, name), part(now, name));
-        if before == after {
-            continue;
+impl Younger {
+    /// How it is stored, after the fingerprint.
+    pub(crate) fn suffix(self) -> &'static str {
+        match self {
+            Younger::Publication => " younger=publication",
+            Younger::Table => " younger=table",
         }
-        let (before, after) = (Parsed::of(&before), Parsed::of(&after));
-        said.push(match name {
-            "publication" if after.is_none => "the publication is gone",
-            "publication" if before.oid != after.oid => "the publication was dropped and made anew",
-            "publication" => "the publication was altered",
-            "tables" if after.is_none => "no table is named by the publication any more",
-            "tables" => "the tables of the publication were changed, or the outbox was taken out and put back",
-            "names" if before.is_none || after.is_none => "the publication carries another number of tables",
-            "names" => "one of the tables was renamed or replaced",
-            "schemas" => "the schemas of the publication were changed",
-            "table" if after.is_none => "the table is gone",
-            "table" if before.oid != after.oid => REPLACED,
-            _ => "the table, or a partition of it, was made logged or unlogged",
-        });
-    }
-    // A publication that was made anew names its tables anew, too.
-    let anew = said.iter().any(|clause| clause.starts_with("the publication is gone") || clause.contains("made anew"));
-    said.retain(|clause| !anew || !clause.contains("of the publication") && !clause.contains("by the publication"));
-    // A table that is gone is named by no publication; one of all tables names none.
-    if said == [REPLACED] && !Parsed::of(&part(now, "tables")).is_none {
-        return ANOTHER.to_owned();
-    }
-    if said.is_empty() && recorded.ends_with(" changed") {
-        return "it was another for a while, and is now as it was".to_owned();
-    }
-    if said.is_empty() { "they were changed".to_owned() } else { said.join(", and ") }
-}
-
-/// `oid/version`, or `none`.
-struct Parsed {
-    oid: String,
-    is_none: bool,
-}
-
-impl Parsed {
-    fn of(text: &str) -> Parsed {
-        let oid = text.split_once('/').map_or(text, |(oid, _)| oid);
-        Parsed { oid: oid.to_owned(), is_none: text == "none" || text.is_empty() }
     }
 }
 
-/// The oid of the publication that a fingerprint speaks of; None: it had none.
+/// The stored fingerprint of a slot that cannot send every row that committed after its position.
+pub fn lacking(fingerprint: &str, younger: Younger) -> String {
+    format!("{fingerprint}{}{CHANGED}", younger.suffix())
+}
+
+/// The reverse of [`lacking`].
+pub fn younger(recorded: &str) -> Option<Younger> {
+    [Younger::Publication, Younger::Table].into_iter().find(|younger| recorded.contains(younger.suffix()))
+}
+
+/// One way in which two fingerprints differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Change {
+    #[error("the publication is gone")]
+    PublicationDropped,
+    #[error("the publication was dropped and recreated")]
+    PublicationRecreated,
+    #[error("the publication was altered")]
+    PublicationAltered,
+    #[error("no table is named by the publication any more")]
+    NoTables,
+    #[error("the tables of the publication were changed, or the outbox was taken out and put back")]
+    Tables,
+    #[error("the publication carries a different number of tables")]
+    TableCount,
+    #[error("one of the tables was renamed or replaced")]
+    TableNames,
+    #[error("the schemas of the publication were changed")]
+    Schemas,
+    #[error("the table is gone")]
+    TableDropped,
+    #[error("the table was replaced by another one of the same name")]
+    TableReplaced,
+    #[error("the table is not the one that was read before, which still exists and is published")]
+    OtherTable,
+    #[error("the table, or a partition of it, was made logged or unlogged")]
+    Persistence,
+    #[error("it differed for a while, and is now as it was")]
+    Undone,
+    #[error("they were changed")]
+    Unknown,
+}
+
+/// All changes between two fingerprints, at least one. It prints as a clause.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference(pub Vec<Change>);
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(Change::to_string).collect::<Vec<_>>().join(", and "))
+    }
+}
+
+/// What was done to the publication or the table.
+pub fn difference(recorded: &str, now: &str) -> Difference {
+    let same_oid = |key| oid(recorded, key) == oid(now, key);
+    let change = |key| match (key, value(recorded, key), value(now, key)) {
+        (_, before, after) if before == after => None,
+        ("publication", _, None) => Some(Change::PublicationDropped),
+        ("publication", ..) if same_oid(key) => Some(Change::PublicationAltered),
+        ("publication", ..) => Some(Change::PublicationRecreated),
+        // These always change with a publication that is dropped.
+        ("tables" | "schemas", ..) if !same_oid("publication") => None,
+        ("tables", _, None) => Some(Change::NoTables),
+        ("tables", ..) => Some(Change::Tables),
+        ("names", Some(_), Some(_)) => Some(Change::TableNames),
+        ("names", ..) => Some(Change::TableCount),
+        ("schemas", ..) => Some(Change::Schemas),
+        (_, _, None) => Some(Change::TableDropped),
+        _ if same_oid(key) => Some(Change::Persistence),
+        _ => Some(Change::TableReplaced),
+    };
+    let changes: Vec<_> =
+        ["publication", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
+    Difference(match changes[..] {
+        // A dropped table would have left the publication; a publication of all tables names none.
+        [Change::TableReplaced] if value(now, "tables").is_some() => vec![Change::OtherTable],
+        [] if recorded.ends_with(CHANGED) => vec![Change::Undone],
+        [] => vec![Change::Unknown],
+        _ => changes,
+    })
+}
+
+fn value<'a>(fingerprint: &'a str, key: &str) -> Option<&'a str> {
+    let value = fingerprint.split(' ').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
+    value.filter(|value| !matches!(*value, "none" | ""))
+}
+
+/// Of a value of the form `oid/version`.
+fn oid<'a>(fingerprint: &'a str, key: &str) -> Option<&'a str> {
+    value(fingerprint, key)?.split('/').next()
+}
+
+/// The oid of the publication; None: there was none.
 pub fn publication(fingerprint: &str) -> Option<&str> {
-    let rest = fingerprint.split(' ').find_map(|part| part.strip_prefix("publication="))?;
-    rest.split_once('/').map(|(oid, _)| oid)
+    oid(fingerprint, "publication")
 }
 
-/// Whether a table was there when the fingerprint was taken, among several.
+/// Whether a fingerprint of several tables includes this one.
 pub fn names(fingerprint: &str, table_oid: u32) -> bool {
-    let names = fingerprint.split(' ').find_map(|part| part.strip_prefix("names="));
-    let oids = names.and_then(|names| names.split_once(':')).map(|(_, oids)| oids);
-    oids.is_some_and(|oids| oids.split(',').any(|oid| oid == table_oid.to_string()))
+    let names = value(fingerprint, "names").and_then(|names| names.split_once(':'));
+    names.is_some_and(|(_, oids)| oids.split(',').any(|oid| oid == table_oid.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn difference(recorded: &str, now: &str) -> String {
+        super::difference(recorded, now).to_string()
+    }
 
     #[test]
     fn the_publication_is_read_out_of_a_fingerprint() {
@@ -132,7 +183,7 @@ mod tests {
         for (now, words) in [
             (
                 "publication=32992/4352 tables=32993/4352 schemas=none table=16526/p",
-                "the publication was dropped and made anew",
+                "the publication was dropped and recreated",
             ),
             ("publication=none tables=none schemas=none table=16526/p", "the publication is gone"),
             ("publication=24800/4400 tables=24801/4320 schemas=none table=16526/p", "the publication was altered"),
@@ -142,7 +193,7 @@ mod tests {
             ),
             (
                 "publication=24800/4320 tables=24801/4320 schemas=none table=999/p",
-                "the table is another one than was read, and that one is still there and published",
+                "the table is not the one that was read before, which still exists and is published",
             ),
             (
                 "publication=24800/4320 tables=24801/4320 schemas=none table=16526/u",
@@ -154,7 +205,7 @@ mod tests {
         let two = difference(recorded, "publication=24800/4320 tables=1/2 schemas=none table=none");
         assert!(two.contains("taken out and put back, and the table is gone"), "{two}");
         let of_all_tables = |oid: u32| format!("publication=24800/4320 tables=none schemas=none table={oid}/p");
-        assert_eq!(difference(&of_all_tables(16526), &of_all_tables(999)), REPLACED);
+        assert_eq!(difference(&of_all_tables(16526), &of_all_tables(999)), Change::TableReplaced.to_string());
         assert_eq!(difference("", ""), "they were changed");
         let undone = difference("table=16526/p changed", "table=16526/p");
         assert!(undone.contains("as it was"), "{undone}");

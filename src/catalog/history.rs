@@ -9,10 +9,10 @@
 //!    happens.
 
 use super::Identity;
-use super::fingerprint::{ANOTHER, REPLACED, difference, younger};
-use super::publication_age::Younger;
+use super::checkpoint::{Checkpoint, State};
+use super::fingerprint::{Change, Younger, difference, younger};
 use super::slot::{SlotFacts, invalidation_advice};
-use crate::store::checkpoint::{Checkpoint, State};
+use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
 
 /// The id of the cluster that stands in for a Kafka in tests.
@@ -52,11 +52,11 @@ impl Memory {
     fn forked(&self, now: &Identity, record: Option<&Checkpoint>) -> bool {
         self.identity.timeline != now.timeline
             || now.flush_lsn < self.received.max(self.confirmed)
-            || self.put_back(record).is_some()
+            || self.regressed(record).is_some()
     }
 
     /// Where the record stands, if that is before what was committed to it.
-    fn put_back(&self, record: Option<&Checkpoint>) -> Option<Lsn> {
+    fn regressed(&self, record: Option<&Checkpoint>) -> Option<Lsn> {
         record.map(|record| record.confirmed_lsn).filter(|confirmed| *confirmed < self.recorded)
     }
 }
@@ -71,24 +71,24 @@ pub enum Verdict {
     /// There is no record: take the slot over as it is.
     FirstUse { streams_from: Lsn },
     /// There is neither slot nor record.
-    NotSetUp { reason: String, remedy: String },
+    NotSetUp(Diagnosis),
     /// The slot can never be read again, or is gone.
-    Lost { reason: String, remedy: String },
+    Lost(Diagnosis),
     /// The slot is not where we left it.
-    Gap { recorded: Lsn, slot_at: Lsn, reason: String, remedy: String },
+    Gap { recorded: Lsn, slot_at: Lsn, diagnosis: Diagnosis },
     /// What is published is not what was published when the epoch began.
-    PublicationChanged { reason: String, remedy: String },
+    PublicationChanged(Diagnosis),
     /// A recovery is at work or was interrupted.
-    Recovering { reason: String, remedy: String },
+    Recovering(Diagnosis),
     /// It is not ours to stream from.
-    Refused { reason: String, remedy: String },
+    Refused(Diagnosis),
 }
 
 /// Where a record tells which rows are at risk.
-const HEAL: &str = "`walpost recover` publishes again from the table what may be missing, and goes on without a gap (--dry-run shows \
+const RECOVER: &str = "`walpost recover` publishes again from the table what may be missing, and goes on without a gap (--dry-run shows \
                     it first); `walpost setup --accept-gap` prints what may be missing and goes on without it";
 /// Of another table nothing tells.
-const HEAL_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and goes on without a gap (--dry-run shows it first); \
+const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and goes on without a gap (--dry-run shows it first); \
                         `walpost setup --accept-gap` goes on without those that are there";
 /// Where two outboxes were given the same slot.
 const OWN_SLOT: &str =
@@ -101,278 +101,181 @@ const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is at 
 
 /// Judges by the rules above.
 pub fn judge(seen: &Seen<'_>) -> Verdict {
-    if let Some(refused) = ownership(seen) {
-        return refused;
+    let name = seen.slot_name;
+    if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
+        return Verdict::Refused(diagnosis);
     }
-    let Some(slot) = seen.slot else { return without_slot(seen) };
-    if let Some(recovering) = recovering(seen) {
-        return recovering;
+    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == State::Recovering) {
+        let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
+        let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
+        let reason = format!("slot {name} is being recovered{by}, or that was interrupted; {at_risk}");
+        return Verdict::Recovering(Diagnosis::new(reason, RECOVERING));
     }
+    let confirmed = seen.confirmed(seen.memory);
+    let lost = |reason: String| Verdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
+    let Some(slot) = seen.slot else {
+        if confirmed.is_some() {
+            return lost(format!("slot {name} is gone: it was dropped, or did not survive a failover or an upgrade"));
+        }
+        let reason = format!("there is no slot {name}, and none was ever recorded");
+        return Verdict::NotSetUp(Diagnosis::new(reason, "run `walpost setup`"));
+    };
     if let Some(reason) = slot.lost() {
-        return Verdict::Lost {
-            reason: format!(
-                "Postgres has invalidated slot {} ({reason}): {}{}",
-                seen.slot_name,
-                invalidation_advice(reason),
-                at_risk(seen)
-            ),
-            remedy: heal(seen),
-        };
+        return lost(format!("Postgres has invalidated slot {name} ({reason}): {}", invalidation_advice(reason)));
     }
     let Some(slot_at) = slot.confirmed_flush_lsn else {
         let by = slot.held_by().map_or(String::new(), |holder| format!(" by {holder}"));
-        return Verdict::Refused {
-            reason: format!("slot {} is still being made{by}", seen.slot_name),
-            remedy: "wait: it is ready when every transaction that was open has ended".into(),
-        };
+        let remedy = "wait: it is ready when every transaction that was open has ended";
+        return Verdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
     };
     positions(seen, slot_at)
 }
 
-/// Rule 1.
-fn ownership(seen: &Seen<'_>) -> Option<Verdict> {
-    let refused = |reason: String, remedy: String| Some(Verdict::Refused { reason, remedy });
-    let name = seen.slot_name;
-    let another = "name another slot with postgres.slot, or drop this one if nobody needs it".to_owned();
-    if let Some(slot) = seen.slot {
-        match slot.plugin.as_deref() {
-            Some("pgoutput") => {}
-            Some(plugin) => return refused(format!("slot {name} decodes with {plugin}, not with pgoutput"), another),
-            None => return refused(format!("slot {name} is a physical slot, for a standby"), another),
-        }
-        if slot.database.as_deref() != Some(&seen.identity.database) {
-            let owner = slot.database.as_deref().unwrap_or("none");
-            return refused(
+impl Seen<'_> {
+    /// The furthest position that the checkpoint or `memory` has.
+    fn confirmed(&self, memory: Option<&Memory>) -> Option<Lsn> {
+        self.record.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
+    }
+
+    fn missing_rows(&self, reason: String) -> Diagnosis {
+        Diagnosis::new(reason, if self.record.is_some() { RECOVER } else { ACCEPT })
+    }
+}
+
+/// Rule 1, for the slot.
+fn foreign_slot(seen: &Seen<'_>) -> Option<Diagnosis> {
+    let (slot, name, database) = (seen.slot?, seen.slot_name, &seen.identity.database);
+    let what = match (slot.plugin.as_deref(), slot.database.as_deref()) {
+        (None, _) | (_, None) => "is a physical slot, for a standby",
+        (Some(plugin), _) if plugin != "pgoutput" => &format!("decodes with {plugin}, not with pgoutput"),
+        (_, Some(owner)) if owner != database => {
+            return Some(Diagnosis::new(
                 format!(
-                    "slot {name} belongs to database {owner}, and this is {}; slot names are unique in the whole \
-                    cluster",
-                    seen.identity.database
+                    "slot {name} belongs to database {owner}, and this is {database}; slot names are unique in the whole cluster"
                 ),
                 format!("connect to database {owner}, or name another slot with postgres.slot"),
-            );
+            ));
         }
-        if slot.two_phase {
-            return refused(
-                format!("slot {name} decodes prepared transactions (two_phase), which may still be rolled back"),
-                another,
-            );
-        }
-        if slot.temporary {
-            return refused(format!("slot {name} is temporary: it goes with the session that made it"), another);
-        }
-    }
-    let record = seen.record?;
-    let adopt =
-        "`walpost setup --adopt`, if that one is retired; else use a slot of your own (postgres.slot)".to_owned();
-    if record.relay_name != seen.relay {
-        return refused(
-            format!("slot {name} belongs to relay {:?}, and this one is called {:?}", record.relay_name, seen.relay),
-            adopt,
-        );
-    }
-    match (&record.kafka_cluster_id, seen.kafka_cluster_id) {
-        (Some(theirs), Some(STAND_IN)) if theirs != STAND_IN => refused(
-            format!("slot {name} publishes to Kafka cluster {theirs}: what is printed instead would never get there"),
-            "use --to-stdout with a database of its own, as in tests".to_owned(),
-        ),
-        (Some(theirs), Some(ours)) if theirs != ours => refused(
-            format!("slot {name} publishes to Kafka cluster {theirs}, and these brokers belong to cluster {ours}"),
-            adopt,
-        ),
-        _ => None,
-    }
+        _ if slot.flags.two_phase => "decodes prepared transactions (two_phase), which may still be rolled back",
+        _ if slot.flags.temporary => "is temporary: it ends with the session that created it",
+        _ => return None,
+    };
+    let remedy = "name another slot with postgres.slot, or drop this one if nobody needs it";
+    Some(Diagnosis::new(format!("slot {name} {what}"), remedy))
 }
 
-fn without_slot(seen: &Seen<'_>) -> Verdict {
-    let name = seen.slot_name;
-    if let Some(recovering) = recovering(seen) {
-        return recovering;
+/// Rule 1, for the checkpoint.
+fn foreign_checkpoint(seen: &Seen<'_>) -> Option<Diagnosis> {
+    let Checkpoint { relay_name, kafka_cluster_id, .. } = seen.record?;
+    let refused = |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", seen.slot_name), remedy));
+    let adopt = "`walpost setup --adopt`, if that one is retired; otherwise use a slot of your own (postgres.slot)";
+    if relay_name != seen.relay {
+        return refused(format!("belongs to relay {relay_name:?}, and this one is called {:?}", seen.relay), adopt);
     }
-    if seen.record.is_none() && seen.memory.is_none() {
-        return Verdict::NotSetUp {
-            reason: format!("there is no slot {name}, and none was ever recorded"),
-            remedy: "run `walpost setup`".into(),
-        };
-    }
-    Verdict::Lost {
-        reason: format!(
-            "slot {name} is gone: it was dropped, or did not survive a failover or an upgrade{}",
-            at_risk(seen)
+    let theirs = kafka_cluster_id.as_deref()?;
+    let publishes = format!("publishes to Kafka cluster {theirs}");
+    match seen.kafka_cluster_id.filter(|ours| *ours != theirs)? {
+        STAND_IN => refused(
+            format!("{publishes}: what is printed instead would never get there"),
+            "use --to-stdout with a database of its own, as in tests",
         ),
-        remedy: heal(seen),
+        ours => refused(format!("{publishes}, and these brokers belong to cluster {ours}"), adopt),
     }
-}
-
-/// A recovery that is at work, or was cut off.
-fn recovering(seen: &Seen<'_>) -> Option<Verdict> {
-    let record = seen.record.filter(|record| record.state == State::Recovering)?;
-    let by = record.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
-    let reason = format!(
-        "slot {} is being recovered{by}, or that was cut off; rows that committed after {} may be unpublished",
-        seen.slot_name, record.confirmed_lsn
-    );
-    Some(Verdict::Recovering { reason, remedy: RECOVERING.into() })
-}
-
-fn heal(seen: &Seen<'_>) -> String {
-    if seen.record.is_some() { HEAL.into() } else { ACCEPT.into() }
 }
 
 /// Rules 2 and 3, for a slot that works.
 fn positions(seen: &Seen<'_>, slot_at: Lsn) -> Verdict {
-    let now = seen.identity;
-    let name = seen.slot_name;
-    if let Some(record) = seen.record {
-        let elsewhere = if record.system_identifier != now.system_identifier {
-            Some(format!(
-                "this is another database cluster (system identifier {}, recorded {})",
-                now.system_identifier, record.system_identifier
-            ))
-        } else if record.database_oid != now.database_oid {
-            Some(format!(
-                "database {} was made anew (oid {}, recorded {})",
-                now.database, now.database_oid, record.database_oid
-            ))
-        } else {
-            None
-        };
-        if let Some(what) = elsewhere {
-            return Verdict::Gap {
-                recorded: record.confirmed_lsn,
-                slot_at,
-                reason: format!(
-                    "{what}: its WAL positions do not compare with the recorded {}, so nothing tells whether slot \
-                    {name}, at {slot_at}, has passed over rows",
-                    record.confirmed_lsn
-                ),
-                remedy: heal(seen),
-            };
-        }
+    let (now, name) = (seen.identity, seen.slot_name);
+    let gap = |recorded, diagnosis| Verdict::Gap { recorded, slot_at, diagnosis };
+    if let Some(checkpoint) = seen.record
+        && let Some(what) = other_database(checkpoint, now)
+    {
+        let recorded = checkpoint.confirmed_lsn;
+        let reason = format!(
+            "{what}: its WAL positions cannot be compared with the recorded {recorded}, so slot {name}, at {slot_at}, may have skipped rows"
+        );
+        return gap(recorded, seen.missing_rows(reason));
     }
-    // Another cluster's position means nothing here; the record, if there is one, decides alone.
+    // Another cluster's position means nothing here; the checkpoint, if there is one, decides alone.
     let memory = seen.memory.filter(|memory| memory.identity.same_database(now));
-    // Nor does one of a history that was lost, where the record tells of the one that survived; but a slot that was copied
-    // from the old primary is nowhere that this process had not confirmed, though the record may be a little behind it.
-    let synced = seen.slot.is_some_and(|slot| slot.synced);
+    // Nor does a position of a lost history, if the checkpoint describes the surviving one. But a slot that was copied from the old
+    // primary is only ever where this process confirmed it, though the checkpoint may be a little behind.
+    let synced = seen.slot.is_some_and(|slot| slot.flags.synced);
     let comparable = memory.filter(|memory| {
         let promoted = memory.identity.timeline != now.timeline && synced;
         seen.record.is_none() || promoted || !memory.forked(now, seen.record)
     });
-    let positions = [seen.record.map(|record| record.confirmed_lsn), comparable.map(|memory| memory.confirmed)];
-    let Some(confirmed) = positions.into_iter().flatten().max() else {
-        return match seen.memory {
-            None => Verdict::FirstUse { streams_from: slot_at },
-            Some(memory) => Verdict::Gap {
-                recorded: memory.confirmed,
-                slot_at,
-                reason: format!(
-                    "the address now leads to another database cluster or database, where slot {name} stands at \
-                    {slot_at} and nothing is recorded"
-                ),
-                remedy: "restart the relay if this is the intended server; check what it missed".into(),
-            },
-        };
+    let Some(confirmed) = seen.confirmed(comparable) else {
+        let Some(memory) = seen.memory else { return Verdict::FirstUse { streams_from: slot_at } };
+        let reason = format!(
+            "the address now leads to another database cluster or database, where slot {name} is at {slot_at} and has no checkpoint"
+        );
+        let remedy = "restart the relay if this is the intended server; check what it missed";
+        return gap(memory.confirmed, Diagnosis::new(reason, remedy));
     };
 
-    let timelines = [seen.record.map(|record| Some(record.timeline)), memory.map(|memory| memory.identity.timeline)];
+    let timelines = [seen.record.map(|stored| Some(stored.timeline)), memory.map(|memory| memory.identity.timeline)];
     let old_timeline = timelines.into_iter().flatten().find(|timeline| *timeline != now.timeline);
-    let said = |timeline: Option<u32>| timeline.map_or("unknown".to_owned(), |number| number.to_string());
+    let text = |timeline: Option<u32>| timeline.map_or("unknown".to_owned(), |number| number.to_string());
+    let switch = old_timeline.map(|old| format!("the timeline went from {} to {}", text(old), text(now.timeline)));
     if slot_at > confirmed {
-        let failover = old_timeline.map_or(String::new(), |old| {
-            format!(", and the timeline went from {} to {} (a failover)", said(old), said(now.timeline))
-        });
-        return Verdict::Gap {
-            recorded: confirmed,
-            slot_at,
-            reason: format!(
-                "slot {name} starts at {slot_at}, after {confirmed}, which was confirmed last{failover}: it was moved \
-                or made anew, and rows that committed between may be missing"
-            ),
-            remedy: heal(seen),
-        };
+        let failover = switch.map_or(String::new(), |switch| format!(", and {switch} (a failover)"));
+        let reason = format!(
+            "slot {name} starts at {slot_at}, after {confirmed}, which was confirmed last{failover}: it was moved or recreated, and rows \
+             that committed in between may be missing"
+        );
+        return gap(confirmed, seen.missing_rows(reason));
     }
-    if let (Some(record), Some(fingerprint)) = (seen.record, seen.fingerprint)
-        && record.fingerprint != fingerprint
-    {
-        let what = difference(&record.fingerprint, fingerprint);
-        if let Some(younger) = younger(&record.fingerprint) {
-            let than = match younger {
-                Younger::Publication => {
-                    "its publication, and Postgres sends no row that committed before that was made"
-                }
-                Younger::Table => {
-                    "the outbox's entry in its publication, and Postgres sends no row that committed before that was made"
-                }
-            };
-            return Verdict::PublicationChanged {
-                reason: format!(
-                    "slot {name} is older than {than}; rows that committed after {} may be missing",
-                    record.confirmed_lsn
-                ),
-                remedy: heal(seen),
-            };
-        }
-        return Verdict::PublicationChanged {
-            remedy: match what.as_str() {
-                ANOTHER => format!("{OWN_SLOT}; if it has taken the place of that one, {HEAL_ALL}"),
-                what if what.contains(REPLACED) => HEAL_ALL.to_owned(),
-                _ => heal(seen),
-            },
-            reason: format!(
-                "what is published was changed: {what}; rows that committed after {} may not be in the stream",
-                record.confirmed_lsn
-            ),
-        };
+    if let Some(diagnosis) = publication_change(seen) {
+        return Verdict::PublicationChanged(diagnosis);
     }
-    if let Some(old) = old_timeline {
-        return Verdict::NewEpoch {
-            why: format!("the timeline went from {} to {}: a failover or a restore", said(old), said(now.timeline)),
-        };
-    }
-    if now.flush_lsn < confirmed {
-        return Verdict::NewEpoch {
-            why: format!(
-                "the server's WAL ends at {}, before {confirmed}, which was confirmed: it has lost WAL",
-                now.flush_lsn
-            ),
-        };
-    }
-    if let Some(memory) = memory.filter(|memory| now.flush_lsn < memory.received) {
-        return Verdict::NewEpoch {
-            why: format!(
-                "the server's WAL ends at {}, before {}, up to which it was read: it has lost WAL, and gives the same \
-                positions to other rows",
-                now.flush_lsn, memory.received
-            ),
-        };
-    }
-    if let Some(memory) = memory
-        && let Some(at) = memory.put_back(seen.record)
-    {
-        return Verdict::NewEpoch {
-            why: format!(
-                "the record says {at}, and {} was committed to it before: the server is on an older copy of its disk, and \
-                gives the same positions to other rows",
-                memory.recorded
-            ),
-        };
-    }
-    Verdict::Resume { start_lsn: confirmed }
+    let (end, reuses) = (now.flush_lsn, "and gives the same positions to other rows");
+    let why = if let Some(switch) = switch {
+        format!("{switch}: a failover or a restore")
+    } else if end < confirmed {
+        format!("the server's WAL ends at {end}, before {confirmed}, which was confirmed: it has lost WAL")
+    } else if let Some(read) = memory.map(|memory| memory.received).filter(|read| end < *read) {
+        format!("the server's WAL ends at {end}, before {read}, up to which it was read: it has lost WAL, {reuses}")
+    } else if let Some((at, was)) = memory.and_then(|memory| Some((memory.regressed(seen.record)?, memory.recorded))) {
+        format!("the checkpoint went back from {was} to {at}: the server is on an older copy of its disk, {reuses}")
+    } else {
+        return Verdict::Resume { start_lsn: confirmed };
+    };
+    Verdict::NewEpoch { why }
 }
 
-/// What a person needs to know beside the reason: from where on rows may be missing.
-fn at_risk(seen: &Seen<'_>) -> String {
-    let memory = seen.memory.map(|memory| memory.confirmed);
-    match seen.record.map(|record| record.confirmed_lsn).into_iter().chain(memory).max() {
-        Some(confirmed) => format!("; rows that committed after {confirmed} may be unpublished"),
-        None => "; nothing recorded how far it had been read".to_owned(),
+fn other_database(checkpoint: &Checkpoint, now: &Identity) -> Option<String> {
+    let (system, recorded) = (&now.system_identifier, &checkpoint.system_identifier);
+    if system != recorded {
+        return Some(format!("this is another database cluster (system identifier {system}, recorded {recorded})"));
     }
+    let (oid, recorded) = (now.database_oid, checkpoint.database_oid);
+    (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
-impl Identity {
-    /// The same cluster and database, whatever the timeline.
-    pub fn same_database(&self, other: &Identity) -> bool {
-        self.system_identifier == other.system_identifier && self.database_oid == other.database_oid
+fn publication_change(seen: &Seen<'_>) -> Option<Diagnosis> {
+    let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
+    let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
+    let (name, rows) = (seen.slot_name, format!("rows that committed after {confirmed_lsn}"));
+    if let Some(younger) = younger(recorded) {
+        let entry = if younger == Younger::Table { "the outbox's entry in " } else { "" };
+        return Some(seen.missing_rows(format!(
+            "slot {name} is older than {entry}its publication, and Postgres sends no row that committed before that was created; {rows} \
+             may be missing"
+        )));
+    }
+    let remedy = match &what.0[..] {
+        [Change::OtherTable] => &format!("{OWN_SLOT}; if it replaces that one, {RECOVER_ALL}"),
+        changes if changes.contains(&Change::TableReplaced) => RECOVER_ALL,
+        _ => RECOVER,
+    };
+    Some(Diagnosis::new(format!("what is published was changed: {what}; {rows} may not be in the stream"), remedy))
+}
+
+fn at_risk(confirmed: Option<Lsn>) -> String {
+    match confirmed {
+        Some(confirmed) => format!("rows that committed after {confirmed} may be unpublished"),
+        None => "nothing recorded how far it had been read".to_owned(),
     }
 }
 

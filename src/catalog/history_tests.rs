@@ -20,24 +20,15 @@ fn slot() -> SlotFacts {
         name: "walpost".into(),
         plugin: Some("pgoutput".into()),
         database: Some("app".into()),
-        temporary: false,
         active: false,
-        active_pid: None,
         restart_lsn: Some(Lsn(0x0800)),
         confirmed_flush_lsn: Some(Lsn(0x1000)),
         wal_status: Some(WalStatus::Reserved),
         safe_wal_size: None,
-        two_phase: false,
-        conflicting: None,
-        invalidation_reason: None,
         failover: false,
-        synced: false,
-        inactive_seconds: None,
-        catalog_xmin_age: None,
         current_lsn: None,
         holder: None,
-        spill_bytes: None,
-        divisions: false,
+        ..SlotFacts::default()
     }
 }
 
@@ -174,7 +165,9 @@ fn a_changed_history_begins_a_new_epoch_where_the_slot_is() {
 
 #[test]
 fn a_slot_ahead_of_what_was_confirmed_is_a_gap() {
-    let Verdict::Gap { recorded, slot_at, reason, remedy } = with_record(|r| r.confirmed_lsn = Lsn(0x0fff)) else {
+    let Verdict::Gap { recorded, slot_at, diagnosis: Diagnosis { reason, remedy } } =
+        with_record(|r| r.confirmed_lsn = Lsn(0x0fff))
+    else {
         panic!("no gap");
     };
     assert_eq!((recorded, slot_at), (Lsn(0x0fff), Lsn(0x1000)));
@@ -185,7 +178,9 @@ fn a_slot_ahead_of_what_was_confirmed_is_a_gap() {
         c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.identity.timeline = Some(4);
     });
-    assert!(matches!(promoted, Verdict::Gap { reason, .. } if reason.contains("from 3 to 4")));
+    assert!(
+        matches!(promoted, Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. } if reason.contains("from 3 to 4"))
+    );
     // What the process confirmed closes it.
     let confirmed = case(|c| {
         c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
@@ -255,7 +250,7 @@ fn what_was_confirmed_on_a_lost_history_hides_no_gap() {
     // A slot that the server copied from the old primary is where that had been told.
     let copied = |c: &mut Case| {
         c.identity.timeline = Some(4);
-        c.slot.as_mut().unwrap().synced = true;
+        c.slot.as_mut().unwrap().flags.synced = true;
     };
     assert_eq!(gap(copied), "new epoch");
 }
@@ -275,18 +270,22 @@ fn a_slot_that_is_gone_or_invalidated_is_lost_if_it_was_ever_ours() {
     });
     assert_eq!(kind(&neither), "not set up");
     for reason in ["wal_removed", "idle_timeout", "rows_removed", "wal_level_insufficient", "something new"] {
-        let Verdict::Lost { reason: said, remedy } = with_slot(|s| s.invalidation_reason = Some(reason.into())) else {
+        let Verdict::Lost(Diagnosis { reason: said, remedy }) =
+            with_slot(|s| s.health.invalidation_reason = Some(reason.into()))
+        else {
             panic!("{reason} is not lost");
         };
         assert!(said.contains(reason) && said.contains("0/1000"), "{said}");
         assert!(remedy.contains("--accept-gap"));
     }
-    let Verdict::Lost { reason, .. } = with_slot(|s| s.invalidation_reason = Some("idle_timeout".into())) else {
+    let Verdict::Lost(Diagnosis { reason, .. }) =
+        with_slot(|s| s.health.invalidation_reason = Some("idle_timeout".into()))
+    else {
         panic!("not lost");
     };
     assert!(reason.contains("idle_replication_slot_timeout"), "{reason}");
     assert_eq!(kind(&with_slot(|s| s.wal_status = Some(WalStatus::Lost))), "lost");
-    assert_eq!(kind(&with_slot(|s| s.conflicting = Some(true))), "lost");
+    assert_eq!(kind(&with_slot(|s| s.health.conflicting = Some(true))), "lost");
     // An invalidated slot that nobody recorded is lost too: it can never be taken over.
     let unrecorded = case(|c| {
         c.record = None;
@@ -328,20 +327,20 @@ fn nothing_streams_while_a_recovery_is_under_way() {
 #[test]
 fn what_is_not_ours_is_refused_with_the_owner_named() {
     let reason = |verdict| match verdict {
-        Verdict::Refused { reason, remedy } => format!("{reason}; {remedy}"),
+        Verdict::Refused(Diagnosis { reason, remedy }) => format!("{reason}; {remedy}"),
         other => panic!("{other:?}"),
     };
     assert!(reason(with_slot(|s| s.plugin = Some("test_decoding".into()))).contains("test_decoding"));
     assert!(reason(with_slot(|s| s.plugin = None)).contains("physical"));
     assert!(reason(with_slot(|s| s.database = Some("billing".into()))).contains("billing"));
-    assert!(reason(with_slot(|s| s.two_phase = true)).contains("two_phase"));
-    assert!(reason(with_slot(|s| s.temporary = true)).contains("temporary"));
+    assert!(reason(with_slot(|s| s.flags.two_phase = true)).contains("two_phase"));
+    assert!(reason(with_slot(|s| s.flags.temporary = true)).contains("temporary"));
     let other_relay = reason(with_record(|r| r.relay_name = "staging".into()));
     assert!(other_relay.contains("\"staging\"") && other_relay.contains("--adopt"), "{other_relay}");
     let other_kafka = reason(case(|c| c.kafka = Some("kafka-b")));
     assert!(other_kafka.contains("kafka-a") && other_kafka.contains("kafka-b"), "{other_kafka}");
     let half_made = reason(with_slot(|s| s.confirmed_flush_lsn = None));
-    assert!(half_made.contains("being made"), "{half_made}");
+    assert!(half_made.contains("being created"), "{half_made}");
 }
 
 #[test]

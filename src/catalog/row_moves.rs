@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 
 use super::TableFacts;
-use super::setup_plan::used_columns;
 use crate::config::Config;
-use crate::message::outbox::Mapping;
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::quote_ident;
-use crate::table::recovery::MARK;
 
 /// Of a table's [`TableFacts::moving_columns`] those that may be updated: what an event consists of never is.
 pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
@@ -21,7 +20,7 @@ pub fn moving_columns_of<'a>(columns: &'a [String], config: &Config, mapping: &M
 }
 
 /// Which updates would publish a row of this table once more, and what to do. None: none that are known of.
-pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<(String, String)> {
+pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis> {
     let used = mapped.iter().map(String::as_str).collect();
     let moving = moving_columns(&table.moving_columns, &used).into_iter().filter(|column| *column != MARK);
     let moving = moving.map(quote_ident).collect::<Vec<_>>().join(", ");
@@ -34,11 +33,19 @@ pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<(String, 
     } else {
         format!("run ALTER TABLE {sql} ADD COLUMN {MARK} timestamptz, then `walpost setup`, and ")
     };
-    Some((
+    Some(Diagnosis::new(
         format!(
             "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the log, and the row is published \
              again unless its {MARK} is set"
         ),
         format!("{add}set {MARK} in each UPDATE that changes {moving}; nothing, if no UPDATE does"),
     ))
+}
+
+/// Of the columns that the mapping, the topic template and the headers use, those by which a table may be partitioned.
+fn used_columns<'a>(config: &'a Config, mapping: &'a Mapping) -> BTreeSet<&'a str> {
+    let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
+    // Without the filters. No table is partitioned by a column of JSON, so paths do not matter.
+    let in_template = config.route.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
+    fields.chain(in_template).chain(config.headers.columns.values().map(String::as_str)).collect()
 }

@@ -4,14 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
-use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
 
+use super::TableFacts;
 use super::provider::Provider;
 use super::synchronous::{self, SynchronousStandbys};
-use super::{CatalogError, TableFacts};
-use crate::catalog;
-use crate::names::statement_of;
+use crate::postgres::{Client, QueryError, query};
 
 /// The server as its settings and views describe it.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -95,19 +92,15 @@ impl ServerFacts {
 }
 
 /// Reads the server's facts.
-pub async fn server(client: &Client) -> Result<ServerFacts, CatalogError> {
-    let what = "the server's settings";
-    let server: Option<ServerFacts> = catalog::json(client, statement!(server, server), &[], what).await?;
-    let server = server.ok_or(CatalogError::Missing { what })?;
+pub async fn server(client: &Client) -> Result<ServerFacts, QueryError> {
+    let server = query::read(client, "the server's settings").json(statement!(server, server), &[]).await?;
     Ok(ServerFacts { synchronous: synchronous::standbys(client).await?, ..server })
 }
 
 /// The value that the configuration files hold for a setting that waits for a restart; None where the role may not see
 /// it, which is no error: few may.
 pub async fn pending_setting(client: &Client, name: &str) -> Option<String> {
-    let statement = statement_of(statement!(server, pending_setting));
-    let rows = client.query_typed(&statement, &[(&name, Type::TEXT)]).await.ok()?;
-    rows.first()?.try_get(0).ok()
+    query::read(client, name).one(statement!(server, pending_setting), &[&name]).await.ok()
 }
 
 /// What the connected role may do. None: the object is not there.
@@ -133,11 +126,9 @@ pub struct RoleFacts {
 }
 
 /// Reads the role's rights.
-pub async fn role(client: &Client, table: Option<&TableFacts>) -> Result<RoleFacts, CatalogError> {
-    let what = "the role's rights";
+pub async fn role(client: &Client, table: Option<&TableFacts>) -> Result<RoleFacts, QueryError> {
     let (schema, oid) = table.map_or(("", 0), |table| (table.schema.as_str(), table.oid));
-    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&schema, Type::TEXT), (&oid, Type::OID)];
-    catalog::json(client, statement!(server, role), &params, what).await?.ok_or(CatalogError::Missing { what })
+    query::read(client, "the role's privileges").json(statement!(server, role), &[&schema, &oid]).await
 }
 
 /// Who follows this server's log physically, or a slot that waits for such a one.
@@ -166,17 +157,13 @@ impl Follower {
 }
 
 /// Reads who follows this server.
-pub async fn followers(client: &Client) -> Result<Vec<Follower>, CatalogError> {
-    let what = "the standbys";
-    catalog::json(client, statement!(server, standbys), &[], what).await?.ok_or(CatalogError::Missing { what })
+pub async fn followers(client: &Client) -> Result<Vec<Follower>, QueryError> {
+    query::read(client, "the standbys").json(statement!(server, standbys), &[]).await
 }
 
 /// Whether there is a role of that name.
-pub async fn role_exists(client: &Client, name: &str) -> Result<bool, CatalogError> {
-    let read = |source| CatalogError::Read { what: "the roles", source };
-    let statement = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text)";
-    let rows = client.query_typed(statement, &[(&name, Type::TEXT)]).await.map_err(read)?;
-    rows.first().map_or(Ok(false), |row| row.try_get(0)).map_err(read)
+pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError> {
+    query::read(client, "the roles").one("SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1)", &[&name]).await
 }
 
 /// How a session runs, as the server sees it.
@@ -189,13 +176,9 @@ pub struct Link {
 }
 
 /// Reads how this session runs.
-pub async fn link(client: &Client) -> Result<Link, CatalogError> {
-    let what = "how this session is encrypted";
-    let read = |source| CatalogError::Read { what, source };
-    let statement = statement_of(statement!(server, link));
-    let rows = client.query_typed(&statement, &[]).await.map_err(read)?;
-    let row = rows.first().ok_or(CatalogError::Missing { what })?;
-    Ok(Link { tls: row.try_get(0).map_err(read)?, local: row.try_get(1).map_err(read)? })
+pub async fn link(client: &Client) -> Result<Link, QueryError> {
+    let (tls, local) = query::read(client, "pg_stat_ssl").one(statement!(server, link), &[]).await?;
+    Ok(Link { tls, local })
 }
 
 #[cfg(test)]

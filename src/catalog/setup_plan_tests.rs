@@ -1,6 +1,7 @@
 //! Plans as a person would read them, for databases that lack this or that.
 
 use super::*;
+use crate::catalog::{Generated, Persistence, RelationKind, TableLookup, usable};
 use crate::catalog::{PublishedTable, RelationName, SchemaHint};
 
 fn table() -> TableFacts {
@@ -46,9 +47,7 @@ fn publication(columns: &[&str]) -> PublicationFacts {
         owned: true,
         all_tables: false,
         inserts: true,
-        updates: false,
-        deletes: false,
-        truncates: false,
+        other_operations: Default::default(),
         via_root: true,
         in_itself: true,
         in_ancestor: false,
@@ -90,7 +89,9 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
         create_table: None,
         grants: None,
         row_filter: None,
-        sweeps: &[],
+        add_row_filter: false,
+        grant_update: None,
+        grant_delete: false,
         by_day: false,
     };
     let current_schema = "public";
@@ -122,7 +123,9 @@ fn an_empty_database_gets_everything_and_the_slot_last() {
         create_table: Some(Preset::Walpost),
         grants: Some("Relay Role"),
         row_filter: None,
-        sweeps: &[],
+        add_row_filter: false,
+        grant_update: None,
+        grant_delete: false,
         by_day: false,
     };
     let present = Present {
@@ -201,7 +204,7 @@ fn a_filter_outlives_a_change_of_the_columns() {
 #[test]
 fn what_somebody_else_may_need_is_said_and_not_changed() {
     let mut odd = publication(&["aggregate_id", "payload"]);
-    odd.updates = true;
+    odd.other_operations.updates = true;
     odd.published[0].row_filter = Some("(aggregate_id <> 'x')".into());
     let plan = planned(170_000, Some(&odd), Some(&slot()));
     assert!(plan.steps.iter().all(|step| step.done), "{plan:?}");
@@ -213,7 +216,7 @@ fn a_publication_that_carries_other_tables_is_refused_with_the_way_out() {
     let mut shared = publication(&["aggregate_id", "payload"]);
     assert_eq!(shared.unusable(), None);
     shared.strangers = vec![RelationName { oid: 0, schema: "public".into(), name: "Billing".into() }];
-    let (reason, remedy) = shared.unusable().unwrap();
+    let crate::diagnosis::Diagnosis { reason, remedy } = shared.unusable().unwrap();
     assert!(reason.contains("public.\"Billing\"") && remedy.contains("postgres.publication"), "{reason} {remedy}");
 }
 
@@ -221,7 +224,7 @@ fn a_publication_that_carries_other_tables_is_refused_with_the_way_out() {
 fn a_publication_without_inserts_keeps_what_it_has_and_gains_them() {
     let mut updates = publication(&["aggregate_id", "payload"]);
     updates.inserts = false;
-    updates.updates = true;
+    updates.other_operations.updates = true;
     let sql = sql_of(&planned(170_000, Some(&updates), None), StepKind::Publication);
     assert!(sql.contains("SET (publish = 'insert, update');"), "{sql}");
 }
@@ -237,7 +240,9 @@ fn odd_names_are_quoted_everywhere() {
         create_table: Some(Preset::Debezium),
         grants: Some("o'neil"),
         row_filter: None,
-        sweeps: &[],
+        add_row_filter: false,
+        grant_update: None,
+        grant_delete: false,
         by_day: false,
     };
     let present = Present {

@@ -6,69 +6,67 @@
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer};
-use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
+use serde::Deserialize;
 
-use super::CatalogError;
-use crate::catalog;
-use crate::names::{quote_ident, statement_of};
+use crate::names::quote_ident;
+use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
 /// The first version that copies marked slots to standbys.
 pub const FAILOVER_SLOTS: u32 = 170_000;
 
 /// A row of `pg_replication_slots`, with what belongs to it. Fields that a version does not have are false or None.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
 pub struct SlotFacts {
     #[serde(rename = "slot_name")]
     pub name: String,
     /// None: a physical slot.
     pub plugin: Option<String>,
     pub database: Option<String>,
-    #[serde(default)]
-    pub temporary: bool,
     pub active: bool,
-    pub active_pid: Option<i32>,
-    #[serde(default, deserialize_with = "lsn")]
     pub restart_lsn: Option<Lsn>,
     /// From where it sends. None while it is being made, and for a physical one.
-    #[serde(default, deserialize_with = "lsn")]
     pub confirmed_flush_lsn: Option<Lsn>,
     pub wal_status: Option<WalStatus>,
     /// Bytes of WAL that may still be written before it is in danger; None: no bound, or it is lost.
     pub safe_wal_size: Option<i64>,
-    #[serde(default)]
-    pub two_phase: bool,
-    /// 16+: it was in the way of a standby's recovery.
-    #[serde(default)]
-    pub conflicting: Option<bool>,
-    /// 17+: `wal_removed`, `rows_removed`, `wal_level_insufficient`, `idle_timeout` (18+).
-    #[serde(default)]
-    pub invalidation_reason: Option<String>,
     /// 17+: copied to standbys.
-    #[serde(default)]
     pub failover: bool,
-    /// 17+: it is such a copy.
-    #[serde(default)]
-    pub synced: bool,
-    /// 17+: since when nobody holds it.
-    #[serde(default)]
-    pub inactive_seconds: Option<f64>,
-    /// How many transactions ago its `catalog_xmin` was: vacuum cannot clean the catalogs behind it.
-    #[serde(default)]
-    pub catalog_xmin_age: Option<i64>,
+    #[serde(flatten)]
+    pub flags: SlotFlags,
+    #[serde(flatten)]
+    pub health: SlotHealth,
     /// The end of the server's WAL when this was read.
-    #[serde(default, deserialize_with = "lsn")]
     pub current_lsn: Option<Lsn>,
-    #[serde(default)]
     pub holder: Option<Holder>,
     /// Bytes that decoding has written to disk because transactions were larger than its memory.
-    #[serde(default)]
     pub spill_bytes: Option<i64>,
     /// There are divided outboxes in this database; this slot may be that of a shard.
-    #[serde(default)]
     pub divisions: bool,
+}
+
+/// How a slot was created.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct SlotFlags {
+    pub temporary: bool,
+    pub two_phase: bool,
+    /// 17+: it is a standby's copy of a slot of the primary.
+    pub synced: bool,
+}
+
+/// Signs that a slot is invalidated or neglected.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+pub struct SlotHealth {
+    /// 16+: it was in the way of a standby's recovery.
+    pub conflicting: Option<bool>,
+    /// 17+: `wal_removed`, `rows_removed`, `wal_level_insufficient`, `idle_timeout` (18+).
+    pub invalidation_reason: Option<String>,
+    /// 17+: since when nobody holds it.
+    pub inactive_seconds: Option<f64>,
+    /// How many transactions ago its `catalog_xmin` was: vacuum cannot clean the catalogs behind it.
+    pub catalog_xmin_age: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -96,7 +94,7 @@ impl WalStatus {
 }
 
 /// The session that reads the slot. What a role may not see of it is None.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct Holder {
     pub pid: i32,
     pub user: Option<String>,
@@ -136,7 +134,7 @@ impl SlotFacts {
 
     /// Whether it can never be read again, and why in the server's word.
     pub fn lost(&self) -> Option<&str> {
-        match (&self.invalidation_reason, self.wal_status, self.conflicting) {
+        match (&self.health.invalidation_reason, self.wal_status, self.health.conflicting) {
             (Some(reason), _, _) => Some(reason),
             // 16 calls every slot that it has given up conflicting, and takes this from the one whose WAL is gone.
             (None, _, Some(true)) if self.restart_lsn.is_some() => Some("rows_removed"),
@@ -147,11 +145,7 @@ impl SlotFacts {
 
     /// Who holds it, in words; None while nobody does.
     pub fn held_by(&self) -> Option<String> {
-        match (&self.holder, self.active_pid) {
-            (Some(holder), _) => Some(holder.to_string()),
-            (None, Some(pid)) => Some(format!("pid {pid}")),
-            (None, None) => self.active.then(|| "an unknown session".to_owned()),
-        }
+        self.holder.as_ref().map(Holder::to_string).or_else(|| self.active.then(|| "an unknown session".to_owned()))
     }
 }
 
@@ -178,30 +172,24 @@ pub fn invalidation_advice(reason: &str) -> &'static str {
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
     #[error(transparent)]
-    Catalog(#[from] CatalogError),
+    Query(#[from] QueryError),
     #[error(
-        "slot {slot} could not be made within {} s, because it waits for transactions that are open{}; end them, or \
+        "slot {slot} could not be made within {} s, because it waits for transactions that are open: {}; end them, or \
         try again",
-        within.as_secs(), Blockers(blockers)
+        within.as_secs(), blockers.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     )]
     Blocked { slot: String, within: Duration, blockers: Vec<OpenTransaction> },
-    #[error("could not {operation} slot {slot}")]
-    Failed { operation: &'static str, slot: String, source: tokio_postgres::Error },
 }
 
 impl SlotError {
     /// Postgres' code for the failure, where it answered.
     pub fn sqlstate(&self) -> Option<&str> {
-        match self {
-            SlotError::Catalog(error) => error.sqlstate(),
-            SlotError::Blocked { .. } => None,
-            SlotError::Failed { source, .. } => source.code().map(|code| code.code()),
-        }
+        if let SlotError::Query(error) = self { error.sqlstate() } else { None }
     }
 }
 
 /// A transaction with an id that is still open, or prepared.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct OpenTransaction {
     /// None: it is prepared, and no session holds it.
     pub pid: Option<i32>,
@@ -237,17 +225,6 @@ impl fmt::Display for OpenTransaction {
     }
 }
 
-struct Blockers<'a>(&'a [OpenTransaction]);
-
-impl fmt::Display for Blockers<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, blocker) in self.0.iter().enumerate() {
-            write!(f, "{}{blocker}", if index == 0 { ": " } else { "; " })?;
-        }
-        Ok(())
-    }
-}
-
 /// Seconds as a person says them.
 pub(crate) fn age(seconds: f64) -> String {
     match seconds.max(0.0) as u64 {
@@ -259,29 +236,14 @@ pub(crate) fn age(seconds: f64) -> String {
 }
 
 /// Reads the slot; None: there is none of that name in the whole cluster.
-pub async fn facts(client: &Client, name: &str) -> Result<Option<SlotFacts>, CatalogError> {
-    catalog::json(client, statement!(slot, slot), &[(&name, Type::TEXT)], "the replication slot").await
+pub async fn facts(client: &Client, name: &str) -> Result<Option<SlotFacts>, QueryError> {
+    query::read(client, "the replication slot").json(statement!(slot, slot), &[&name]).await
 }
 
 /// Transactions that are open anywhere in the cluster, oldest first, at most `limit`.
-pub async fn open_transactions(client: &Client, limit: i64) -> Result<Vec<OpenTransaction>, CatalogError> {
-    let read = |source| CatalogError::Read { what: "the open transactions", source };
-    let statement = statement_of(statement!(slot, open_transactions));
-    let rows = client.query_typed(&statement, &[(&limit, Type::INT8)]).await.map_err(read)?;
-    rows.iter()
-        .map(|row| {
-            Ok(OpenTransaction {
-                pid: row.try_get(0)?,
-                user: row.try_get(1)?,
-                application: row.try_get(2)?,
-                database: row.try_get(3)?,
-                state: row.try_get(4)?,
-                seconds: row.try_get(5)?,
-                prepared: row.try_get(6)?,
-            })
-        })
-        .collect::<Result<_, tokio_postgres::Error>>()
-        .map_err(read)
+pub async fn open_transactions(client: &Client, limit: i64) -> Result<Vec<OpenTransaction>, QueryError> {
+    let rows = query::read(client, "the open transactions").all(statement!(slot, open_transactions), &[&limit]).await?;
+    Ok(rows.into_iter().map(|query::Json(transaction)| transaction).collect())
 }
 
 /// The statement that makes a slot of this name; the name is one that Postgres allows (`a-z`, `0-9`, `_`).
@@ -291,7 +253,7 @@ pub fn creation(version: u32, name: &str) -> String {
     } else {
         include_str!("../../sql/011_slot.sql")
     };
-    crate::names::fill(file, &[("walpost", name)])
+    crate::sql::fill(file, &[("walpost", name)])
 }
 
 /// Makes the slot and says from where it streams. The server waits for every transaction that is open at that moment:
@@ -300,29 +262,20 @@ pub fn creation(version: u32, name: &str) -> String {
 /// It runs in a transaction of its own, to bound the wait in the server: the client must not be in one, and must not be
 /// used any more if this is dropped before it ends.
 pub async fn create(client: &Client, version: u32, name: &str, within: Duration) -> Result<Lsn, SlotError> {
-    let failed = |source| SlotError::Failed { operation: "make", slot: name.to_owned(), source };
-    let bounds = format!(
-        "BEGIN; SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = {}",
-        within.as_millis().clamp(1, i32::MAX as u128)
-    );
-    // Whoever gives up waiting must not leave a server process behind that makes the slot all the same, unrecorded. Not
-    // every platform of a server can look for that.
-    let _ = client.batch_execute("SET client_connection_check_interval = '2s'").await;
-    client.batch_execute(&bounds).await.map_err(failed)?;
-    let statement = creation(version, name).replace("SELECT lsn", "SELECT lsn::text");
-    let made = client.query_typed(statement.trim_end_matches(';'), &[]).await;
-    let ended = client.batch_execute(if made.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
-    let rows = match made {
-        Ok(rows) => rows,
-        Err(source) if source.code() == Some(&tokio_postgres::error::SqlState::QUERY_CANCELED) => {
-            ended.map_err(failed)?;
-            return Err(blocked(client, name, within).await);
-        }
-        Err(source) => return Err(failed(source)),
-    };
-    ended.map_err(failed)?;
-    let text: String = rows.first().map_or(Ok(String::new()), |row| row.try_get(0)).map_err(failed)?;
-    text.parse().map_err(|source| CatalogError::Lsn { what: "the new slot", source }.into())
+    let slot = format!("slot {name}");
+    let create = query::to(client, "create", &slot);
+    // If we stop waiting, the server must not go on to create a slot that has no checkpoint. Not every platform has this setting.
+    let _ = create.batch("SET client_connection_check_interval = '2s'").await;
+    let millis = within.as_millis().clamp(1, i32::MAX as u128);
+    create.batch(&format!("BEGIN; SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = {millis}")).await?;
+    let created = create.one(&creation(version, name).replace("SELECT lsn", "SELECT lsn::text"), &[]).await;
+    let ended = create.batch(if created.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
+    match (created, ended) {
+        (Ok(lsn), Ok(())) => Ok(lsn),
+        // query_canceled
+        (Err(error), Ok(())) if error.sqlstate() == Some("57014") => Err(blocked(client, name, within).await),
+        (Err(error), _) | (_, Err(error)) => Err(error.into()),
+    }
 }
 
 /// Why a slot could not be made within that time.
@@ -334,25 +287,14 @@ pub async fn blocked(client: &Client, name: &str, within: Duration) -> SlotError
 }
 
 /// Drops the slot. One that a session holds is refused by the server (55006).
-pub async fn drop(client: &Client, name: &str) -> Result<(), SlotError> {
-    let statement = statement_of(statement!(slot, drop));
-    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&name, Type::TEXT)];
-    let dropped = client.query_typed(&statement, &params).await;
-    dropped.map(|_| ()).map_err(|source| SlotError::Failed { operation: "drop", slot: name.to_owned(), source })
+pub async fn drop(client: &Client, name: &str) -> Result<(), QueryError> {
+    query::to(client, "drop", &format!("slot {name}")).execute(statement!(slot, drop), &[&name]).await.map(|_| ())
 }
 
 /// How many rows the slot has to send; None: that could not be counted within a few seconds.
 pub async fn waiting_rows(client: &Client, name: &str, publication: &str) -> Option<i64> {
-    client.batch_execute("BEGIN READ ONLY; SET LOCAL statement_timeout = '5s'").await.ok()?;
-    let statement = statement_of(statement!(slot, waiting_rows));
-    let counted = client.query_typed(&statement, &[(&name, Type::TEXT), (&quote_ident(publication), Type::TEXT)]).await;
-    client.batch_execute("ROLLBACK").await.ok()?;
-    counted.ok()?.first()?.try_get(0).ok()
-}
-
-fn lsn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Lsn>, D::Error> {
-    let text: Option<String> = Option::deserialize(deserializer)?;
-    text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
+    let (limit, statement) = ("SET LOCAL statement_timeout = '5s'", statement!(slot, waiting_rows));
+    query::read(client, name).one_with(limit, statement, &[&name, &quote_ident(publication)]).await.ok()
 }
 
 #[cfg(test)]
@@ -397,7 +339,7 @@ mod tests {
         let mut held = slot("");
         assert_eq!(held.held_by(), None);
         held.active = true;
-        held.active_pid = Some(7);
+        held.holder = Some(Holder { pid: 7, ..Holder::default() });
         assert_eq!(held.held_by().as_deref(), Some("pid 7"));
         held.holder = Some(Holder {
             pid: 7,

@@ -6,11 +6,9 @@
 //! [`StandbyStatusUpdate::without_flush`]: crate::postgres::replication::protocol::StandbyStatusUpdate::without_flush
 
 use serde::Deserialize;
-use tokio_postgres::Client;
 
-use super::CatalogError;
 use super::provider::Provider;
-use crate::catalog;
+use crate::postgres::{Client, QueryError, query};
 
 /// Whom commits on this server wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -24,11 +22,8 @@ pub struct SynchronousStandbys {
 }
 
 /// Reads whom commits wait for.
-pub async fn standbys(client: &Client) -> Result<SynchronousStandbys, CatalogError> {
-    let what = "the synchronous standbys";
-    catalog::json(client, statement!(server, synchronous_standbys), &[], what)
-        .await?
-        .ok_or(CatalogError::Missing { what })
+pub async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError> {
+    query::read(client, "the synchronous standbys").json(statement!(server, synchronous_standbys), &[]).await
 }
 
 impl SynchronousStandbys {

@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::{fmt, io};
 
-use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::catalog::TableProblem;
+use crate::catalog::columns::ColumnsError;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::kafka::SettingsRefused;
 use crate::message::outbox::MappingError;
@@ -131,7 +132,7 @@ conversions! { error:
 
     QueryError => by_sqlstate(error.sqlstate());
     crate::catalog::slot::SlotError => by_sqlstate(error.sqlstate());
-    crate::catalog::steps::StepError => by_sqlstate(error.sqlstate());
+    crate::store::steps::StepError => by_sqlstate(error.sqlstate());
 
 
     crate::table::cleanup::CleanupError => by_sqlstate(error.sqlstate());

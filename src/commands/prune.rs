@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::catalog::setup_plan::{self, TableProblem};
+use crate::catalog::TableProblem;
 use crate::catalog::{self, CatalogError};
 use crate::commands::cli::exit;
 use crate::commands::progress::bar;
@@ -109,7 +109,7 @@ pub(crate) async fn find(session: &Session, config: &Config) -> Result<Outbox, P
     }
     let name = TableName::parse(&config.postgres.table)?;
     let lookup = catalog::table(session, &name).await?;
-    let table = setup_plan::usable(&name, &lookup)?.clone();
+    let table = catalog::usable(&name, &lookup)?.clone();
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset).map_err(Box::new)?;
     // Those of several shards pass all rows among them.
     let Some(whole) = division::read(session, &config.postgres.slot).await?.whole(config) else {

@@ -426,7 +426,9 @@ impl Recovery<'_> {
         let (schema, table) = (&found.table.schema, &found.table.name);
         let now = catalog::fingerprint(control, found.version, &postgres.publication, schema, table).await?;
         if now != found.fingerprint {
-            return Err(RecoverError::PublicationChanged { what: fingerprint::difference(&found.fingerprint, &now) });
+            return Err(RecoverError::PublicationChanged {
+                what: fingerprint::difference(&found.fingerprint, &now).to_string(),
+            });
         }
         let slot = slot::facts(control, &postgres.slot).await?;
         if let Some(fault) = self.slot_fault(slot.as_ref(), consistent_point) {

@@ -12,12 +12,13 @@ use crate::commands::certificates;
 use crate::commands::setup::{self, SetupError, SetupOptions};
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
+use crate::diagnosis::Diagnosis;
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, Session};
 use crate::relay::shutdown::Shutdown;
-use crate::relay::start::{Prepare, StartBlocked, held, split_remedy};
+use crate::relay::start::{Prepare, StartBlocked, held};
 use crate::relay::{Relay, RunOptions};
 use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, Traces};
@@ -171,9 +172,9 @@ impl Prepare for Setup {
                 Err(SetupError::TableBesideRelay { holder, .. }) => Err(held(&self.config.postgres.slot, &holder)),
                 Err(error) if error.exit_code() == exit::TEMPORARY => {
                     let remedy = "nothing, if it passes: walpost tries again".to_owned();
-                    Err(StartBlocked::Trouble { kind: ErrorKind::Other, text: error.text(), remedy })
+                    Err(StartBlocked::Transient(ErrorKind::Other, Diagnosis::new(error.text(), remedy)))
                 }
-                Err(error) => Err(split_remedy(&error.text())),
+                Err(error) => Err(StartBlocked::Misconfigured(Diagnosis::new(error.text(), "see `walpost doctor`"))),
             }
         })
     }

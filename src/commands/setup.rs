@@ -4,20 +4,20 @@
 
 use std::io::Write;
 
-use crate::catalog::fitted;
 use crate::catalog::history::{Seen, Verdict, judge};
 use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::steps::{self, Follow};
 use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, Preset};
+use crate::diagnosis::Diagnosis;
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::{Client, Connector, Session};
 use crate::store::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces, State};
+use crate::store::steps::{self, Follow};
 use crate::table::cleanup::CleanupMode;
 
 mod adopt;
@@ -171,8 +171,8 @@ impl Found {
     fn plan(&self, config: &Config, options: &SetupOptions, name: &TableName) -> Result<Plan, SetupError> {
         let create_table = options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost));
         let columns = match (self.table(), create_table) {
-            (Some(table), _) => Some(setup_plan::mapped_columns(config, table)?),
-            (None, Some(preset)) => Some(setup_plan::mapped_columns(config, &setup_plan::preset_table(preset))?),
+            (Some(table), _) => Some(catalog::columns::mapped_columns(config, table)?),
+            (None, Some(preset)) => Some(catalog::columns::mapped_columns(config, &setup_plan::preset_table(preset))?),
             (None, None) => None,
         };
         let own_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
@@ -184,7 +184,13 @@ impl Found {
             create_table,
             grants: options.grants.as_deref(),
             row_filter: options.row_filter.as_deref().or(own_filter),
-            sweeps: &CleanupMode::asked_for(config),
+            add_row_filter: options.row_filter.is_none(),
+            grant_update: CleanupMode::asked_for(config).contains(&CleanupMode::Mark).then(|| {
+                self.table()
+                    .and_then(|table| Some(catalog::columns::mapping(config, table).ok()?.mark()?.column.to_string()))
+                    .unwrap_or_else(|| "published_at".to_owned())
+            }),
+            grant_delete: CleanupMode::asked_for(config).iter().any(|mode| *mode != CleanupMode::Mark),
             by_day: options.by_day,
         };
         let present = Present {
@@ -196,18 +202,9 @@ impl Found {
             current_schema: &self.current_schema,
         };
         let mut plan = setup_plan::plan(&wanted, &present);
-        if let (None, Some(publication), Some(table)) = (&options.row_filter, present.publication, present.table)
-            && let Some(step) = fitted::filter_step(publication, &wanted, table, present.version)
-        {
-            let place = plan.steps.iter().position(|step| step.kind == StepKind::Slot).unwrap_or(plan.steps.len());
-            plan.steps.insert(place, step);
-        }
         if let Some(table) = self.table()
             && let Ok(mapping) = Mapping::resolve(&table.relation(), &config.columns, config.preset)
         {
-            if let Some(mark) = mapping.mark() {
-                plan.mark_by(&mark.column);
-            }
             if mapping.found(Field::AggregateId).is_none() {
                 plan.notes
                     .push(format!("rows of {} have no key, so no order is promised among their records", table.sql()));
@@ -278,7 +275,7 @@ pub async fn apply(
         TableLookup::Found(_) => false,
     };
     if !(options.create_table && is_missing) {
-        setup_plan::usable(&name, &found.lookup)?;
+        catalog::usable(&name, &found.lookup)?;
     }
     if options.print {
         return print(&found, config, options, &name, further::steps(client, config, options).await?, out);
@@ -289,7 +286,7 @@ pub async fn apply(
     if options.adopt {
         adopt(client, config, &mut found, out).await?;
     }
-    if let Some((reason, remedy)) = found.publication.as_ref().and_then(PublicationFacts::unusable) {
+    if let Some(Diagnosis { reason, remedy }) = found.publication.as_ref().and_then(PublicationFacts::unusable) {
         return Err(SetupError::Refused { reason, remedy });
     }
     let accepted = match decide(client, &mut found, config, options, out).await? {
@@ -335,7 +332,7 @@ async fn make_steps(
     out: &mut (dyn Write + Send),
 ) -> Result<(TableFacts, bool), SetupError> {
     let table_made = found.make_table(client, config, options, name, out).await?;
-    let table = setup_plan::usable(name, &found.lookup)?.clone();
+    let table = catalog::usable(name, &found.lookup)?.clone();
     let plan = found.plan(config, options, name)?;
     let mut records = found.forbidden.is_none();
     for step in &plan.steps {
@@ -390,7 +387,7 @@ fn check_server(found: &Found, slot: &str) -> Result<(), SetupError> {
 
 /// What Postgres computes stands in no publication of most versions.
 fn check_columns(config: &Config, table: &TableFacts, server: &ServerFacts) -> Result<(), SetupError> {
-    let not_sent = setup_plan::not_sent(table, &setup_plan::mapped_columns(config, table)?, server.version);
+    let not_sent = catalog::columns::not_sent(table, &catalog::columns::mapped_columns(config, table)?, server.version);
     if not_sent.is_empty() {
         return Ok(());
     }
@@ -401,7 +398,7 @@ fn check_columns(config: &Config, table: &TableFacts, server: &ServerFacts) -> R
             not_sent.join(", "),
             table.sql()
         ),
-        remedy: format!("As its rows would come without it, {}", setup_plan::PLAIN_COLUMN),
+        remedy: format!("As its rows would come without it, {}", catalog::columns::PLAIN_COLUMN),
     })
 }
 

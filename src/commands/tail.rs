@@ -82,7 +82,7 @@ impl TailArgs {
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
         let name = TableName::parse(&config.postgres.table)?;
         let lookup = catalog::table(&control, &name).await?;
-        let table = setup_plan::usable(&name, &lookup)?;
+        let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
         let opening = open(&connector, &publications, config.messages.prefix.is_some());
         let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::FOUND)) };

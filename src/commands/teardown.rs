@@ -4,18 +4,18 @@
 use std::io::{BufRead, Write};
 
 use crate::catalog::history::{Seen, Verdict, judge};
-use crate::catalog::neighbour;
 use crate::catalog::slot::{self, SlotError, SlotFacts};
-use crate::catalog::steps;
 use crate::catalog::{self, CatalogError, PublicationFacts, TableLookup};
 use crate::commands::confirm::names_slot;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, TableNameError, quote_ident};
 use crate::postgres::{AddressError, Client, ConnectError, Connector, SqlError};
 use crate::store::checkpoint::{self, CheckpointError};
 use crate::store::first_rows;
+use crate::store::steps;
 use crate::store::{backlog, division};
 use crate::table::recovery;
 
@@ -165,11 +165,16 @@ pub async fn apply(
         fingerprint: None,
         kafka_cluster_id: None,
     };
-    if let Verdict::Refused { reason, remedy } = judge(&seen) {
+    if let Verdict::Refused(Diagnosis { reason, remedy }) = judge(&seen) {
         return Err(TeardownError::Refused { reason, remedy });
     }
     // Whatever publication the settings name: that of the other outbox, too.
-    if let Some((reason, remedy)) = neighbour::owner(client, record.as_ref(), table, "").await? {
+    if let Some(Diagnosis { reason, remedy }) =
+        catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?)
+            .await?
+            .other_outbox(client, "")
+            .await?
+    {
         return Err(TeardownError::Refused { reason, remedy });
     }
     if let Some(holder) = recovery::lock(client, slot_name).await? {

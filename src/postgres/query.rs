@@ -6,14 +6,17 @@
 
 use std::error::Error;
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use serde::de::DeserializeOwned;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, Row};
 
-use super::SqlError;
+use super::{ErrorKind, SqlError, kind_of};
 use crate::units::Lsn;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 type Cause = Box<dyn Error + Send + Sync>;
 
@@ -26,6 +29,8 @@ pub enum QueryError {
     Unreadable { what: String, source: Cause },
     #[error("Postgres returned no row for {what}")]
     NoRow { what: String },
+    #[error("a statement took longer than {} s", TIMEOUT.as_secs())]
+    TimedOut,
     #[error("there is no walpost.checkpoint in this database; run `walpost setup`")]
     NotSetUp { source: SqlError },
     #[error("the role may not {operation} walpost.checkpoint; run `walpost setup --grants ROLE` as the owner")]
@@ -54,6 +59,11 @@ impl QueryError {
         Some(self.source()?.downcast_ref::<SqlError>()?.code()?.code())
     }
 
+    /// None if neither the server nor the connection reported the failure.
+    pub fn kind(&self) -> Option<ErrorKind> {
+        self.source()?.downcast_ref().map(kind_of)
+    }
+
     /// Whether `walpost.checkpoint` is missing or forbidden. A relay then runs without gap detection.
     pub fn is_absent(&self) -> bool {
         matches!(self, QueryError::NotSetUp { .. } | QueryError::NotPermitted { .. })
@@ -68,6 +78,11 @@ impl QueryError {
             _ => QueryError::Failed { operation, what: "walpost.checkpoint".to_owned(), source },
         }
     }
+}
+
+/// Waits at most ten seconds. After a timeout the statement may still run, so the connection must be dropped.
+pub async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
+    tokio::time::timeout(TIMEOUT, statement).await.unwrap_or(Err(QueryError::TimedOut))
 }
 
 /// A client, and the words for a failure: "could not `operation` `what`".
@@ -113,7 +128,13 @@ impl Query<'_> {
         self.first(statement, params).await?.ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
     }
 
-    /// The same in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be in a transaction.
+    /// The JSON text of the first row; `null` without a row. System views differ between versions, and as JSON one statement serves all.
+    pub async fn json<T: DeserializeOwned>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
+        let text: Option<String> = self.first(statement, params).await?;
+        serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|source| self.unreadable(source))
+    }
+
+    /// [`Query::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be in a transaction.
     pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
         let rows = self.one(sql, params).await;
@@ -144,7 +165,7 @@ impl Query<'_> {
 
 pub type Params<'a> = &'a [&'a dyn Param];
 
-fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
+pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
     params.iter().map(|param| (*param as _, param.sql_type())).collect()
 }
 

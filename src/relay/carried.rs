@@ -187,24 +187,15 @@ mod tests {
             name: "walpost".into(),
             plugin: Some("pgoutput".into()),
             database: Some("app".into()),
-            temporary: false,
             active: false,
-            active_pid: None,
             restart_lsn: Some(Lsn(at)),
             confirmed_flush_lsn: Some(Lsn(at)),
             wal_status: Some(WalStatus::Reserved),
             safe_wal_size: None,
-            two_phase: false,
-            conflicting: None,
-            invalidation_reason: None,
             failover: false,
-            synced: false,
-            inactive_seconds: None,
-            catalog_xmin_age: None,
             current_lsn: None,
             holder: None,
-            spill_bytes: None,
-            divisions: false,
+            ..SlotFacts::default()
         }
     }
 

@@ -16,7 +16,6 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::catalog::publication_age::is_unknown_publication;
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorText};
 use crate::kafka::KafkaSink;
@@ -200,7 +199,7 @@ impl Relay {
                 }
                 Err(StartBlocked::Divided(division)) => return Ok(Outcome::Divided(division)),
                 Err(StartBlocked::Closed) => return Ok(Outcome::Closed),
-                Err(StartBlocked::Waits { reason, remedy }) => {
+                Err(StartBlocked::Waits(Diagnosis { reason, remedy })) => {
                     let since = *in_use_since.get_or_insert_with(tokio::time::Instant::now);
                     if self.until_caught_up && since.elapsed() > PATIENCE {
                         return Err(GaveUp::Temporary { text: reason, remedy });
@@ -219,7 +218,7 @@ impl Relay {
                     self.telemetry.set_state(State::Standby, reason, "");
                     STANDBY_EVERY
                 }
-                Err(StartBlocked::Person { state, reason, remedy }) => {
+                Err(StartBlocked::DecisionRequired(state, Diagnosis { reason, remedy })) => {
                     self.telemetry.connected(Target::Postgres, EndStatus::connected());
                     self.telemetry.set_state(state, reason.clone(), remedy.clone());
                     if self.until_caught_up {
@@ -227,7 +226,7 @@ impl Relay {
                     }
                     BLOCKED_EVERY
                 }
-                Err(StartBlocked::Blocked { reason, remedy }) => {
+                Err(StartBlocked::Misconfigured(Diagnosis { reason, remedy })) => {
                     self.telemetry.connected(Target::Postgres, EndStatus::connected());
                     self.telemetry.set_state(State::Starting, reason.clone(), remedy.clone());
                     if self.until_caught_up {
@@ -235,7 +234,7 @@ impl Relay {
                     }
                     BLOCKED_EVERY
                 }
-                Err(StartBlocked::Trouble { kind, text, remedy }) => {
+                Err(StartBlocked::Transient(kind, Diagnosis { reason: text, remedy })) => {
                     self.trouble(kind, &text, &remedy);
                     if self.until_caught_up {
                         return Err(gave_up(kind, text, remedy));
@@ -375,7 +374,7 @@ impl Relay {
             }
             _ => return,
         };
-        if is_unknown_publication(error) {
+        if error.is_unknown_publication() {
             self.starter.publication_was_unknown();
         }
         let (slot, version) = (&self.config.postgres.slot, self.starter.server_version());

@@ -1,7 +1,6 @@
 //! Tells what passes from what comes back: a server that ends the stream with the same error, again and again, before
 //! anything more could be confirmed, will do so for ever. Pure.
 
-use crate::catalog::publication_age::is_unknown_publication;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::error::{ErrorKind, ServerError};
 use crate::units::Lsn;
@@ -28,7 +27,7 @@ impl RepeatedFailure {
         server_version: &str,
     ) -> Option<Diagnosis> {
         // All others have a meaning of their own, and most of them pass.
-        let passes = error.kind() != ErrorKind::Other && !is_unknown_publication(error);
+        let passes = error.kind() != ErrorKind::Other && !error.is_unknown_publication();
         if passes || error.sqlstate == "58P01" {
             self.forget();
             return None;
@@ -47,7 +46,7 @@ impl RepeatedFailure {
 }
 
 fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &str) -> Diagnosis {
-    if is_unknown_publication(error) {
+    if error.is_unknown_publication() {
         return Diagnosis {
             reason: format!("slot {slot} stands at {confirmed}, where its publication did not exist yet ({error})"),
             remedy: "if another program reads the slot's rows still, let it confirm a position behind the making of the publication, and \

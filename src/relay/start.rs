@@ -1,42 +1,40 @@
-//! The beginning of a session: look at the server, judge whether this relay may stream from the slot and from where, take
-//! the slot, and only then change the record. Every way in which that cannot be done now is a [`StartBlocked`].
+//! Starts a session: inspects the database, judges whether this relay may stream from the slot and from where, takes the slot, and only
+//! then changes the checkpoint. Whatever prevents that is a [`StartBlocked`].
 
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::history::{Seen, Verdict};
-use crate::catalog::publication_age::Unrecorded;
-use crate::catalog::setup_plan::{self, TableProblem};
+use crate::catalog::fingerprint::{self, Younger};
+use crate::catalog::history::Verdict;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
+use crate::catalog::{self, Inspection, PublicationFacts, RelationKind, TableFacts, columns, publication_age};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
-use crate::postgres::{Connector, Session};
+use crate::postgres::replication::stream::Stream;
+use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
 use crate::relay::carried::{ResumeState, Taken};
 use crate::relay::control::{self, Checkpointing, Control};
-use crate::relay::session::{KnownTables, Left, Start};
-use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State as RecordState};
-use crate::store::parked::{self, ParkedStore};
+use crate::relay::session::{KnownTable, KnownTables, Left, Start};
+use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State};
+use crate::store::parked::ParkedStore;
 use crate::store::shards::reopened;
+use crate::store::{backlog, division};
 use crate::units::Lsn;
 
-mod not_now;
-mod older;
-mod publication;
+mod blocked;
 mod queues;
 mod shard;
 
-pub use not_now::{StartBlocked, held, split_remedy};
-use not_now::{
-    accept, blocked, catalog_trouble, checkpoint_trouble, connect, parked_trouble, split, take_over_hangs, trouble,
-};
+use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
+pub use blocked::{StartBlocked, held};
 
 /// Shows up in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
@@ -59,14 +57,9 @@ pub struct Starter {
     carried: ResumeState,
     /// To be done once, before the first look.
     prepare: Option<Box<dyn Prepare>>,
-    /// The record cannot be kept: said once.
-    said_no_record: bool,
-    said_row_filter: bool,
-    /// The publication's row filter is the shard's.
-    is_divided: bool,
-    said_no_parking: bool,
+    warned: HashSet<Warning>,
     /// The slot is older than its publication, as the stream has told.
-    is_older: bool,
+    predates_publication: bool,
     /// The last parked message that stands in the queue which the settings give it.
     placed: i64,
     /// As last seen, in numbers: `170005`.
@@ -79,19 +72,24 @@ pub struct Starter {
     ends_before: Option<Lsn>,
 }
 
-/// What a look at the server found.
-struct Seeing {
-    version: u32,
-    identity: Identity,
-    table: TableFacts,
-    tables: KnownTables,
-    /// What is wrong with the publication, and its remedy.
-    problem: Option<(String, String)>,
-    fingerprint: String,
-    /// None: there is nowhere to keep it.
-    record: Option<Option<Checkpoint>>,
-    slot: Option<SlotFacts>,
-    /// Another division has taken over: the slot ends here.
+/// What is logged only once.
+#[derive(PartialEq, Eq, Hash)]
+enum Warning {
+    NoCheckpoint,
+    NoParking,
+    RowFilter,
+    /// About the table with this oid.
+    Columns(u32),
+}
+
+/// An inspection that found nothing against streaming.
+struct StartPlan {
+    inspection: Inspection,
+    verdict: Verdict,
+    from: Lsn,
+    /// At least one; the checkpoint is of the first.
+    tables: Vec<TableFacts>,
+    /// New shards have taken over: the slot ends here.
     closes_at: Option<Lsn>,
 }
 
@@ -106,11 +104,8 @@ impl Starter {
             outbox,
             carried: ResumeState::new(holder()),
             prepare,
-            said_no_record: false,
-            said_row_filter: false,
-            is_divided: false,
-            said_no_parking: false,
-            is_older: false,
+            warned: HashSet::new(),
+            predates_publication: false,
             placed: 0,
             version: None,
             seen_slot: None,
@@ -134,68 +129,52 @@ impl Starter {
         self.carried.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
-    /// Looks, judges, takes the slot. Changes nothing in Postgres before the slot is ours, but for what `--setup` makes.
+    /// The stream ended at a change that is older than the publication.
+    pub fn publication_was_unknown(&mut self) {
+        self.predates_publication = true;
+    }
+
+    /// Takes the slot, if this relay may stream from it.
     pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<Start, StartBlocked> {
-        let control = self.connector.sql(control::APPLICATION_NAME).await.map_err(connect)?;
-        let seeing = self.look(&control).await?;
-        let verdict = self.judge(&seeing, kafka_cluster);
-        let holder = seeing.slot.as_ref().and_then(SlotFacts::held_by);
-        if let (Verdict::PublicationChanged { .. }, Some(Some(record)), None) = (&verdict, &seeing.record, &holder) {
-            // Undoing it brings no row back. Where it cannot be noted, the state is said all the same. Who holds the slot looks
-            // for itself: it may be this relay that is set up for another publication.
-            let _ = checkpoint::mark_changed(&control, &record.slot_name, &record.fingerprint).await;
-        }
-        let from = accept(&verdict)?;
-        // After the judgement: a publication that was in order when the epoch began has cost rows since.
-        if let Some((reason, remedy)) = seeing.problem {
-            return Err(blocked(reason, remedy));
-        }
-        if let Some(holder) = holder {
-            return Err(held(&self.config.postgres.slot, &holder));
-        }
-
-        if seeing.record.as_ref().and_then(Option::as_ref).is_some_and(Checkpoint::is_unused) {
-            older::warn_of_backlog(&control, &self.config.postgres.slot, &seeing.table).await?;
-        }
-
-        let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await.map_err(connect)?;
-        replication.ask_for_messages(self.config.messages.prefix.is_some());
-        let system = replication.identify_system().await.map_err(connect)?;
-        if (&system.system_identifier, Some(system.timeline))
-            != (&seeing.identity.system_identifier, seeing.identity.timeline)
-        {
-            // What was judged is not what would be read.
-            return Err(StartBlocked::Trouble {
-                kind: ErrorKind::Other,
-                text: format!("two connections to {} reached two servers", self.connector.describe()),
-                remedy: "nothing after a failover, walpost tries again; else list only hosts of one cluster, with \
-                         target_session_attrs=read-write"
-                    .to_owned(),
-            });
-        }
+        let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
+        let control = self.connector.sql(control::APPLICATION_NAME).await?;
+        self.prepare(&control).await?;
+        let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
         let postgres = &self.config.postgres;
+        if let Some(holder) = inspection.slot_holder() {
+            return Err(held(&postgres.slot, &holder));
+        }
+        // Rows that a polling relay has left are in no stream.
+        if inspection.checkpoint.as_ref().is_some_and(Checkpoint::is_unused)
+            && let Some(rows) = backlog::of_slot(&control, &postgres.slot, &tables[0]).await?
+        {
+            tracing::warn!("{rows}; {}", backlog::REMEDY);
+        }
+
+        let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
+        replication.ask_for_messages(self.config.messages.prefix.is_some());
+        let (streamed, judged) = (replication.identify_system().await?, inspection.identity);
+        if (streamed.system_identifier, Some(streamed.timeline)) != (judged.system_identifier, judged.timeline) {
+            let reason = format!("two connections to {} reached two servers", self.connector.describe());
+            let remedy = "after a failover walpost retries automatically; otherwise list only hosts of one cluster, with \
+                          target_session_attrs=read-write";
+            return Err(transient(ErrorKind::Other, reason, remedy));
+        }
         let stream = match replication.start_replication(&postgres.slot, &postgres.publication, from).await {
-            Ok(stream) => stream,
-            Err(error) if error.kind() == ErrorKind::SlotInUse => return Err(self.standby(&control).await?),
-            Err(error) => return Err(connect(error)),
+            Err(error) if error.kind() == ErrorKind::SlotInUse => {
+                let holder = slot::facts(&control, &postgres.slot).await?.and_then(|slot| slot.held_by());
+                return Err(held(&postgres.slot, holder.as_deref().unwrap_or("a session that has just ended")));
+            }
+            stream => stream?,
         };
 
         let taking_over = async {
-            // The slot is ours, but another relay may have had it between the look and now.
-            let again = self.look(&control).await?;
-            let verdict = self.judge(&again, kafka_cluster);
-            if accept(&verdict)? != from {
-                let text = "the slot was moved while it was being taken over".to_owned();
-                return Err(StartBlocked::Trouble {
-                    kind: ErrorKind::SlotInUse,
-                    text,
-                    remedy: "nothing: it is tried again".to_owned(),
-                });
+            // The slot is ours, but another relay may have had it since the inspection.
+            let plan = self.plan(&control, kafka_cluster).await?;
+            if plan.from != from {
+                return Err(transient(ErrorKind::SlotInUse, "the slot was moved during the takeover", RETRIES));
             }
-            if let Some((reason, remedy)) = again.problem {
-                return Err(blocked(reason, remedy));
-            }
-            self.begin(control, stream, again, &verdict, kafka_cluster).await
+            self.begin(control, stream, plan, kafka_cluster).await
         };
         match timeout(TAKE_OVER_WITHIN, taking_over).await {
             Ok(outcome) => outcome,
@@ -203,257 +182,192 @@ impl Starter {
         }
     }
 
-    /// Who is it that holds the slot?
-    async fn standby(&self, control: &Session) -> Result<StartBlocked, StartBlocked> {
-        let slot = slot::facts(control, &self.config.postgres.slot).await.map_err(catalog_trouble)?;
-        let holder = slot.as_ref().and_then(SlotFacts::held_by);
-        Ok(held(&self.config.postgres.slot, holder.as_deref().unwrap_or("a session that has just ended")))
+    /// Requires a primary, and runs `--setup` on it until that has succeeded once.
+    async fn prepare(&mut self, client: &Session) -> Result<(), StartBlocked> {
+        self.version = Some(client.server_version());
+        if catalog::identity(client).await?.timeline.is_none() {
+            let reason = format!("{} is a standby in recovery", self.connector.describe());
+            let remedy = "connect to the primary: list all hosts with target_session_attrs=read-write; after a failover walpost \
+                          retries automatically";
+            return Err(transient(ErrorKind::ReadOnly, reason, remedy));
+        }
+        if let Some(prepare) = &self.prepare {
+            prepare.prepare(client).await?;
+            self.prepare = None;
+        }
+        Ok(())
     }
 
-    async fn look(&mut self, client: &Session) -> Result<Seeing, StartBlocked> {
-        let config = self.config.clone();
-        let postgres = &config.postgres;
-        let version = catalog::server_version(client).await.map_err(catalog_trouble)?;
-        self.version = Some(version);
-        let identity = catalog::identity(client).await.map_err(catalog_trouble)?;
-        if identity.timeline.is_none() {
-            return Err(StartBlocked::Trouble {
-                kind: ErrorKind::ReadOnly,
-                text: format!("{} is a standby in recovery", self.connector.describe()),
-                remedy:
-                    "connect to the primary: list all hosts with target_session_attrs=read-write; after a failover \
-                         walpost goes on by itself"
-                        .to_owned(),
-            });
-        }
-        let name = TableName::parse(&postgres.table)
-            .map_err(|error| blocked(error.text(), "mend postgres.table (--table)"))?;
-        if let Some(prepare) = self.prepare.take() {
-            let prepared = prepare.prepare(client).await;
-            if let Err(not_prepared) = prepared {
-                self.prepare = Some(prepare);
-                return Err(not_prepared);
-            }
-        }
-        let closes_at = self.duty(client).await?;
-        if self.is_divided && config.messages.prefix.is_some() {
-            return Err(blocked(
-                "logical messages pass every slot, so each shard would publish them".to_owned(),
-                "write events to the table, without messages.prefix; or bring the outbox together, `walpost setup --shards 1`",
-            ));
-        }
-        let lookup = catalog::table(client, &name).await.map_err(catalog_trouble)?;
-        let (table, unusable) = match (setup_plan::usable(&name, &lookup), &lookup) {
-            (Ok(table), _) => (table.clone(), None),
-            // It may have been in the log when the epoch began; that is judged first.
-            (
-                Err(problem @ (TableProblem::NotInWal { .. } | TableProblem::PartitionsNotInWal { .. })),
-                TableLookup::Found(table),
-            ) => (table.as_ref().clone(), Some(split(&problem.text()))),
-            (Err(problem), _) => return Err(split_remedy(&problem.text())),
-        };
-        // As it is now; rows in the log may have other columns, and are looked at when they come.
-        if config.further.is_empty()
-            && let Err(error) = setup_plan::mapped_columns(&self.config, &table)
+    async fn plan(&mut self, client: &Session, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
+        let config = &self.config.clone();
+        let division = division::read(client, &self.outbox).await?;
+        let closes_at = shard::closes_at(client, config, &division).await?;
+        let name = TableName::parse(&config.postgres.table);
+        let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
+        let mut inspection = Inspection::read(client, config, &name).await?;
+        self.seen_slot = Some(inspection.slot.clone());
+        check_settings(&inspection, config)?;
+        self.complete_checkpoint(client, &mut inspection).await?;
+        let verdict = self.carried.judge(inspection.slot_history(config, kafka_cluster));
+        if let (Verdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
+            && inspection.slot_holder().is_none()
         {
-            let remedy =
-                "mend the setting that the reason names, and restart walpost; a setting may list several names";
-            return Err(blocked(error.text(), remedy));
+            // Undoing the change brings no row back. If this fails, the state is reported all the same. A relay that holds the slot
+            // checks for itself: it may be this one that is set up for another publication.
+            let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint).await;
         }
-        let publication = catalog::publication(client, version, &postgres.publication, Some(&table));
-        let publication = publication.await.map_err(catalog_trouble)?.map(|found| found.knowing(&postgres.others));
-        let mut problem =
-            unusable.or_else(|| publication::problem(publication.as_ref(), &postgres.publication, &table));
-        let mut tables = KnownTables::only(&table);
-        if problem.is_none() && !config.further.is_empty() {
-            match publication::of_several(client, version, &config, &table).await? {
-                Ok(known) => tables = KnownTables { tables: known, any_name: false },
-                Err(found) => problem = Some(found),
-            }
-        }
-        let filter = publication.as_ref().and_then(PublicationFacts::row_filter);
-        if problem.is_none() && filter.is_none() && !self.config.route.row_filter.is_empty() {
-            let reason =
-                format!("the publication {} has no row filter, and route.row_filter names one", postgres.publication);
-            return Err(blocked(reason, "run `walpost setup`, which adds it"));
-        }
-        if let Some(filter) = filter
-            && self.config.route.row_filter.is_empty()
-            && !self.is_divided
+        let from = start_position(&verdict)?;
+        // After the verdict: a table or publication that was fine when the epoch began has cost rows since.
+        let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
+        self.warn_about_columns(&tables);
+        if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
+            && config.route.row_filter.is_empty()
+            && !division.is_divided()
             && reopened(filter) == filter
-            && !std::mem::replace(&mut self.said_row_filter, true)
+            && self.warned.insert(Warning::RowFilter)
         {
             tracing::warn!(
                 "the publication {} leaves out every row for which {filter} is not true: those rows are never published",
-                postgres.publication
+                config.postgres.publication
             );
         }
-        let fingerprint = catalog::fingerprint(client, version, &postgres.publication, &table.schema, &table.name);
-        let fingerprint = fingerprint.await.map_err(catalog_trouble)?;
-        // The slot before the record: an active relay moves the record first, so this order never sees the slot ahead.
-        let slot = slot::facts(client, &postgres.slot).await.map_err(catalog_trouble)?;
-        self.seen_slot = Some(slot.clone());
-        let unrecorded = Unrecorded {
-            config: &config,
-            version,
-            slot: slot.as_ref(),
-            identity: &identity,
-            table_oid: table.oid,
-            fingerprint: &fingerprint,
-        };
-        let record = match checkpoint::read(client, &postgres.slot).await {
-            Ok(record) => Some(self.recorded_or_lacking(client, unrecorded, record).await?),
-            Err(error) if error.is_absent() => {
-                if !std::mem::replace(&mut self.said_no_record, true) {
-                    tracing::warn!(
-                        "there is no record of confirmed positions ({}): gap detection is off, and a slot that is moved \
-                         or made anew goes unnoticed; `walpost setup` makes it",
-                        error.text()
-                    );
-                    older::warn(client, unrecorded).await?;
-                }
-                None
+        Ok(StartPlan { inspection, verdict, from, tables, closes_at })
+    }
+
+    fn warn_about_columns(&mut self, tables: &[TableFacts]) {
+        let tables = self.config.tables().zip(tables);
+        for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
+            if let Err(error) = columns::mapped_columns(config, table) {
+                let (table, error) = (table.sql(), error.text());
+                tracing::warn!("rows of {table} will be parked, because its columns cannot be read: {error}");
             }
-            Err(error) => return Err(checkpoint_trouble(error)),
-        };
-        // Once more, behind the record: else a position that was recorded meanwhile looks as if the log had lost its end.
-        let identity = catalog::identity(client).await.map_err(catalog_trouble)?;
-        Ok(Seeing { version, identity, table, tables, problem, fingerprint, record, slot, closes_at })
+        }
     }
 
-    fn judge(&mut self, seeing: &Seeing, kafka_cluster: Option<&str>) -> Verdict {
-        self.carried.judge(Seen {
-            relay: &self.config.name,
-            slot_name: &self.config.postgres.slot,
-            slot: seeing.slot.as_ref(),
-            record: seeing.record.as_ref().and_then(Option::as_ref),
-            identity: &seeing.identity,
-            memory: None,
-            fingerprint: Some(&seeing.fingerprint),
-            kafka_cluster_id: kafka_cluster.filter(|id| !id.is_empty()),
-        })
-    }
-
-    async fn begin(
-        &mut self,
-        control: Session,
-        stream: crate::postgres::replication::stream::Stream,
-        seeing: Seeing,
-        verdict: &Verdict,
-        kafka_cluster: Option<&str>,
-    ) -> Result<Start, StartBlocked> {
-        let Seeing { version, identity, table, tables, problem: _, fingerprint, record, slot, closes_at } = seeing;
-        let config = self.config.clone();
-        let postgres = &config.postgres;
-        let slot_at = slot.and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
-        let kept = record.is_some();
-        let record = record.flatten();
-        let kafka_cluster_id = kafka_cluster.filter(|id| !id.is_empty());
-        let beginning = || Beginning {
-            slot: &postgres.slot,
-            relay: &config.name,
-            identity: &identity,
-            table_oid: table.oid,
-            kafka_cluster_id,
-            fingerprint: &fingerprint,
-            state: RecordState::Streaming,
-            replaces: Replaces::seen(record.as_ref()),
-        };
-
-        let same_history = matches!(verdict, Verdict::Resume { .. });
-        let (epoch, confirmed) = match (&record, same_history) {
-            (Some(record), true) => {
-                if let (None, Some(id)) = (&record.kafka_cluster_id, kafka_cluster_id) {
-                    checkpoint::set_kafka_cluster(&control, &postgres.slot, id).await.map_err(checkpoint_trouble)?;
+    /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
+    async fn complete_checkpoint(&mut self, client: &Session, inspection: &mut Inspection) -> Result<(), QueryError> {
+        let slot = &self.config.postgres.slot;
+        inspection.checkpoint_error.take_if(|error| !error.is_absent()).map_or(Ok(()), Err)?;
+        match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
+            (None, None) => inspection.infer_checkpoint(client, &self.config, false).await?,
+            (None, Some(checkpoint)) => {
+                if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
+                    checkpoint::mark_older(client, slot, &checkpoint.fingerprint).await?;
+                    checkpoint.fingerprint = fingerprint::lacking(&checkpoint.fingerprint, Younger::Publication);
                 }
-                (record.epoch, self.carried.confirmed(record.confirmed_lsn))
+            }
+            (Some(error), _) if self.warned.insert(Warning::NoCheckpoint) => {
+                tracing::warn!(
+                    "there is no checkpoint ({}): gap detection is off, and a slot that is moved or recreated goes unnoticed; \
+                     `walpost setup` creates it",
+                    error.text()
+                );
+                // There is nowhere to store a decision either, so the relay continues.
+                if publication_age::implied_checkpoint(client, &self.config, inspection, false).await?.is_some() {
+                    tracing::warn!(
+                        "the slot {slot:?} may be older than its publication, or than the outbox's entry in it: rows that committed before \
+                         that are not sent; `walpost setup` says how many"
+                    );
+                }
+            }
+            (Some(_), _) => {}
+        }
+        Ok(())
+    }
+
+    /// Continues the epoch or begins a new one. Returns it, and the confirmed position.
+    async fn enter_epoch(
+        &mut self,
+        control: &Session,
+        plan: &StartPlan,
+        kafka_cluster_id: Option<&str>,
+    ) -> Result<(i64, Lsn), QueryError> {
+        let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
+        let (slot, record, kept) = (&self.config.postgres.slot, checkpoint.as_ref(), checkpoint_error.is_none());
+        let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
+        let same_history = matches!(plan.verdict, Verdict::Resume { .. });
+        let (epoch, confirmed) = match (checkpoint, same_history) {
+            (Some(checkpoint), true) => {
+                if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
+                    checkpoint::set_kafka_cluster(control, slot, id).await?;
+                }
+                (checkpoint.epoch, self.carried.confirmed(checkpoint.confirmed_lsn))
             }
             (None, true) => {
                 let confirmed = self.carried.memory().map_or(slot_at, |memory| memory.confirmed);
                 (self.carried.epoch().unwrap_or_else(unix_seconds), confirmed)
             }
             (_, false) if kept => {
-                let begun = checkpoint::begin(&control, beginning()).await.map_err(checkpoint_trouble)?;
+                let (relay, table_oid) = (&self.config.name, plan.tables[0].oid);
+                let (state, replaces) = (State::Streaming, Replaces::seen(record));
+                let new =
+                    Beginning { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
+                let begun = checkpoint::begin(control, new).await?;
                 (begun.epoch, begun.confirmed_lsn)
             }
-            (_, false) => {
-                (self.carried.epoch().map_or_else(unix_seconds, |epoch| unix_seconds().max(epoch + 1)), slot_at)
-            }
+            (_, false) => (unix_seconds().max(self.carried.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
         };
-        match verdict {
+        match &plan.verdict {
             Verdict::NewEpoch { why } => {
                 tracing::warn!(epoch, from = %slot_at, "a new epoch begins, and some rows may come again: {why}");
             }
             Verdict::FirstUse { streams_from } => tracing::info!(
                 epoch,
                 from = %streams_from,
-                "the slot {:?} is used for the first time: it streams what committed after {streams_from}; rows that were \
-                 in the table before are not published",
-                postgres.slot
+                "the slot {slot:?} is used for the first time: it streams what committed after {streams_from}; rows that were \
+                 in the table before are not published"
             ),
-            _ => tracing::info!(epoch, from = %confirmed, "streaming goes on after {confirmed}"),
+            _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
         }
-        let (identity, record, now) = (&identity, record.as_ref(), Instant::now());
-        self.carried.begin(&Taken { identity, record, kept, same_history, epoch, confirmed, now });
+        self.carried.begin(&Taken { identity, record, kept, same_history, epoch, confirmed, now: Instant::now() });
+        Ok((epoch, confirmed))
+    }
 
-        let keeping = if kept {
-            let names = (table.schema.as_str(), table.name.as_str());
-            let recorder =
-                Recorder::new(version, &postgres.publication, names, &postgres.slot, epoch, self.carried.holder());
+    async fn begin(
+        &mut self,
+        control: Session,
+        stream: Stream,
+        plan: StartPlan,
+        kafka_cluster: Option<&str>,
+    ) -> Result<Start, StartBlocked> {
+        let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
+        let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
+        let (slot, publication) = (self.config.postgres.slot.clone(), self.config.postgres.publication.clone());
+        let TableFacts { oid, schema, name: table, .. } = plan.tables[0].clone();
+        let tables = match &plan.tables[..] {
+            [only] => KnownTables::only(only),
+            several => KnownTables { tables: several.iter().map(KnownTable::of).collect(), any_name: false },
+        };
+        let (checkpointing, parking) = if checkpoint_error.is_none() {
+            let holder = self.carried.holder().to_owned();
+            let recorder = Recorder::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
             // Also so that this commit flushes every one before it, of sessions that do not wait for theirs.
-            checkpoint::make_durable(&control).await.map_err(checkpoint_trouble)?;
-            if !recorder.sign_on(&control, Some(&fingerprint)).await.map_err(checkpoint_trouble)? {
-                let text = "the record was changed while the slot was being taken over".to_owned();
-                let remedy = "nothing: it is tried again".to_owned();
-                return Err(StartBlocked::Trouble { kind: ErrorKind::SlotInUse, text, remedy });
+            checkpoint::make_durable(&control).await?;
+            if !recorder.sign_on(&control, Some(&fingerprint)).await? {
+                return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
             }
-            Checkpointing::Record(recorder)
+            let system_identifier = identity.system_identifier.clone();
+            let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
+            let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
+            (Checkpointing::Record(recorder), Some(store).zip(queues))
         } else {
-            Checkpointing::Nowhere {
-                publication: postgres.publication.clone(),
-                schema: table.schema.clone(),
-                table: table.name.clone(),
-                fingerprint,
-                version,
-            }
+            (Checkpointing::Nowhere { publication, schema, table, fingerprint, version }, None)
         };
-        let (lot, queues) = if kept {
-            self.parked(
-                &control,
-                &tables,
-                ParkedStore {
-                    slot: postgres.slot.clone(),
-                    system_identifier: identity.system_identifier.clone(),
-                    epoch,
-                    holder: Some(self.carried.holder().to_owned()),
-                },
-            )
-            .await?
-        } else {
-            (None, None)
-        };
+        let (store, queues) = parking.unzip();
         if self.until_caught_up && self.until.is_none() {
-            // After the record's own commit everything that was committed before is on disk, below this position.
-            self.until = Some(catalog::identity(&control).await.map_err(catalog_trouble)?.flush_lsn);
+            // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
+            self.until = Some(catalog::identity(&control).await?.flush_lsn);
         }
         Ok(Start {
             stream,
-            control: Control::start(
-                self.connector.clone(),
-                control,
-                postgres.slot.clone(),
-                identity.clone(),
-                table.oid,
-                keeping,
-                lot,
-            ),
+            control: Control::start(self.connector.clone(), control, slot, identity, oid, checkpointing, store),
             epoch: epoch.unsigned_abs(),
             confirmed,
             remembered: self.carried.remembered().clone(),
             quiet_until: self.carried.quiet_until(Instant::now()),
             until: self.until,
             ends_before: self.ends_before,
-            closes_at,
+            closes_at: plan.closes_at,
             tables,
             queues,
             parked_first: self.carried.parked_first(),
@@ -461,14 +375,29 @@ impl Starter {
     }
 }
 
+/// Checked before the verdict, so that a mistake in the settings is not stored as a change of the publication.
+fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
+    let table = match inspection.table() {
+        // An unlogged table may have been logged when the epoch began, which is for the verdict to say.
+        Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
+        _ => inspection.usable_table().map_err(|problem| StartBlocked::Misconfigured(problem.diagnosis))?,
+    };
+    // Rows in the WAL may have other columns, and are checked when they arrive.
+    let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
+    match columns::mapped_columns(config, table) {
+        Err(error) if config.further.is_empty() => Err(misconfigured(error.text(), remedy)),
+        _ => Ok(()),
+    }
+}
+
 /// Host, process and start: no two holders have the same.
 fn holder() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let started = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let started = UNIX_EPOCH.elapsed().unwrap_or_default();
     format!("{} pid {} {}", host.trim(), std::process::id(), started.as_nanos())
 }
 
 fn unix_seconds() -> i64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }

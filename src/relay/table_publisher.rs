@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use crate::catalog::setup_plan::ColumnsError;
+use crate::catalog::columns::ColumnsError;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, Waiting};

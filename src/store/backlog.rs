@@ -4,9 +4,9 @@
 use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
-use crate::catalog::steps::StepError;
 use crate::catalog::{self, CatalogError, TableFacts};
 use crate::names::{quote_ident, statement_of};
+use crate::store::steps::StepError;
 use crate::table::recovery::MARK;
 
 /// The table's name. It is made when it is needed.

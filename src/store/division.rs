@@ -11,14 +11,14 @@
 //! publications while nobody writes to the table. Slots read the catalog as of each row, so every row passes exactly one
 //! division, whenever it is read. That the new relays wait for the old ones keeps the order of each key.
 
-use serde::{Deserialize, Deserializer};
-use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
+use serde::Deserialize;
 
-use crate::catalog::{self, CatalogError};
+use crate::catalog;
 use crate::config::Config;
-use crate::names::statement_of;
+use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
+
+const SHARDS: &str = "walpost.shards";
 
 /// What a shard does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -44,7 +44,6 @@ pub struct ShardPlace {
     pub count: u32,
     pub state: ShardState,
     /// Of one that is closing: once this is confirmed, everything is. None: nobody has asked yet.
-    #[serde(deserialize_with = "lsn")]
     pub closes_at: Option<Lsn>,
 }
 
@@ -131,100 +130,69 @@ impl Division {
 }
 
 /// The outbox of a slot, as `postgres.slot` names it.
-pub async fn outbox_of(client: &Client, slot: &str) -> Result<String, CatalogError> {
-    let read = |source| CatalogError::Read { what: "the outbox's shards", source };
+pub async fn outbox_of(client: &Client, slot: &str) -> Result<String, QueryError> {
     if !is_known(client).await? {
         return Ok(slot.to_owned());
     }
-    let statement = statement_of(statement!(division, outbox_of_slot));
-    let rows = client.query_typed(&statement, &[(&slot, Type::TEXT)]).await.map_err(read)?;
-    rows.first().map_or(Ok(slot.to_owned()), |row| row.try_get(0)).map_err(read)
+    let outbox = query::read(client, SHARDS).first(statement!(division, outbox_of_slot), &[&slot]).await?;
+    Ok(outbox.unwrap_or_else(|| slot.to_owned()))
 }
 
 /// Whether any outbox of this database was ever divided.
-pub async fn is_known(client: &Client) -> Result<bool, CatalogError> {
+pub async fn is_known(client: &Client) -> Result<bool, QueryError> {
     catalog::has_own_table(client, "shards").await
 }
 
 /// How the outbox is divided whose slot in the settings is `outbox`.
-pub async fn read(client: &Client, outbox: &str) -> Result<Division, CatalogError> {
-    let what = "the outbox's shards";
+pub async fn read(client: &Client, outbox: &str) -> Result<Division, QueryError> {
     if !is_known(client).await? {
         return Ok(Division::default());
     }
-    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&outbox, Type::TEXT)];
-    let places = catalog::json(client, statement!(division, read), &params, what).await?;
+    let places: Option<_> = query::read(client, SHARDS).json(statement!(division, read), &[&outbox]).await?;
     Ok(Division { places: places.unwrap_or_default() })
 }
 
 /// Where the shard of this slot ends; None: it does not. Only where outboxes are divided.
-pub async fn closes_at(client: &Client, slot: &str) -> Result<Option<Lsn>, CatalogError> {
-    let what = "the end of the shard";
-    let failed = |source| CatalogError::Read { what, source };
-    let params: [(&(dyn ToSql + Sync), Type); 1] = [(&slot, Type::TEXT)];
-    let statement = statement_of(statement!(division, closes_at));
-    for _ in 0..2 {
-        let rows = client.query_typed(&statement, &params).await.map_err(failed)?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        if let Some(text) = row.try_get::<_, Option<String>>(0).map_err(failed)? {
-            return text.parse().map(Some).map_err(|source| CatalogError::Lsn { what, source });
-        }
-        // The division was cut off right after it took over. Whoever is first says it.
-        execute(client, statement!(division, say_end), &params).await?;
+pub async fn closes_at(client: &Client, slot: &str) -> Result<Option<Lsn>, QueryError> {
+    let (read, statement) = (query::read(client, SHARDS), statement!(division, closes_at));
+    let end: Option<Option<Lsn>> = read.first(statement, &[&slot]).await?;
+    if end != Some(None) {
+        return Ok(end.flatten());
     }
-    Err(CatalogError::Missing { what })
+    // Setup was interrupted right after the switch. The first process to notice sets the end.
+    execute(client, statement!(division, say_end), &[&slot]).await?;
+    read.first(statement, &[&slot]).await
 }
 
 /// Says that the shard's slot is gone for good. False: it was not closing.
-pub async fn closed(client: &Client, slot: &str) -> Result<bool, CatalogError> {
-    execute(client, statement!(division, closed), &[(&slot, Type::TEXT)]).await
+pub async fn closed(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    Ok(query::write(client, SHARDS).execute(statement!(division, closed), &[&slot]).await? > 0)
 }
 
 /// Notes a shard that is about to be made.
-pub async fn prepare(client: &Client, outbox: &str, place: &ShardPlace) -> Result<(), CatalogError> {
-    let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
-    let (generation, index, count) = (number(place.generation), number(place.index), number(place.count));
-    let params: [(&(dyn ToSql + Sync), Type); 6] = [
-        (&place.slot, Type::TEXT),
-        (&outbox, Type::TEXT),
-        (&place.publication, Type::TEXT),
-        (&generation, Type::INT4),
-        (&index, Type::INT4),
-        (&count, Type::INT4),
-    ];
-    execute(client, statement!(division, prepare), &params).await.map(|_| ())
+pub async fn prepare(client: &Client, outbox: &str, place: &ShardPlace) -> Result<(), QueryError> {
+    let ShardPlace { slot, publication, .. } = place;
+    let [generation, index, count] = [place.generation, place.index, place.count].map(i64::from);
+    execute(client, statement!(division, prepare), &[slot, &outbox, publication, &generation, &index, &count]).await
 }
 
 /// Has the prepared division take over. Only within the transaction that changes the publications.
-pub async fn switch(client: &Client, outbox: &str, generation: u32) -> Result<(), CatalogError> {
-    let generation = i32::try_from(generation).unwrap_or(i32::MAX);
-    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&outbox, Type::TEXT), (&generation, Type::INT4)];
-    execute(client, statement!(division, switch), &params).await.map(|_| ())
+pub async fn switch(client: &Client, outbox: &str, generation: u32) -> Result<(), QueryError> {
+    execute(client, statement!(division, switch), &[&outbox, &i64::from(generation)]).await
 }
 
 /// Notes the slot of an outbox that was not divided so far, so that a division can take over from it.
-pub async fn note_undivided(client: &Client, slot: &str, publication: &str) -> Result<(), CatalogError> {
-    let params: [(&(dyn ToSql + Sync), Type); 2] = [(&slot, Type::TEXT), (&publication, Type::TEXT)];
-    execute(client, statement!(division, undivided), &params).await.map(|_| ())
+pub async fn note_undivided(client: &Client, slot: &str, publication: &str) -> Result<(), QueryError> {
+    execute(client, statement!(division, undivided), &[&slot, &publication]).await
 }
 
 /// Nothing is left of the shard.
-pub async fn forget(client: &Client, slot: &str) -> Result<(), CatalogError> {
-    execute(client, statement!(division, forget), &[(&slot, Type::TEXT)]).await.map(|_| ())
+pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+    execute(client, statement!(division, forget), &[&slot]).await
 }
 
-async fn execute(
-    client: &Client,
-    statement: &str,
-    params: &[(&(dyn ToSql + Sync), Type)],
-) -> Result<bool, CatalogError> {
-    let failed = |source| CatalogError::Read { what: "walpost.shards", source };
-    client.execute_typed(&statement_of(statement), params).await.map(|count| count > 0).map_err(failed)
-}
-
-fn lsn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Lsn>, D::Error> {
-    let text = Option::<String>::deserialize(deserializer)?;
-    text.map(|text| text.parse().map_err(serde::de::Error::custom)).transpose()
+async fn execute(client: &Client, statement: &str, params: query::Params<'_>) -> Result<(), QueryError> {
+    query::write(client, SHARDS).execute(statement, params).await.map(drop)
 }
 
 #[cfg(test)]

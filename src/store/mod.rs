@@ -6,4 +6,5 @@ pub mod division;
 pub mod first_rows;
 pub mod parked;
 pub mod shards;
+pub mod steps;
 pub mod parking;

@@ -8,6 +8,8 @@
 //!
 //! It must never leave a row to no shard, nor to two. A row filter that is NULL drops its row, so none is ever NULL.
 
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 
 /// So many shards an outbox may have. Each is a slot and a walsender that decodes the whole log.
@@ -112,6 +114,15 @@ impl Shard {
         // The sign goes by a mask: abs() of the smallest integer is an error, and the remainder of a negative one is negative.
         Ok(format!("((COALESCE({hash}, 0) & 2147483647) % {count}) = {index}"))
     }
+}
+
+/// Why a relay with these settings cannot serve a sharded outbox.
+pub fn conflict(config: &Config) -> Option<Diagnosis> {
+    config.messages.prefix.as_ref()?;
+    Some(Diagnosis::new(
+        "logical messages pass every slot, so each shard would publish them",
+        "write events to the table, without messages.prefix; or merge the shards: `walpost setup --shards 1`",
+    ))
 }
 
 /// A condition that no row meets, and that still tells which rows met `filter` before: a recovery of a slot that is closing needs

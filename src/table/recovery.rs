@@ -16,14 +16,12 @@ use tokio_postgres::Client;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::catalog::slot::Holder;
-use crate::catalog::{self, CatalogError, Generated, Identity, PublicationFacts, TableFacts};
+use crate::catalog::{self, CatalogError, GENERATED_COLUMNS, Generated, Identity, PublicationFacts, TableFacts};
 use crate::names::{fill, quote_ident, statement_of};
 use crate::pgoutput::{Column, Relation};
+use crate::postgres::query;
 use crate::store::checkpoint::{Begun, Checkpoint, CheckpointError, State, execute};
 use crate::units::Lsn;
-
-/// The first version whose publications can carry stored generated columns.
-pub(crate) const GENERATED_COLUMNS: u32 = 180_000;
 
 /// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
 pub(crate) const COMPARABLE: u64 = 2_000_000_000;
@@ -49,7 +47,7 @@ pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, Catalog
         return Ok(None);
     }
     let statement = statement!(recovery, lock_holder);
-    let holder: Option<Holder> = catalog::json(client, statement, &[(&slot, Type::TEXT)], what).await?;
+    let holder: Option<Holder> = query::read(client, what).json(statement, &[&slot]).await?;
     Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.to_string())))
 }
 
@@ -62,10 +60,8 @@ pub async fn unlock(client: &Client, slot: &str) -> Result<(), CatalogError> {
 
 /// Commits the state `recovering`. False: the record is not the one that was looked at.
 pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result<bool, CheckpointError> {
-    let confirmed = record.confirmed_lsn.to_string();
-    let params: [(&(dyn ToSql + Sync), Type); 4] =
-        [(&record.slot_name, Type::TEXT), (&record.epoch, Type::INT8), (&confirmed, Type::TEXT), (&holder, Type::TEXT)];
-    execute(client, statement!(recovery, begin), &params).await
+    execute(client, statement!(recovery, begin), &[&record.slot_name, &record.epoch, &record.confirmed_lsn, &holder])
+        .await
 }
 
 /// What the record holds after a recovery.
@@ -102,12 +98,12 @@ pub async fn finish(client: &Client, new: Recovered<'_>) -> Result<Option<Begun>
     ];
     let statement = statement_of(statement!(recovery, finish));
     let rows = client.query_typed(&statement, &params).await.map_err(failed)?;
-    rows.first().map(|row| Begun::from_row(slot, row)).transpose()
+    rows.first().map(query::FromRow::from_row).transpose().map_err(failed)
 }
 
 /// Ends the state `recovering` without a recovery. False: it was not that.
 pub async fn give_up(client: &Client, slot: &str) -> Result<bool, CheckpointError> {
-    execute(client, statement!(recovery, give_up), &[(&slot, Type::TEXT)]).await
+    execute(client, statement!(recovery, give_up), &[&slot]).await
 }
 
 /// The id of the next transaction, in the 64 bits that do not wrap.
@@ -151,7 +147,7 @@ pub struct StreamedColumn {
 pub async fn columns(client: &Client, table_oid: u32) -> Result<Vec<StreamedColumn>, CatalogError> {
     let what = "the table's columns";
     let statement = statement!(recovery, streamed_columns);
-    let columns = catalog::json(client, statement, &[(&table_oid, Type::OID)], what).await?;
+    let columns: Option<_> = query::read(client, what).json(statement, &[&table_oid]).await?;
     columns.ok_or(CatalogError::Missing { what })
 }
 

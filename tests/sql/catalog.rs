@@ -37,7 +37,9 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
             create_table: Some(Preset::Walpost),
             grants: Some("Relay o'neil"),
             row_filter: None,
-            sweeps: &[],
+            add_row_filter: false,
+            grant_update: None,
+            grant_delete: false,
             by_day: false,
         };
         let plan = setup_plan::plan(
@@ -102,7 +104,7 @@ async fn a_publication_is_seen_as_it_is() {
     place.sql("CREATE PUBLICATION everything FOR ALL TABLES").await;
     let facts = see("everything").await.unwrap();
     assert!(facts.all_tables && facts.covers());
-    assert!(facts.unusable().is_some_and(|(reason, _)| reason.contains("public.other")), "{:?}", facts.strangers);
+    assert!(facts.unusable().is_some_and(|problem| problem.reason.contains("public.other")), "{:?}", facts.strangers);
 
     if place.version >= catalog::COLUMN_LISTS {
         place.sql("CREATE PUBLICATION inschema FOR TABLES IN SCHEMA public").await;
@@ -129,7 +131,7 @@ async fn a_publication_is_seen_as_it_is() {
     {
         let name = TableName::parse(text).unwrap();
         let found = catalog::table(&place.client, &name).await.unwrap();
-        let error = setup_plan::usable(&name, &found).unwrap_err().to_string();
+        let error = catalog::usable(&name, &found).unwrap_err().to_string();
         assert!(error.contains(problem), "{error}");
     }
 }

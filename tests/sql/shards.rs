@@ -248,7 +248,7 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
         return;
     }
     place.setup(create_table()).await;
-    walpost::catalog::steps::make_shards_table(&place.client).await.unwrap();
+    walpost::store::steps::make_shards_table(&place.client).await.unwrap();
     let left = format!("{}_1_0", place.slot);
     let shard = ShardPlace {
         slot: left.clone(),

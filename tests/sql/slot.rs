@@ -23,7 +23,7 @@ async fn making_a_slot_gives_up_in_time_names_who_is_in_the_way_and_leaves_nothi
     let lsn = slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
     let facts = slot::facts(&place.client, &place.slot).await.unwrap().unwrap();
     assert_eq!(facts.confirmed_flush_lsn, Some(lsn));
-    assert_eq!((facts.plugin.as_deref(), facts.two_phase, facts.lost()), (Some("pgoutput"), false, None));
+    assert_eq!((facts.plugin.as_deref(), facts.flags.two_phase, facts.lost()), (Some("pgoutput"), false, None));
     assert_eq!(facts.failover, place.version >= slot::FAILOVER_SLOTS);
     assert!(facts.retained_bytes().is_some() && facts.lag_bytes().is_some());
     assert_eq!(facts.held_by(), None);

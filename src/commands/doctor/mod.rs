@@ -5,33 +5,23 @@
 //! One file for each concern, all of them pure: they take facts and give [`Check`]s. This file gathers the facts. What
 //! is said of Kafka comes from the caller, as a future ([`kafka::look`]), so that the rest can be tried without.
 
-use std::future::Future;
 use std::io::Write;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use crate::catalog::publication_age::Unrecorded;
-use crate::catalog::server as server_facts;
-use crate::catalog::server::{Follower, Link, RoleFacts, ServerFacts};
-use crate::catalog::setup_plan::{self, Plan, Present, Wanted};
-use crate::catalog::slot as slot_facts;
-use crate::catalog::slot::{OpenTransaction, SlotFacts};
-use crate::catalog::{self, CatalogError, Identity, PublicationFacts, TableFacts, TableLookup};
+use crate::catalog::{self, Inspection, columns};
 use crate::commands::shards;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
-use crate::names::TableName;
-use crate::postgres::{Client, Connector};
-use crate::store::checkpoint::{self, Checkpoint, CheckpointError};
+use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::postgres::{Connector, QueryError, Session};
+use crate::store::{self, backlog, parked};
 
 mod after_publish;
-mod backlog;
 mod certificates;
 pub mod connection;
 pub mod kafka;
-mod parked;
 mod placement;
 pub mod publication;
 pub mod rights;
@@ -39,12 +29,6 @@ pub mod server;
 pub mod slot;
 pub mod standby;
 pub mod table;
-
-/// What the command line asks for.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct DoctorOptions {
-    pub json: bool,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -103,6 +87,10 @@ impl Check {
         remedy: impl Into<String>,
     ) -> Check {
         Check { name, outcome: Outcome::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+    }
+
+    pub fn of(outcome: Outcome, name: &'static str, why: &str, diagnosis: Diagnosis) -> Check {
+        Check { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
     }
 
     pub fn skip(name: &'static str, why: impl Into<String>) -> Check {
@@ -180,7 +168,7 @@ fn indented(text: &str, by: usize) -> String {
 /// Looks at everything and writes the report. False: something failed, and the exit code is 1.
 pub async fn run(
     config: &Config,
-    options: DoctorOptions,
+    args: &DoctorArgs,
     kafka: impl Future<Output = Findings>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
@@ -188,7 +176,7 @@ pub async fn run(
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
     let checks = [postgres.checks, cluster.into_iter().collect(), kafka.checks, certificates::checks(config)].concat();
     let report = Report { checks };
-    if options.json {
+    if args.json {
         writeln!(out, "{:#}", report.json())?;
     } else {
         report.text(out)?;
@@ -238,188 +226,103 @@ pub async fn postgres(config: &Config, is_shard: bool) -> Findings {
             return checks.into();
         }
     };
-    match Facts::gather(&session.client, config).await {
-        Ok(facts) => {
-            let mut checks = facts.checks(config, is_shard, &connector.describe(), session.target(), &replication);
-            checks.extend(parked::check(&session, &config.postgres.slot).await);
-            checks.extend(backlog::check(&session, &config.postgres.slot, found(facts.lookup.as_ref())).await);
-            if !is_shard {
-                checks.extend(after_publish::check(&session, config).await);
-            }
-            let kafka_cluster_id = facts.record.ok().flatten().and_then(|record| record.kafka_cluster_id);
-            Findings { checks, kafka_cluster_id }
-        }
-        Err(error) => {
-            let why = "without it the rest cannot be judged";
-            let remedy = "see the error; doctor needs no more than a plain login to read the catalog";
-            vec![Check::fail("postgres", error.text(), why, remedy)].into()
-        }
-    }
+    inspect(&session, &connector, config, is_shard, &replication).await.unwrap_or_else(|error| {
+        let remedy = "see the error; doctor needs no more than a plain login to read the catalog";
+        vec![Check::fail("postgres", error.text(), "without it the rest cannot be checked", remedy)].into()
+    })
 }
 
-/// What was read over the SQL session.
-struct Facts {
-    server: ServerFacts,
-    /// Seconds by which the server's clock is ahead of ours, and how exactly that is known.
-    skew_seconds: f64,
-    skew_error_seconds: f64,
-    wal_level_pending: Option<String>,
-    identity: Identity,
-    link: Link,
-    name: Result<TableName, String>,
-    lookup: Option<TableLookup>,
-    publication: Option<PublicationFacts>,
-    fingerprint: Option<String>,
-    slot: Option<SlotFacts>,
-    record: Result<Option<Checkpoint>, CheckpointError>,
-    /// What stands for it where there is none, and the slot may leave out rows.
-    lacking: Option<Checkpoint>,
-    role: RoleFacts,
-    open: Vec<OpenTransaction>,
-    followers: Vec<Follower>,
-    current_schema: String,
+async fn inspect(
+    session: &Session,
+    connector: &Connector,
+    config: &Config,
+    is_shard: bool,
+    replication: &connection::Replication,
+) -> Result<Findings, QueryError> {
+    let slot = &config.postgres.slot;
+    let name = match table::name(&config.postgres.table) {
+        Ok(name) => name,
+        Err(check) => return Ok(vec![check].into()),
+    };
+    let (asked, asked_at) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default());
+    let server = &catalog::server::server(session).await?;
+    let skew_error_seconds = asked.elapsed().as_secs_f64() / 2.0;
+    let skew_seconds = server.clock - asked_at.as_secs_f64() - skew_error_seconds;
+    let pending = match server.settings.get("wal_level") {
+        Some(setting) if setting.pending_restart => catalog::server::pending_setting(session, "wal_level").await,
+        _ => None,
+    };
+    let mut inspection = Inspection::read_leniently(session, config, &name).await?;
+    let is_changed = inspection.checkpoint.as_ref().is_some_and(|stored| stored.fingerprint != inspection.fingerprint);
+    if inspection.table().is_some() && inspection.checkpoint_error.as_ref().is_none_or(QueryError::is_absent) {
+        inspection.infer_checkpoint(session, config, true).await?;
+    }
+    let table = inspection.table();
+    let (link, role) = (catalog::server::link(session).await?, catalog::server::role(session, table).await?);
+    let mapped = table.map(|table| columns::mapped_columns(config, table));
+    let columns = mapped.as_ref().and_then(|mapped| mapped.as_deref().ok());
+
+    let (address, wal_level_pending) = (connector.describe(), pending.as_deref());
+    let mut checks = connection::checks(&address, session.target(), &link, &inspection.identity, replication);
+    checks.extend(server::checks(&server::Seen { server, slot, skew_seconds, skew_error_seconds, wal_level_pending }));
+    checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
+    checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
+    let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
+    // The script knows nothing of shards, and fails with columns that cannot be published.
+    let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
+    checks.extend(publication::checks(&publication::Seen {
+        name: &config.postgres.publication,
+        publication: inspection.publication.as_ref(),
+        table,
+        columns,
+        script: if has_script { inspection.publication_script(config) } else { String::new() },
+        is_shard,
+        is_changed,
+    }));
+    // The judgement of `run` itself, so that doctor never passes what `run` refuses.
+    if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != Outcome::Fail) {
+        let conflict = store::shards::conflict(config).filter(|_| is_shard);
+        let problem = conflict.or(inspection.all_tables(session, config).await?.err());
+        let why = "`walpost run` does not start streaming";
+        checks.extend(problem.map(|problem| Check::of(Outcome::Fail, "publication.table", why, problem)));
+    }
+    let mut history = inspection.slot_history(config, None);
+    // As for `run`, a table that is not found is a mistake in the settings and no change of the publication.
+    history.fingerprint.take_if(|_| table.is_none());
+    checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
+    if let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) {
+        let followers = &catalog::server::followers(session).await?;
+        checks.extend(standby::checks(&standby::Seen { server, slot, followers }));
+    }
+    checks.extend(unpublished(session, config, table).await);
+    if !is_shard {
+        checks.extend(after_publish::check(session, config).await);
+    }
+    Ok(Findings { checks, kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id) })
 }
 
-impl Facts {
-    async fn gather(client: &Client, config: &Config) -> Result<Facts, CatalogError> {
-        let postgres = &config.postgres;
-        let (asked, asked_at) = (Instant::now(), SystemTime::now());
-        let server = server_facts::server(client).await?;
-        let half = asked.elapsed().as_secs_f64() / 2.0;
-        let ours = asked_at.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64()) + half;
-        let name = TableName::parse(&postgres.table).map_err(|error| error.to_string());
-        let lookup = match &name {
-            Ok(name) => Some(catalog::table(client, name).await?),
-            Err(_) => None,
-        };
-        let table = found(lookup.as_ref());
-        let fingerprint = match table {
-            Some(table) => {
-                let recorded = catalog::recorded_table(client, postgres, table).await?;
-                let (schema, name) = (&recorded.schema, &recorded.name);
-                Some(catalog::fingerprint(client, server.version, &postgres.publication, schema, name).await?)
-            }
-            None => None,
-        };
-        let wal_level_pending = match server.settings.get("wal_level") {
-            Some(setting) if setting.pending_restart => server_facts::pending_setting(client, "wal_level").await,
-            _ => None,
-        };
-        let (identity, slot) = (catalog::identity(client).await?, slot_facts::facts(client, &postgres.slot).await?);
-        let record = checkpoint::read(client, &postgres.slot).await;
-        let lacking = match (&record, table, &fingerprint) {
-            (Ok(None) | Err(CheckpointError::NotSetUp { .. }), Some(table), Some(fingerprint)) => {
-                let (version, slot) = (server.version, slot.as_ref());
-                let slot = Unrecorded { config, version, slot, identity: &identity, table_oid: table.oid, fingerprint };
-                slot.lacking(client, Connector::new(postgres).ok().as_ref()).await?
-            }
-            _ => None,
-        };
-        Ok(Facts {
-            skew_seconds: server.clock - ours,
-            skew_error_seconds: half,
-            wal_level_pending,
-            identity,
-            link: server_facts::link(client).await?,
-            publication: catalog::publication(client, server.version, &postgres.publication, table)
-                .await?
-                .map(|found| found.knowing(&postgres.others)),
-            fingerprint,
-            slot,
-            record,
-            lacking,
-            role: server_facts::role(client, table).await?,
-            open: slot_facts::open_transactions(client, 3).await?,
-            followers: server_facts::followers(client).await?,
-            current_schema: catalog::current_schema(client).await?,
-            server,
-            name,
-            lookup,
-        })
+/// Parked messages, and rows from before the slot. If these cannot be read, other checks say why.
+async fn unpublished(session: &Session, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
+    let (mut checks, slot) = (Vec::new(), &config.postgres.slot);
+    if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
+        checks.push(Check::warn(
+            "slot.parked",
+            format!("parked messages: {messages}"),
+            "they are not in Kafka, and later messages of their keys wait behind them",
+            "walpost parked list says why each is parked and what to change first; then: walpost parked retry, or discard",
+        ));
     }
-
-    fn checks(
-        &self,
-        config: &Config,
-        is_shard: bool,
-        address: &str,
-        target: &str,
-        replication: &connection::Replication,
-    ) -> Vec<Check> {
-        let server = &self.server;
-        let table = found(self.lookup.as_ref());
-        let mapped = table.map(|table| setup_plan::mapped_columns(config, table));
-        let columns = mapped.as_ref().and_then(|mapped| mapped.as_ref().ok());
-        let mut checks = connection::checks(address, target, &self.link, &self.identity, replication);
-        checks.extend(server::checks(&server::Seen {
-            server,
-            slot: &config.postgres.slot,
-            skew_seconds: self.skew_seconds,
-            skew_error_seconds: self.skew_error_seconds,
-            wal_level_pending: self.wal_level_pending.as_deref(),
-        }));
-        checks.extend(rights::checks(&self.role, server.provider(), replication, &self.record));
-        checks.extend(table::checks(&self.name, self.lookup.as_ref(), mapped.as_ref(), &self.role, server.version));
-        let is_sent = table
-            .zip(columns)
-            .is_none_or(|(table, columns)| setup_plan::not_sent(table, columns, server.version).is_empty());
-        let plan = self.name.as_ref().ok().map(|name| self.plan(config, name, columns.cloned()));
-        checks.extend(publication::checks(&publication::Seen {
-            name: &config.postgres.publication,
-            publication: self.publication.as_ref(),
-            table,
-            columns: columns.map(Vec::as_slice),
-            // Its statements know nothing of shards, and fail with columns that cannot be published.
-            plan: plan.as_ref().filter(|_| !is_shard && is_sent),
-            is_shard,
-            is_changed: self.record.as_ref().ok().and_then(Option::as_ref).is_some_and(|record| {
-                self.fingerprint.as_ref().is_some_and(|fingerprint| *fingerprint != record.fingerprint)
-            }),
-        }));
-        checks.extend(slot::checks(&slot::Seen {
-            config,
-            server,
-            slot: self.slot.as_ref(),
-            record: self.record.as_ref().ok().and_then(Option::as_ref).or(self.lacking.as_ref()),
-            identity: &self.identity,
-            fingerprint: self.fingerprint.as_deref(),
-            open: &self.open,
-        }));
-        if let Some(slot) = self.slot.as_ref().filter(|slot| slot.lost().is_none()) {
-            checks.extend(standby::checks(&standby::Seen { server, slot, followers: &self.followers }));
-        }
-        checks
+    if let Some(table) = table
+        && let Ok(Some(rows)) = backlog::of_slot(session, slot, table).await
+    {
+        checks.push(Check::warn(
+            "table.backlog",
+            rows,
+            "a slot sends what commits after its creation",
+            backlog::REMEDY,
+        ));
     }
-
-    fn plan(&self, config: &Config, name: &TableName, columns: Option<Vec<String>>) -> Plan {
-        let wanted = Wanted {
-            table: name,
-            publication: &config.postgres.publication,
-            slot: &config.postgres.slot,
-            columns,
-            create_table: None,
-            grants: None,
-            row_filter: None,
-            sweeps: &[],
-            by_day: false,
-        };
-        let present = Present {
-            version: self.server.version,
-            table: found(self.lookup.as_ref()),
-            publication: self.publication.as_ref(),
-            slot: self.slot.as_ref(),
-            schema_version: None,
-            current_schema: &self.current_schema,
-        };
-        setup_plan::plan(&wanted, &present)
-    }
-}
-
-fn found(lookup: Option<&TableLookup>) -> Option<&TableFacts> {
-    match lookup {
-        Some(TableLookup::Found(table)) => Some(table),
-        Some(TableLookup::Elsewhere { .. } | TableLookup::Missing { .. }) | None => None,
-    }
+    checks
 }
 
 /// A size as a person reads it.
@@ -443,7 +346,7 @@ pub struct DoctorArgs {
 
 impl DoctorArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        let passed = run(config, DoctorOptions { json: self.json }, kafka::look(config), console).await?;
+        let passed = run(config, self, kafka::look(config), console).await?;
         if passed { Ok(()) } else { Err(CommandError::reported(super::exit::FOUND)) }
     }
 }

@@ -1,23 +1,22 @@
 //! Does the publication carry every row and every mapped column of the outbox, and nothing that hurts others?
 
-use super::Check;
+use super::{Check, Outcome};
 use crate::catalog::setup_plan::altered_by_hand;
-use crate::catalog::setup_plan::{Plan, StepKind};
 use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
 use crate::names::quote_ident;
 use crate::store::shards::reopened;
 use crate::units::counted;
 
 /// What the checks look at.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Seen<'a> {
     pub name: &'a str,
     pub publication: Option<&'a PublicationFacts>,
     pub table: Option<&'a TableFacts>,
     /// The mapped columns; None: not known.
     pub columns: Option<&'a [String]>,
-    /// Has the statements that mend what is missing.
-    pub plan: Option<&'a Plan>,
+    /// The SQL that adds what is missing; empty if there is none.
+    pub script: String,
     /// It is to pass the rows of one shard.
     pub is_shard: bool,
     /// The record says that it carried the rows before: some may have passed by, and `setup` leaves that to a person.
@@ -53,11 +52,8 @@ pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
 
 /// The statements of the plan for the publication, if it has some.
 fn remedy(seen: &Seen<'_>, otherwise: &str) -> String {
-    let steps = seen.plan.iter().flat_map(|plan| &plan.steps);
-    let missing = steps.filter(|step| step.kind == StepKind::Publication && !step.done);
-    let scripts: Vec<String> = missing.map(|step| step.script()).collect();
-    match (scripts.join("\n"), seen.is_changed) {
-        (script, _) if script.is_empty() => otherwise.to_owned(),
+    match (seen.script.as_str(), seen.is_changed) {
+        ("", _) => otherwise.to_owned(),
         (script, false) => format!("walpost setup, or:\n{script}"),
         (script, true) => {
             format!(
@@ -189,8 +185,8 @@ fn inserts(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check
 fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.only_inserts";
     let surplus = publication.surplus_operations();
-    if let Some((saw, remedy)) = publication.unusable() {
-        return Check::fail(check, saw, "walpost does not stream from such a publication", remedy);
+    if let Some(problem) = publication.unusable() {
+        return Check::of(Outcome::Fail, check, "walpost does not stream from such a publication", problem);
     }
     if surplus.is_empty() {
         return Check::ok(check, "inserts alone");
@@ -200,7 +196,7 @@ fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Che
         "d" => !table.has_primary_key,
         _ => false,
     };
-    let identity = no_identity && (publication.updates || publication.deletes);
+    let identity = no_identity && (publication.other_operations.updates || publication.other_operations.deletes);
     let why = if identity {
         format!("{} has no replica identity, so UPDATE and DELETE on it fail for the application", table.sql())
     } else {

@@ -19,9 +19,7 @@ fn publication() -> PublicationFacts {
         owned: true,
         all_tables: false,
         inserts: true,
-        updates: false,
-        deletes: false,
-        truncates: false,
+        other_operations: Default::default(),
         via_root: true,
         in_itself: true,
         in_ancestor: false,
@@ -43,7 +41,9 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         create_table: None,
         grants: None,
         row_filter: None,
-        sweeps: &[],
+        add_row_filter: false,
+        grant_update: None,
+        grant_delete: false,
         by_day: false,
     };
     let present =
@@ -54,7 +54,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         publication,
         table,
         columns: Some(&columns),
-        plan: Some(&plan),
+        script: plan.publication_script(),
         is_shard: false,
         is_changed: false,
     };
@@ -116,7 +116,7 @@ fn what_works_but_is_odd_warns() {
         names(&changed(|p, _| p.published[0].row_filter = Some("(id > 5)".into()))),
         [("publication.row_filter", Warn)]
     );
-    assert_eq!(names(&changed(|p, _| p.updates = true)), [("publication.only_inserts", Warn)]);
+    assert_eq!(names(&changed(|p, _| p.other_operations.updates = true)), [("publication.only_inserts", Warn)]);
     let all = changed(|p, _| {
         p.all_tables = true;
         p.in_itself = false;
@@ -133,12 +133,12 @@ fn what_works_but_is_odd_warns() {
 #[test]
 fn updates_on_a_table_without_identity_fail_because_the_application_does() {
     let odd = changed(|p, t| {
-        p.updates = true;
+        p.other_operations.updates = true;
         t.has_primary_key = false;
     });
     assert_eq!(names(&odd), [("publication.only_inserts", Fail)]);
     let full = changed(|p, t| {
-        p.updates = true;
+        p.other_operations.updates = true;
         t.has_primary_key = false;
         t.replica_identity = "f".into();
     });

@@ -6,20 +6,19 @@ use crate::catalog::provider::Provider;
 use crate::catalog::server::RoleFacts;
 use crate::diagnosis::ErrorText as _;
 use crate::names::quote_ident;
-use crate::postgres::ErrorKind;
-use crate::store::checkpoint::{Checkpoint, CheckpointError};
+use crate::postgres::{ErrorKind, QueryError};
 
 pub fn checks(
     role: &RoleFacts,
     provider: Provider,
     replication: &Replication,
-    record: &Result<Option<Checkpoint>, CheckpointError>,
+    checkpoint_error: Option<&QueryError>,
 ) -> Vec<Check> {
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
-    checks.push(keep_record(role, record));
+    checks.push(checkpoint(role, checkpoint_error));
     // Without walpost's schema that is said already.
-    if record.is_ok() {
+    if checkpoint_error.is_none() {
         checks.push(park(role));
     }
     checks
@@ -77,20 +76,18 @@ fn read_table(role: &RoleFacts) -> Option<Check> {
     ))
 }
 
-fn keep_record(role: &RoleFacts, record: &Result<Option<Checkpoint>, CheckpointError>) -> Check {
+fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check {
     let name = "rights.checkpoint";
     let off = "without the record, gap detection is off";
     let grants = format!("`walpost setup --grants {}`, as the owner of schema walpost", quote_ident(&role.name));
-    match record {
-        Ok(_) => match role.checkpoint_missing.as_deref() {
+    match checkpoint_error {
+        None => match role.checkpoint_missing.as_deref() {
             None | Some([]) => Check::ok(name, "walpost.checkpoint can be read and written"),
             Some(missing) => Check::warn(name, format!("no {} on walpost.checkpoint", missing.join(", ")), off, grants),
         },
-        Err(error @ (CheckpointError::NotSetUp { .. } | CheckpointError::Unversioned)) => {
-            Check::warn(name, error.text(), off, "`walpost setup`")
-        }
-        Err(error @ CheckpointError::NotPermitted { .. }) => Check::warn(name, error.text(), off, grants),
-        Err(error) => Check::fail(name, error.text(), off, "see the error"),
+        Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "`walpost setup`"),
+        Some(error @ QueryError::NotPermitted { .. }) => Check::warn(name, error.text(), off, grants),
+        Some(error) => Check::fail(name, error.text(), "the relay does not start", "see the error"),
     }
 }
 
@@ -139,7 +136,7 @@ mod tests {
     }
 
     fn outcome(role: &RoleFacts, name: &str) -> (Outcome, String) {
-        let checks = checks(role, Provider::Owner, &tried(), &Ok(None));
+        let checks = checks(role, Provider::Owner, &tried(), None);
         let check = checks.into_iter().find(|check| check.name == name).unwrap();
         (check.outcome, format!("{} {}", check.saw, check.remedy))
     }
@@ -172,6 +169,6 @@ mod tests {
     #[test]
     fn without_a_table_its_rights_are_not_judged() {
         let none = RoleFacts { table_schema_usage: None, table_select: None, ..role() };
-        assert!(checks(&none, Provider::Owner, &tried(), &Ok(None)).iter().all(|check| check.name != "rights.table"));
+        assert!(checks(&none, Provider::Owner, &tried(), None).iter().all(|check| check.name != "rights.table"));
     }
 }

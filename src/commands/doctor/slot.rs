@@ -1,12 +1,10 @@
 //! Is the slot there, is it ours, is it whole, who holds it, and how much does it hold?
 
-use super::{Check, size};
-use crate::catalog::Identity;
-use crate::catalog::history::{self, Verdict, judge};
+use super::{Check, Outcome, size};
+use crate::catalog::checkpoint::State;
+use crate::catalog::history::{Seen, Verdict, judge};
 use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus, age};
-use crate::config::Config;
-use crate::store::checkpoint::{Checkpoint, State};
 
 /// Retained WAL beyond this is worth a word, bound or no bound.
 const RETAINED_BYTES: u64 = 10 << 30;
@@ -17,25 +15,13 @@ const IDLE_SECONDS: f64 = 600.0;
 /// Vacuum of the catalogs has been held back for this many transactions.
 const XMIN_AGE: i64 = 50_000_000;
 
-/// What the checks look at.
-#[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
-    pub config: &'a Config,
-    pub server: &'a ServerFacts,
-    pub slot: Option<&'a SlotFacts>,
-    pub record: Option<&'a Checkpoint>,
-    pub identity: &'a Identity,
-    pub fingerprint: Option<&'a str>,
-    /// Open transactions, oldest first.
-    pub open: &'a [OpenTransaction],
-}
-
-pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
+/// `open` are the open transactions, oldest first.
+pub fn checks(seen: &Seen<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<Check> {
     let mut checks = vec![history(seen)];
     let Some(slot) = seen.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));
-    checks.push(wal(seen, slot));
-    checks.extend(held_by_others(seen, slot));
+    checks.push(wal(server, slot));
+    checks.extend(held_by_others(open, slot));
     checks.extend(catalog(slot));
     checks
 }
@@ -43,18 +29,7 @@ pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
 /// Whether a relay could stream now: the same judgement that `run` makes.
 fn history(seen: &Seen<'_>) -> Check {
     let name = "slot.position";
-    let slot_name = seen.config.postgres.slot.as_str();
-    let fingerprint = seen.fingerprint.filter(|_| seen.record.is_some());
-    let verdict = judge(&history::Seen {
-        relay: &seen.config.name,
-        slot_name,
-        slot: seen.slot,
-        record: seen.record,
-        identity: seen.identity,
-        memory: None,
-        fingerprint,
-        kafka_cluster_id: None,
-    });
+    let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
             State::Streaming => "a relay streams, or ended without signing off",
@@ -65,7 +40,8 @@ fn history(seen: &Seen<'_>) -> Check {
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, age(record.age_seconds))
     });
     let record = record.unwrap_or_default();
-    match verdict {
+    let fail = |why, diagnosis| Check::of(Outcome::Fail, name, why, diagnosis);
+    match judge(seen) {
         Verdict::Resume { start_lsn } => {
             Check::ok(name, format!("slot {slot_name} streams on from {start_lsn}{record}"))
         }
@@ -79,26 +55,18 @@ fn history(seen: &Seen<'_>) -> Check {
             name,
             format!("slot {slot_name} has no record yet; the first run takes it over, and streams from {streams_from}"),
         ),
-        Verdict::NotSetUp { reason, remedy } => Check::fail(name, reason, "there is nothing to stream from", remedy),
-        Verdict::Lost { reason, remedy } => {
-            Check::fail(name, reason, "run stays up and streams nothing until a person decides", remedy)
+        Verdict::NotSetUp(diagnosis) => fail("there is nothing to stream from", diagnosis),
+        Verdict::Lost(diagnosis) | Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis) => {
+            fail("manual decision required: run stays up and streams nothing", diagnosis)
         }
-        Verdict::Gap { reason, remedy, .. } => {
-            Check::fail(name, reason, "run stays up and streams nothing until a person decides", remedy)
-        }
-        Verdict::PublicationChanged { reason, remedy } => {
-            Check::fail(name, reason, "run stays up and streams nothing until a person decides", remedy)
-        }
-        Verdict::Recovering { reason, remedy } => Check::fail(name, reason, "nothing may stream meanwhile", remedy),
-        Verdict::Refused { reason, remedy } => {
-            Check::fail(name, reason, "walpost does not touch what is not its own", remedy)
-        }
+        Verdict::Recovering(diagnosis) => fail("nothing may stream meanwhile", diagnosis),
+        Verdict::Refused(diagnosis) => fail("walpost does not touch what is not its own", diagnosis),
     }
 }
 
 fn holder(slot: &SlotFacts) -> Check {
     let name = "slot.holder";
-    match (slot.held_by(), slot.inactive_seconds) {
+    match (slot.held_by(), slot.health.inactive_seconds) {
         (Some(holder), _) => {
             let application = slot.holder.as_ref().and_then(|holder| holder.application.as_deref());
             if application.is_none_or(|name| name.starts_with("walpost")) {
@@ -121,11 +89,11 @@ fn holder(slot: &SlotFacts) -> Check {
     }
 }
 
-fn wal(seen: &Seen<'_>, slot: &SlotFacts) -> Check {
+fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let name = "slot.wal";
     let (retained, lag) = (slot.retained_bytes().unwrap_or(0), slot.lag_bytes().unwrap_or(0));
     let status = slot.wal_status.map_or("unknown", WalStatus::as_str);
-    let cap = seen.server.slot_wal_limit_bytes();
+    let cap = server.slot_wal_limit_bytes();
     let left = slot.safe_wal_size.and_then(|bytes| u64::try_from(bytes).ok());
     let room = match (cap, left) {
         (Some(_), Some(left)) => format!(", {} until it is given up", size(left)),
@@ -138,7 +106,7 @@ fn wal(seen: &Seen<'_>, slot: &SlotFacts) -> Check {
         let why = "it is above the cap: the next checkpoint may remove WAL that it needs, and it is lost";
         // Above the cap it holds more than that already.
         let more = format!("{}MB", cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20));
-        let setting = seen.server.provider().setting("max_slot_wal_keep_size", &more);
+        let setting = server.provider().setting("max_slot_wal_keep_size", &more);
         let then = if slot.held_by().is_some() {
             "see why the relay does not confirm: `walpost status`"
         } else {
@@ -159,9 +127,9 @@ fn wal(seen: &Seen<'_>, slot: &SlotFacts) -> Check {
 }
 
 /// WAL that is held although everything is confirmed is held by an open transaction, not by the relay.
-fn held_by_others(seen: &Seen<'_>, slot: &SlotFacts) -> Option<Check> {
+fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
     let (retained, lag) = (slot.retained_bytes()?, slot.lag_bytes()?);
-    let oldest = seen.open.first()?;
+    let oldest = open.first()?;
     (retained > RETAINED_BYTES / 10 && lag < retained / 2).then(|| {
         Check::warn(
             "slot.restart",
@@ -184,7 +152,7 @@ fn held_by_others(seen: &Seen<'_>, slot: &SlotFacts) -> Option<Check> {
 }
 
 fn catalog(slot: &SlotFacts) -> Option<Check> {
-    let transactions = slot.catalog_xmin_age.filter(|age| *age > XMIN_AGE)?;
+    let transactions = slot.health.catalog_xmin_age.filter(|age| *age > XMIN_AGE)?;
     Some(Check::warn(
         "slot.catalog",
         format!("its catalog_xmin is {transactions} transactions old"),

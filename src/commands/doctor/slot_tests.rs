@@ -1,6 +1,9 @@
 use super::super::Outcome::{self, Fail, Ok, Warn};
 use super::*;
+use crate::catalog::Identity;
+use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::server::Setting;
+use crate::config::Config;
 use crate::units::Lsn;
 
 const HISTORY: &str = "7300000000000000001";
@@ -77,15 +80,20 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
         database: "app".into(),
         database_oid: 5,
     };
-    let checks = checks(&Seen {
-        config: &case.config,
-        server: &case.server,
-        slot: case.slot.as_ref(),
-        record: case.record.as_ref(),
-        identity: &identity,
-        fingerprint: Some(case.fingerprint),
-        open: &case.open,
-    });
+    let checks = checks(
+        &Seen {
+            relay: &case.config.name,
+            slot_name: &case.config.postgres.slot,
+            memory: None,
+            kafka_cluster_id: None,
+            slot: case.slot.as_ref(),
+            record: case.record.as_ref(),
+            identity: &identity,
+            fingerprint: Some(case.fingerprint),
+        },
+        &case.server,
+        &case.open,
+    );
     let odd = checks.into_iter().filter(|check| check.outcome != Ok);
     odd.map(|check| {
         assert!(!check.why.is_empty() && !check.remedy.is_empty(), "{check:?}");
@@ -137,7 +145,6 @@ fn a_foreign_reader_and_a_forgotten_slot_are_named() {
         let application = application.to_owned();
         with_slot(move |slot| {
             slot.active = true;
-            slot.active_pid = Some(7);
             slot.holder = serde_json::from_value(serde_json::json!({
                 "pid": 7, "user": null, "application": application, "address": "10.0.0.1", "since": "2026-01-02 03:04:05 UTC",
                 "wait_event": null
@@ -147,7 +154,7 @@ fn a_foreign_reader_and_a_forgotten_slot_are_named() {
     };
     assert_eq!(held("walpost"), []);
     only(held("Debezium Streaming"), "slot.holder", Warn, "Debezium Streaming");
-    only(with_slot(|slot| slot.inactive_seconds = Some(90_000.0)), "slot.holder", Warn, "25 h");
+    only(with_slot(|slot| slot.health.inactive_seconds = Some(90_000.0)), "slot.holder", Warn, "25 h");
 }
 
 #[test]
@@ -194,5 +201,5 @@ fn wal_that_an_open_transaction_holds_is_not_blamed_on_the_relay() {
 
 #[test]
 fn an_old_catalog_xmin_is_a_warning() {
-    only(with_slot(|slot| slot.catalog_xmin_age = Some(60_000_000)), "slot.catalog", Warn, "60000000");
+    only(with_slot(|slot| slot.health.catalog_xmin_age = Some(60_000_000)), "slot.catalog", Warn, "60000000");
 }

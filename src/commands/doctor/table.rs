@@ -1,36 +1,32 @@
 //! Is the outbox there, are its rows in the WAL, and do the settings find their columns?
 
-use super::Check;
-use crate::catalog::row_moves;
+use super::{Check, Outcome};
+use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::RoleFacts;
-use crate::catalog::setup_plan::{self, ColumnsError};
-use crate::catalog::{TableFacts, TableLookup};
+use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
 use crate::diagnosis::ErrorText as _;
 use crate::names::{TableName, quote_ident};
+use crate::units::counted;
+
+pub fn name(setting: &str) -> Result<TableName, Check> {
+    let invalid = |saw| Check::fail("table.name", saw, "no such table can exist", "fix postgres.table");
+    TableName::parse(setting).map_err(|error| invalid(error.text()))
+}
 
 pub fn checks(
-    name: &Result<TableName, String>,
-    lookup: Option<&TableLookup>,
+    name: &TableName,
+    lookup: &TableLookup,
     mapped: Option<&Result<Vec<String>, ColumnsError>>,
     role: &RoleFacts,
     version: u32,
 ) -> Vec<Check> {
-    let (name, lookup) = match (name, lookup) {
-        (Ok(name), Some(lookup)) => (name, lookup),
-        (Err(error), _) => {
-            return vec![Check::fail("table.name", error.clone(), "no such table can exist", "mend postgres.table")];
-        }
-        (Ok(_), None) => return vec![Check::skip("table.exists", "the catalog was not read")],
-    };
-    let table = match setup_plan::usable(name, lookup) {
+    let why = "its rows do not reach the write-ahead log";
+    let table = match usable(name, lookup) {
         Ok(table) => table,
-        Err(problem) => {
-            let (saw, remedy) = problem.parts();
-            return vec![Check::fail("table.exists", saw, "its rows do not reach the write-ahead log", remedy)];
-        }
+        Err(problem) => return vec![Check::of(Outcome::Fail, "table.exists", why, problem.diagnosis)],
     };
     let rows = match table.estimated_rows {
-        rows if rows >= 0 => format!("about {rows} rows"),
+        rows if rows >= 0 => format!("about {}", counted(rows.unsigned_abs(), "row")),
         _ => "never counted".to_owned(),
     };
     let mut checks = vec![Check::ok("table.exists", format!("{}, owner {}, {rows}", table.sql(), table.owner))];
@@ -38,17 +34,12 @@ pub fn checks(
         Some(Ok(columns)) => {
             checks.push(Check::ok("table.mapping", format!("mapped columns: {}", columns.join(", "))));
             checks.extend(generated(table, columns, version));
-            checks.extend(row_moves::unmarked_moves(table, columns).map(|(saw, remedy)| {
-                Check::warn(
-                    "table.partitions",
-                    saw,
-                    "consumers get such an event twice, after later ones of its key",
-                    remedy,
-                )
-            }));
+            let why = "consumers get such an event twice, after later ones of its key";
+            let moves = row_moves::unmarked_moves(table, columns);
+            checks.extend(moves.map(|moves| Check::of(Outcome::Warn, "table.partitions", why, moves)));
         }
-        Some(Err(ColumnsError::LargeObject { reason, remedy })) => {
-            checks.push(Check::fail("table.mapping", reason, "the events themselves would not be in Kafka", remedy));
+        Some(Err(ColumnsError::LargeObject(problem))) => {
+            checks.push(Check::of(Outcome::Fail, "table.mapping", "the events would not be in Kafka", problem.clone()));
         }
         Some(Err(error)) => checks.push(Check::fail(
             "table.mapping",
@@ -64,13 +55,13 @@ pub fn checks(
 
 fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Check> {
     let name = "table.generated";
-    let unpublished = setup_plan::not_sent(table, mapped, version);
+    let unpublished = columns::not_sent(table, mapped, version);
     (!unpublished.is_empty()).then(|| {
         Check::fail(
             name,
             format!("mapped, and generated: {}", unpublished.join(", ")),
             "Postgres does not send such columns (stored ones from 18 on), so the rows come without them",
-            setup_plan::PLAIN_COLUMN,
+            columns::PLAIN_COLUMN,
         )
     })
 }
@@ -90,9 +81,8 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
     use super::*;
-    use crate::catalog::{Generated, Persistence};
+    use crate::catalog::{Generated, Persistence, setup_plan};
     use crate::config::Preset;
 
     fn role() -> RoleFacts {
@@ -109,7 +99,7 @@ mod tests {
         change(&mut table);
         let mapped = Ok(table.columns.iter().map(|column| column.name.clone()).collect());
         let name = TableName { schema: None, name: "outbox_messages".into() };
-        checks(&Ok(name), Some(&TableLookup::Found(Box::new(table))), Some(&mapped), &role(), version)
+        checks(&name, &TableLookup::Found(Box::new(table)), Some(&mapped), &role(), version)
     }
 
     fn failing(checks: &[Check]) -> Vec<&'static str> {
@@ -144,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_name_that_is_none_is_said_first() {
-        let checks = checks(&Err("bad".into()), None, None, &role(), 170_000);
+        let checks = [name("a b").unwrap_err()];
         assert_eq!(failing(&checks), ["table.name"]);
     }
 }

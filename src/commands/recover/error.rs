@@ -1,7 +1,8 @@
 //! Why nothing was healed, or not to the end, with the remedy in the text, and the exit code that belongs to it.
 
 use crate::catalog::CatalogError;
-use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::catalog::TableProblem;
+use crate::catalog::columns::ColumnsError;
 use crate::catalog::slot::{OpenTransaction, SlotError};
 use crate::commands::cli::exit;
 use crate::commands::setup::{by_kind, by_sqlstate};

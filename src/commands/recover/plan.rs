@@ -9,17 +9,16 @@ use tokio::time::{Instant, sleep};
 use super::error::RecoverError;
 use super::{BACKFILL, RELEASE_WITHIN, RecoverOptions, reading};
 use crate::catalog::history::{Seen, Verdict, judge};
-use crate::catalog::neighbour;
-use crate::catalog::publication_age::Unrecorded;
 use crate::catalog::setup_plan::{self, Present, StepKind, Wanted};
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Identity, PublicationFacts, TableFacts};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
-use crate::postgres::{Client, Connector};
+use crate::postgres::Client;
 use crate::store::backlog::{self, Backlog};
 use crate::store::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces};
 use crate::store::division;
@@ -94,11 +93,14 @@ impl Found {
         };
         let name = TableName::parse(&postgres.table)?;
         let lookup = catalog::table(client, &name).await?;
-        let table = setup_plan::usable(&name, &lookup)?.clone();
+        let table = catalog::usable(&name, &lookup)?.clone();
         let publication = catalog::publication(client, version, &postgres.publication, Some(&table)).await?;
         let publication = publication.map(|found| found.knowing(&postgres.others));
-        if let Some((reason, remedy)) =
-            neighbour::owner(client, record.as_ref(), Some(&table), &postgres.publication).await?
+        if let Some(Diagnosis { reason, remedy }) =
+            catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?)
+                .await?
+                .other_outbox(client, &postgres.publication)
+                .await?
         {
             return Err(RecoverError::Refused { reason, remedy });
         }
@@ -108,10 +110,18 @@ impl Found {
         let record = match record {
             // Without walpost's schema there is nothing to recover with, and `walpost setup` says what is missing.
             None if is_set_up => {
-                let (slot, table_oid) = (slot.as_ref(), table.oid);
-                let slot =
-                    Unrecorded { config, version, slot, identity: &identity, table_oid, fingerprint: &fingerprint };
-                slot.lacking(client, Connector::new(postgres).ok().as_ref()).await?
+                catalog::publication_age::implied_checkpoint(
+                    client,
+                    config,
+                    &catalog::Inspection::read(
+                        client,
+                        config,
+                        &crate::names::TableName::parse(&config.postgres.table)?,
+                    )
+                    .await?,
+                    true,
+                )
+                .await?
             }
             record => record,
         };
@@ -155,7 +165,7 @@ impl Found {
 
     async fn note_first_row(&self, client: &Client, config: &Config, first: FirstRow) -> Result<(), RecoverError> {
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(setup_plan::ColumnsError::from)?;
+            .map_err(catalog::columns::ColumnsError::from)?;
         let outbox = division::outbox_of(client, &config.postgres.slot).await?;
         Ok(first_rows::note_first_row(client, &outbox, &self.table, &mapping, first).await?)
     }
@@ -180,8 +190,8 @@ impl Found {
         };
         let holder = self.slot.as_ref().and_then(SlotFacts::held_by);
         let (reason, interrupted) = match judge(&seen) {
-            Verdict::Refused { reason, remedy } => return Err(RecoverError::Refused { reason, remedy }),
-            Verdict::NotSetUp { reason, .. } => {
+            Verdict::Refused(Diagnosis { reason, remedy }) => return Err(RecoverError::Refused { reason, remedy }),
+            Verdict::NotSetUp(Diagnosis { reason, .. }) => {
                 return Err(RecoverError::NoRecord { reason, remedy: "`walpost setup` makes it" });
             }
             Verdict::FirstUse { .. } if options.backfill => {
@@ -202,12 +212,12 @@ impl Found {
                     remedy: "`walpost setup` takes it over, or says what it lacks",
                 });
             }
-            Verdict::Recovering { reason, .. } if !options.backfill && self.is_backfilling() => {
+            Verdict::Recovering(Diagnosis { reason, .. }) if !options.backfill && self.is_backfilling() => {
                 // It would leave out what the polling relay left before the slot was made.
                 let remedy = format!("Run `{BACKFILL} --where-unpublished` again");
                 return Err(RecoverError::Refused { reason, remedy });
             }
-            Verdict::Recovering { reason, .. } if options.backfill => match self.nothing_streamed(config) {
+            Verdict::Recovering(Diagnosis { reason, .. }) if options.backfill => match self.nothing_streamed(config) {
                 Ok(unpublished) => (unpublished, true),
                 Err(_) => {
                     let remedy = "Run `walpost recover` again".to_owned();
@@ -219,7 +229,9 @@ impl Found {
                     "slot {slot_name} is backfilled; `walpost run` streams on from there"
                 )));
             }
-            Verdict::Lost { reason, .. } | Verdict::Gap { reason, .. } | Verdict::PublicationChanged { reason, .. }
+            Verdict::Lost(Diagnosis { reason, .. })
+            | Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. }
+            | Verdict::PublicationChanged(Diagnosis { reason, .. })
                 if options.backfill && self.is_backfilling() =>
             {
                 let remedy = "The backfill was done before; heal this with `walpost recover`".to_owned();
@@ -239,10 +251,10 @@ impl Found {
                 let what = format!("slot {slot_name} is sound; the next run begins a new epoch, because {why}");
                 return Ok(Outcome::Healthy(what));
             }
-            Verdict::Lost { reason, .. } | Verdict::Gap { reason, .. } | Verdict::PublicationChanged { reason, .. } => {
-                (reason, false)
-            }
-            Verdict::Recovering { reason, .. } => (reason, true),
+            Verdict::Lost(Diagnosis { reason, .. })
+            | Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. }
+            | Verdict::PublicationChanged(Diagnosis { reason, .. }) => (reason, false),
+            Verdict::Recovering(Diagnosis { reason, .. }) => (reason, true),
         };
         // What an interrupted recovery has left goes by itself; that is waited for.
         if let Some(holder) = holder.filter(|_| !interrupted) {
@@ -270,7 +282,7 @@ impl Found {
     pub fn rows(&self, config: &Config, options: &RecoverOptions, at_risk: AtRisk) -> Result<Rows, RecoverError> {
         let publication = self.publication_in_order(config)?;
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(setup_plan::ColumnsError::from)?;
+            .map_err(catalog::columns::ColumnsError::from)?;
         let mark = mapping.mark().map(|mark| mark.value.as_str());
         if options.unmarked_only && mark.is_none() {
             return Err(RecoverError::NoMark);
@@ -325,7 +337,7 @@ impl Found {
     /// rows anew, so after one the age of a row says nothing: then any number will do, or else the time.
     fn order_by(&self, config: &Config, options: &RecoverOptions) -> Result<Option<String>, RecoverError> {
         let mapping = Mapping::resolve(&self.table.relation(), &config.columns, config.preset)
-            .map_err(setup_plan::ColumnsError::from)?;
+            .map_err(catalog::columns::ColumnsError::from)?;
         let column = |field| {
             let name = mapping.column_name(field)?;
             self.columns.iter().find(|column| *column.name == **name)
@@ -338,7 +350,7 @@ impl Found {
 
     /// What commits after the new slot was made has to come through it.
     fn publication_in_order(&self, config: &Config) -> Result<&PublicationFacts, RecoverError> {
-        let columns = setup_plan::mapped_columns(config, &self.table)?;
+        let columns = catalog::columns::mapped_columns(config, &self.table)?;
         let name = &config.postgres.publication;
         let publication = self.publication.as_ref().filter(|found| found.covers() && found.inserts);
         let Some(publication) = publication else {
@@ -351,7 +363,9 @@ impl Found {
                 create_table: None,
                 grants: None,
                 row_filter: None,
-                sweeps: &[],
+                add_row_filter: false,
+                grant_update: None,
+                grant_delete: false,
                 by_day: false,
             };
             let present = Present {
@@ -383,7 +397,7 @@ impl Found {
             });
         };
         match publication.unusable() {
-            Some((reason, remedy)) => Err(RecoverError::Refused { reason, remedy }),
+            Some(Diagnosis { reason, remedy }) => Err(RecoverError::Refused { reason, remedy }),
             None => Ok(publication),
         }
     }

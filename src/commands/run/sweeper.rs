@@ -9,7 +9,6 @@ use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
 use super::CommandError;
-use crate::catalog::setup_plan;
 use crate::catalog::{self, TableFacts};
 use crate::commands::prune::{self, PruneError};
 use crate::config::Config;
@@ -176,7 +175,7 @@ impl Sweeper {
     async fn day_table(&self, session: &Session) -> Result<Option<TableFacts>, PruneError> {
         let name = TableName::parse(&self.config.postgres.table)?;
         let lookup = catalog::table(session, &name).await?;
-        let table = setup_plan::usable(&name, &lookup)?;
+        let table = catalog::usable(&name, &lookup)?;
         Ok(days::is_by_day(session, table).await?.then(|| table.clone()))
     }
 

@@ -16,17 +16,18 @@ use tokio::time::{Instant, sleep};
 
 use super::{Found, SetupError, SetupOptions, apply, run_step};
 use crate::catalog::history::Verdict;
-use crate::catalog::setup_plan::{self, StepKind};
+use crate::catalog::setup_plan::StepKind;
 use crate::catalog::slot;
-use crate::catalog::steps::{self, Follow, Handover, StepError};
 use crate::catalog::{self, COLUMN_LISTS, TableFacts};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::TableName;
 use crate::postgres::Client;
 use crate::store::division::{self, Division, ShardPlace, ShardState};
 use crate::store::first_rows;
 use crate::store::shards::{Shard, ShardError, closed_filter};
+use crate::store::steps::{self, Follow, Handover, StepError};
 use crate::store::{checkpoint, parked};
 use crate::table::recovery;
 
@@ -182,7 +183,7 @@ async fn make_schema(
         return Err(SetupError::NoRowFilters { version: found.server.version_text });
     }
     found.make_table(client, config, options, &name, out).await?;
-    setup_plan::usable(&name, &found.lookup)?;
+    catalog::usable(&name, &found.lookup)?;
     let plan = found.plan(config, options, &name)?;
     for step in plan.steps.iter().filter(|step| step.kind == StepKind::Schema) {
         run_step(client, step, None, out).await?;
@@ -206,9 +207,9 @@ impl Divided {
     async fn look(client: &Client, config: &Config) -> Result<Divided, SetupError> {
         let name = TableName::parse(&config.postgres.table)?;
         let lookup = catalog::table(client, &name).await?;
-        let facts = setup_plan::usable(&name, &lookup)?.clone();
+        let facts = catalog::usable(&name, &lookup)?.clone();
         let mapping = Mapping::resolve(&facts.relation(), &config.columns, config.preset);
-        let mapping = mapping.map_err(setup_plan::ColumnsError::from)?;
+        let mapping = mapping.map_err(catalog::columns::ColumnsError::from)?;
         let key = mapping.column_name(Field::AggregateId);
         let key = key.and_then(|key| facts.columns.iter().find(|column| *column.name == **key));
         let key = key
@@ -218,7 +219,8 @@ impl Divided {
                 let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
                 (name.unwrap_or_default(), 0, "a member of JSON".to_owned())
             });
-        let (columns, version) = (setup_plan::mapped_columns(config, &facts)?, catalog::server_version(client).await?);
+        let (columns, version) =
+            (catalog::columns::mapped_columns(config, &facts)?, catalog::server_version(client).await?);
         Ok(Divided { facts, columns, version, key, row_filter: config.route.row_filter.clone() })
     }
 
@@ -267,13 +269,13 @@ async fn check(client: &Client, config: &Config, place: &ShardPlace) -> Result<(
     let found = Found::look(client, &derived, &name).await?;
     match found.verdict(&derived) {
         Verdict::Resume { .. } | Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => {}
-        Verdict::NotSetUp { reason, remedy } | Verdict::Refused { reason, remedy } => {
+        Verdict::NotSetUp(Diagnosis { reason, remedy }) | Verdict::Refused(Diagnosis { reason, remedy }) => {
             return Err(SetupError::Refused { reason, remedy });
         }
-        Verdict::Lost { reason, remedy }
-        | Verdict::Gap { reason, remedy, .. }
-        | Verdict::PublicationChanged { reason, remedy }
-        | Verdict::Recovering { reason, remedy } => return Err(SetupError::Decide { reason, remedy }),
+        Verdict::Lost(Diagnosis { reason, remedy })
+        | Verdict::Gap { diagnosis: Diagnosis { reason, remedy }, .. }
+        | Verdict::PublicationChanged(Diagnosis { reason, remedy })
+        | Verdict::Recovering(Diagnosis { reason, remedy }) => return Err(SetupError::Decide { reason, remedy }),
     }
     let slot = &place.slot;
     if parked::size(client, slot).await?.messages > 0 {

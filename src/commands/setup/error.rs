@@ -1,14 +1,15 @@
 //! Why setup did not come to its end, with the remedy in the text, and the exit code that belongs to it.
 
 use crate::catalog::CatalogError;
-use crate::catalog::setup_plan::{ColumnsError, TableProblem};
+use crate::catalog::TableProblem;
+use crate::catalog::columns::ColumnsError;
 use crate::catalog::slot::SlotError;
-use crate::catalog::steps::StepError;
 use crate::names::TableNameError;
 use crate::postgres::error::may_pass;
 use crate::postgres::{AddressError, ConnectError, ErrorKind};
 use crate::store::checkpoint::CheckpointError;
 use crate::store::shards::ShardError;
+use crate::store::steps::StepError;
 use crate::table::cleanup::CleanupError;
 
 /// Why setup did not come to its end.

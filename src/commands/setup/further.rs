@@ -3,15 +3,16 @@
 use std::io::Write;
 
 use super::{Found, SetupError, SetupOptions, check_columns, first_row, run_step, said};
-use crate::catalog::setup_plan::{self, Step, StepKind};
+use crate::catalog::setup_plan::{Step, StepKind};
 use crate::catalog::slot::SlotFacts;
-use crate::catalog::steps::Follow;
 use crate::catalog::{self, PublicationFacts, TableFacts, TableLookup};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::Client;
 use crate::store::checkpoint;
 use crate::store::first_rows::{self, FirstRow};
+use crate::store::steps::Follow;
 
 /// What concerns a table; all else is made with the first one.
 const OF_A_TABLE: [StepKind; 3] = [StepKind::Table, StepKind::Publication, StepKind::Grants];
@@ -25,14 +26,14 @@ pub(super) async fn check(client: &Client, config: &Config, found: &Found) -> Re
     if config.further.is_empty() {
         return Ok(());
     }
-    let mut problem = first.and_then(|first| setup_plan::without_own_ids(config, first));
+    let mut problem = first.and_then(|first| catalog::columns::without_own_ids(config, first));
     for further in &config.further {
         if let TableLookup::Found(table) = catalog::table(client, &TableName::parse(&further.postgres.table)?).await? {
             check_columns(further, &table, &found.server)?;
-            problem = problem.or_else(|| setup_plan::without_own_ids(further, &table));
+            problem = problem.or_else(|| catalog::columns::without_own_ids(further, &table));
         }
     }
-    problem.map_or(Ok(()), |(reason, remedy)| Err(SetupError::Refused { reason, remedy }))
+    problem.map_or(Ok(()), |Diagnosis { reason, remedy }| Err(SetupError::Refused { reason, remedy }))
 }
 
 /// Makes what they lack. The record goes along with the publication: no row is lost by it.
@@ -48,7 +49,7 @@ pub(super) async fn add(
         let name = TableName::parse(&postgres.table)?;
         let mut found = Found::look(client, further, &name).await?;
         found.make_table(client, further, options, &name, out).await?;
-        let table = setup_plan::usable(&name, &found.lookup)?.clone();
+        let table = catalog::usable(&name, &found.lookup)?.clone();
         for step in found.plan(further, options, &name)?.steps.iter().filter(|step| OF_A_TABLE.contains(&step.kind)) {
             if step.kind != StepKind::Publication || step.done {
                 if step.kind != StepKind::Table {
@@ -94,7 +95,7 @@ pub(super) async fn steps(client: &Client, config: &Config, options: &SetupOptio
         let name = TableName::parse(&further.postgres.table)?;
         let mut found = Found::look(client, further, &name).await?;
         if !options.create_table {
-            setup_plan::usable(&name, &found.lookup)?;
+            catalog::usable(&name, &found.lookup)?;
         }
         found.publication.get_or_insert_with(|| PublicationFacts::empty(&further.postgres.publication));
         let plan = found.plan(further, options, &name)?;

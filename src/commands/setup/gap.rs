@@ -4,12 +4,13 @@ use std::io::Write;
 
 use super::{Found, SetupError, SetupOptions};
 use crate::catalog::history::Verdict;
-use crate::catalog::publication_age::{Unrecorded, Younger};
+use crate::catalog::publication_age::Younger;
 use crate::catalog::slot::SlotFacts;
-use crate::catalog::{self, fingerprint, neighbour};
+use crate::catalog::{self, fingerprint};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::diagnosis::ErrorText as _;
-use crate::postgres::{Client, Connector};
+use crate::postgres::Client;
 use crate::table::recovery;
 
 /// What becomes of a gap.
@@ -42,15 +43,20 @@ pub(super) async fn decide(
         look_at_unrecorded(client, found, config).await?;
     }
     let ours = &config.postgres.publication;
-    if let Some((reason, remedy)) = neighbour::owner(client, found.record.as_ref(), found.table(), ours).await? {
+    if let Some(Diagnosis { reason, remedy }) =
+        catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?)
+            .await?
+            .other_outbox(client, ours)
+            .await?
+    {
         return Err(SetupError::Refused { reason, remedy });
     }
     let (accepted, reason) = match found.verdict(config) {
-        Verdict::Refused { reason, remedy } => return Err(SetupError::Refused { reason, remedy }),
-        Verdict::Recovering { reason, remedy } if !options.accept_gap => {
+        Verdict::Refused(Diagnosis { reason, remedy }) => return Err(SetupError::Refused { reason, remedy }),
+        Verdict::Recovering(Diagnosis { reason, remedy }) if !options.accept_gap => {
             return Err(SetupError::Decide { reason, remedy });
         }
-        Verdict::Recovering { reason, .. } => {
+        Verdict::Recovering(Diagnosis { reason, .. }) => {
             // The lock stays with this session until it ends, so that no recovery begins meanwhile.
             if let Some(holder) = recovery::lock(client, slot).await? {
                 return Err(SetupError::AtWork { slot: slot.to_owned(), holder });
@@ -63,15 +69,16 @@ pub(super) async fn decide(
             }
             return Ok(Decision::GoOn(None));
         }
-        Verdict::Lost { reason, remedy }
-        | Verdict::Gap { reason, remedy, .. }
-        | Verdict::PublicationChanged { reason, remedy }
+        Verdict::Lost(Diagnosis { reason, remedy })
+        | Verdict::Gap { diagnosis: Diagnosis { reason, remedy }, .. }
+        | Verdict::PublicationChanged(Diagnosis { reason, remedy })
             if !options.accept_gap =>
         {
             return Ok(Decision::Open(SetupError::Decide { reason, remedy }));
         }
-        Verdict::Lost { reason, .. } => (Accepted::Anew, reason),
-        Verdict::Gap { reason, .. } | Verdict::PublicationChanged { reason, .. } => {
+        Verdict::Lost(Diagnosis { reason, .. }) => (Accepted::Anew, reason),
+        Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. }
+        | Verdict::PublicationChanged(Diagnosis { reason, .. }) => {
             let recorded = found.record.as_ref().map_or("", |record| record.fingerprint.as_str());
             let now = found.publication.as_ref().map(|publication| publication.oid.to_string());
             let publication = fingerprint::publication(recorded);
@@ -95,20 +102,10 @@ pub(super) async fn decide(
 
 /// A slot that others have made may be older than what it is to be read with. Then it is judged as if that were recorded.
 async fn look_at_unrecorded(client: &Client, found: &mut Found, config: &Config) -> Result<(), SetupError> {
-    let (schema, name, table_oid) =
-        found.table().map_or(("", "", 0), |table| (table.schema.as_str(), table.name.as_str(), table.oid));
-    let version = found.server.version;
-    let fingerprint = catalog::fingerprint(client, version, &config.postgres.publication, schema, name).await?;
-    let slot = Unrecorded {
-        config,
-        version,
-        slot: found.slot.as_ref(),
-        identity: &found.identity,
-        table_oid,
-        fingerprint: &fingerprint,
-    };
-    found.record = slot.lacking(client, Connector::new(&config.postgres).ok().as_ref()).await?;
-    found.fingerprint = Some(fingerprint);
+    let mut inspection =
+        catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?).await?;
+    inspection.infer_checkpoint(client, config, true).await?;
+    (found.record, found.fingerprint) = (inspection.checkpoint, Some(inspection.fingerprint));
     Ok(())
 }
 

@@ -70,7 +70,7 @@ pub(super) async fn install(
     let name = TableName::parse(&config.postgres.table)?;
     let TableLookup::Found(table) = catalog::table(client, &name).await? else { return Ok(()) };
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset);
-    let mapping = mapping.map_err(crate::catalog::setup_plan::ColumnsError::from)?;
+    let mapping = mapping.map_err(crate::catalog::columns::ColumnsError::from)?;
     let payload = mapping.column(crate::message::outbox::Field::Payload).and_then(|index| table.columns.get(index));
     let Some(payload) = payload else { return Ok(()) };
     let step = |piece: &Piece| step(*piece, config, &table.sql(), mapping.preset(), payload).map(|step| (*piece, step));
@@ -90,7 +90,7 @@ pub(super) async fn install(
             let title = "rights on the table's sequences".to_owned();
             let sql = setup_plan::sequence_rights(&table.sql());
             let rights = Step { kind: StepKind::Piece, title, sql, transaction: false, done: false };
-            if crate::catalog::steps::run(client, &rights, None).await.is_err() {
+            if crate::store::steps::run(client, &rights, None).await.is_err() {
                 writeln!(
                     out,
                     "warning: this role may not grant rights on the sequences of {}; who calls walpost.record() needs USAGE on them: GRANT USAGE \
@@ -103,7 +103,7 @@ pub(super) async fn install(
             let revoke = statement_of(include_str!("../../../sql/124_emit_rights.sql"));
             let title = "rights to emit, taken back from everybody".to_owned();
             let rights = Step { kind: StepKind::Piece, title, sql: revoke, transaction: false, done: false };
-            match crate::catalog::steps::run(client, &rights, None).await {
+            match crate::store::steps::run(client, &rights, None).await {
                 Ok(()) => writeln!(
                     out,
                     "note: only who is granted it may publish so: GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text{}) TO \

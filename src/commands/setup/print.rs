@@ -35,7 +35,9 @@ pub fn print_unseen(config: &Config, options: &SetupOptions, out: &mut (dyn Writ
         create_table: options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
         grants: options.grants.as_deref(),
         row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-        sweeps: &CleanupMode::asked_for(config),
+        add_row_filter: false,
+        grant_update: CleanupMode::asked_for(config).contains(&CleanupMode::Mark).then(|| "published_at".to_owned()),
+        grant_delete: CleanupMode::asked_for(config).iter().any(|mode| *mode != CleanupMode::Mark),
         by_day: options.by_day,
     };
     let present = Present {

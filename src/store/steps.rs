@@ -3,12 +3,13 @@
 //! made.
 
 use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
 
-use super::TableFacts;
-use super::setup_plan::{LOCK_TIMEOUT_S, Step, StepKind, filter_clause, table_entry};
-use crate::catalog;
-use crate::names::{fill, quote_ident, statement_of};
+use crate::catalog::TableFacts;
+use crate::catalog::fingerprint;
+use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, Step, StepKind, filter_clause, table_entry};
+use crate::names::quote_ident;
+use crate::postgres::query;
+use crate::sql::fill;
 
 /// A step failed, and nothing of it was done.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +61,7 @@ pub async fn run(client: &Client, step: &Step, follow: Option<Follow<'_>>) -> Re
 /// The table of shards, and the rights of whoever keeps records. Of schema `walpost`, which must be there.
 pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
     let failed = |source| failed(StepKind::Schema, "table walpost.shards", source);
-    client.batch_execute(&statement_of(include_str!("../../sql/004_shards.sql"))).await.map_err(failed)?;
+    client.batch_execute(include_str!("../../sql/004_shards.sql")).await.map_err(failed)?;
     let grant = fill(statement!(setup, record_keepers), &[("kept_table", "shards")]);
     client.batch_execute(&grant).await.map_err(failed)
 }
@@ -109,16 +110,11 @@ pub async fn drop_publication(client: &Client, name: &str) -> Result<(), tokio_p
 
 impl Follow<'_> {
     async fn run(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let statement = statement_of(statement!(setup, checkpoint_follow))
-            .replace("{fingerprint}", &catalog::fingerprint_expression(self.version));
-        let params: [(&(dyn ToSql + Sync), Type); 5] = [
-            (&self.publication, Type::TEXT),
-            (&self.table.schema, Type::TEXT),
-            (&self.table.name, Type::TEXT),
-            (&self.slot, Type::TEXT),
-            (&self.fingerprint, Type::TEXT),
-        ];
-        client.execute_typed(&statement, &params).await?;
+        let statement =
+            statement!(setup, checkpoint_follow).replace("{fingerprint}", &fingerprint::expression(self.version));
+        let Follow { publication, table, slot, fingerprint, .. } = self;
+        let params: query::Params<'_> = &[publication, &table.schema, &table.name, slot, fingerprint];
+        client.execute_typed(&statement, &query::typed(params)).await?;
         if self.alone {
             // Who begins from here on waits for the record, and finds it changed.
             let check = fill(statement!(setup, slot_is_free), &[("walpost", self.slot)]);

@@ -1,0 +1,95 @@
+//! Which columns of a table the settings use, and whether those can be relayed.
+
+use std::collections::BTreeSet;
+
+use super::row_moves::moving_columns;
+use super::{ColumnFacts, GENERATED_COLUMNS, Generated, TableFacts};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{Field, MARK, Mapping, MappingError};
+use crate::message::router::{Router, TemplateError};
+use crate::names::quote_ident;
+
+/// PostgreSQL's OID of the type `oid`.
+const OID: u32 = 26;
+
+/// Why the settings do not fit the table.
+#[derive(Debug, thiserror::Error)]
+pub enum ColumnsError {
+    #[error(transparent)]
+    Mapping(Box<MappingError>),
+    #[error(transparent)]
+    Template(#[from] TemplateError),
+    #[error(transparent)]
+    LargeObject(Diagnosis),
+}
+
+impl From<MappingError> for ColumnsError {
+    fn from(error: MappingError) -> Self {
+        ColumnsError::Mapping(Box::new(error))
+    }
+}
+
+/// Which column holds which field of a message.
+pub fn mapping(config: &Config, table: &TableFacts) -> Result<Mapping, ColumnsError> {
+    Ok(Mapping::resolve(&table.relation(), &config.columns, config.preset)?)
+}
+
+/// The columns that the mapping, the topic template and the headers use, in the order of the table.
+pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
+    let relation = table.relation();
+    let mapping = mapping(config, table)?;
+    let read = Router::new(config)?.columns_read(&relation, &mapping)?;
+    let mut used: BTreeSet<&str> =
+        read.iter().filter_map(|index| relation.columns.get(*index)).map(|column| column.name.as_str()).collect();
+    let large_object = |column: &&ColumnFacts| column.value_type_oid == OID && used.contains(column.name.as_str());
+    if let Some(column) = table.columns.iter().find(large_object) {
+        let (table, column) = (table.sql(), quote_ident(&column.name));
+        return Err(ColumnsError::LargeObject(Diagnosis {
+            reason: format!(
+                "column {column} of {table} is of type oid: it holds the number of a large object, which would be published in place of its content"
+            ),
+            remedy: format!(
+                "run ALTER TABLE {table} ALTER COLUMN {column} TYPE text USING convert_from(lo_get({column}), 'UTF8'), and have the application \
+                 write the text itself"
+            ),
+        }));
+    }
+    if !moving_columns(&table.moving_columns, &used).is_empty() {
+        used.insert(MARK);
+    }
+    let names = relation.columns.iter().map(|column| &column.name);
+    Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
+}
+
+/// Mapped columns that Postgres computes and does not send.
+pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
+    let is_sent = |generated| match generated {
+        Generated::No => true,
+        Generated::Stored => version >= GENERATED_COLUMNS,
+        Generated::Virtual => false,
+    };
+    let columns = table.columns.iter().filter(|column| mapped.contains(&column.name) && !is_sent(column.generated));
+    columns.map(|column| quote_ident(&column.name)).collect()
+}
+
+/// What to do about them.
+pub const PLAIN_COLUMN: &str = "map a plain column, or fill a plain one in the INSERT";
+
+/// Among several tables a repeat is known by an id that no row of another table has: why that is not so here, and what to do.
+pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis> {
+    let mapping = mapping(config, table).ok()?;
+    let column = mapping.column(Field::MessageId).and_then(|index| table.columns.get(index));
+    if column.is_some_and(|column| column.type_name == "uuid" && column.not_null) {
+        return None;
+    }
+    let sql = table.sql();
+    Some(Diagnosis::new(
+        format!(
+            "rows of {sql} have no message_id of type uuid, NOT NULL, and among several tables their ids could be another one's"
+        ),
+        format!(
+            "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), or give this table a relay and a slot of its own"
+        ),
+    ))
+}

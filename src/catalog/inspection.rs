@@ -1,0 +1,231 @@
+//! The state of one outbox in its database, and the judgements that all commands share.
+
+use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
+use super::history::{self, Seen, Verdict};
+use super::setup_plan::{self, Present, Wanted};
+use super::slot::{self, SlotFacts};
+use super::{Identity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable};
+use crate::catalog::{self, fingerprint};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
+use crate::postgres::{Client, QueryError, query};
+
+/// The table, publication, slot and checkpoint that the settings name.
+#[derive(Debug)]
+pub struct Inspection {
+    /// Of the server: 170011 for 17.11.
+    pub version: u32,
+    pub identity: Identity,
+    pub current_schema: String,
+    pub table_name: TableName,
+    pub lookup: TableLookup,
+    pub publication: Option<PublicationFacts>,
+    /// With several tables, that of the first one, as in the checkpoint.
+    pub fingerprint: String,
+    pub slot: Option<SlotFacts>,
+    /// Of schema `walpost`. None: it is not set up. A schema that the role may not read counts as current.
+    pub schema_version: Option<i32>,
+    pub checkpoint: Option<Checkpoint>,
+    /// Why `walpost.checkpoint` could not be read.
+    pub checkpoint_error: Option<QueryError>,
+}
+
+impl Inspection {
+    /// A schema `walpost` that is missing, incomplete or forbidden is no failure: see `checkpoint_error`.
+    pub async fn read(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
+        let mut inspection = Inspection::read_leniently(client, config, name).await?;
+        let is_fatal = |error: &mut QueryError| !error.is_absent() && !matches!(error, QueryError::Unversioned);
+        inspection.checkpoint_error.take_if(is_fatal).map_or(Ok(inspection), Err)
+    }
+
+    /// Keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can report the rest.
+    pub async fn read_leniently(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
+        let postgres = &config.postgres;
+        let version = catalog::server_version(client).await?;
+        let lookup = catalog::table(client, name).await?;
+        let publication = read_publication(client, config, version, lookup.found()).await?;
+        let first = match postgres.first_table.as_deref().map(TableName::parse) {
+            Some(Ok(first)) => &catalog::table(client, &first).await?,
+            _ => &lookup,
+        };
+        let first = first.found().map_or_else(|| name.clone(), TableFacts::table_name);
+        let schema = first.schema.unwrap_or_default();
+        let fingerprint = fingerprint::read(client, version, &postgres.publication, &schema, &first.name).await?;
+        // The slot before the checkpoint: a running relay moves the checkpoint first, so this order never sees the slot ahead.
+        let slot = slot::facts(client, &postgres.slot).await?;
+        let stored = checkpoint::read_with_version(client, &postgres.slot).await;
+        let (schema_version, checkpoint, checkpoint_error) = match stored {
+            Ok((version, checkpoint)) => (Some(version), checkpoint, None),
+            Err(error @ QueryError::NotPermitted { .. }) => (Some(SCHEMA_VERSION), None, Some(error)),
+            Err(error) => (None, None, Some(error)),
+        };
+        Ok(Inspection {
+            // After the checkpoint: otherwise a position that was stored in between looks as if the WAL had lost its end.
+            identity: catalog::identity(client).await?,
+            current_schema: catalog::current_schema(client).await?,
+            table_name: name.clone(),
+            version,
+            lookup,
+            publication,
+            fingerprint,
+            slot,
+            schema_version,
+            checkpoint,
+            checkpoint_error,
+        })
+    }
+
+    /// Gives a slot without a checkpoint its [`publication_age::implied_checkpoint`].
+    pub async fn infer_checkpoint(
+        &mut self,
+        client: &Client,
+        config: &Config,
+        ask_stream: bool,
+    ) -> Result<(), QueryError> {
+        if self.checkpoint.is_none() && !self.is_forbidden() {
+            self.checkpoint = publication_age::implied_checkpoint(client, config, self, ask_stream).await?;
+        }
+        Ok(())
+    }
+
+    pub fn table(&self) -> Option<&TableFacts> {
+        self.lookup.found()
+    }
+
+    /// The table, if its rows reach the WAL.
+    pub fn usable_table(&self) -> Result<&TableFacts, TableProblem> {
+        usable(&self.table_name, &self.lookup)
+    }
+
+    /// The session that reads the slot.
+    pub fn slot_holder(&self) -> Option<String> {
+        self.slot.as_ref()?.held_by()
+    }
+
+    /// Whether the role may not read the checkpoint.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self.checkpoint_error, Some(QueryError::NotPermitted { .. }))
+    }
+
+    /// Fails if the role may not read the checkpoint.
+    pub fn permitted(self) -> Result<Inspection, QueryError> {
+        if let Some(error @ QueryError::NotPermitted { .. }) = self.checkpoint_error { Err(error) } else { Ok(self) }
+    }
+
+    /// Whether a new relay may stream from the slot, and from where.
+    pub fn verdict(&self, config: &Config, kafka_cluster_id: Option<&str>) -> Verdict {
+        history::judge(&self.slot_history(config, kafka_cluster_id))
+    }
+
+    /// What [`Inspection::verdict`] rests on.
+    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> Seen<'a> {
+        Seen {
+            relay: &config.name,
+            slot_name: &config.postgres.slot,
+            slot: self.slot.as_ref(),
+            record: self.checkpoint.as_ref(),
+            identity: &self.identity,
+            memory: None,
+            fingerprint: Some(&self.fingerprint),
+            kafka_cluster_id,
+        }
+    }
+
+    /// The input for [`setup_plan::plan`].
+    pub fn present(&self) -> Present<'_> {
+        Present {
+            version: self.version,
+            table: self.table(),
+            publication: self.publication.as_ref(),
+            slot: self.slot.as_ref(),
+            schema_version: self.schema_version,
+            current_schema: &self.current_schema,
+        }
+    }
+
+    /// The SQL that makes the publication send the table's rows; empty if it does.
+    pub fn publication_script(&self, config: &Config) -> String {
+        let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
+        let wanted = Wanted { columns, ..Wanted::new(config, &self.table_name) };
+        setup_plan::plan(&wanted, &self.present()).publication_script()
+    }
+
+    /// Why the slot must not be taken over: its checkpoint is of another table that is still published, and not by `publication`.
+    pub async fn other_outbox(&self, client: &Client, publication: &str) -> Result<Option<Diagnosis>, QueryError> {
+        let (Some(checkpoint), Some(table)) = (&self.checkpoint, self.table()) else { return Ok(None) };
+        let (slot, oid, sql) = (&checkpoint.slot_name, checkpoint.table_oid, table.sql());
+        let params: query::Params<'_> = &[&oid, &fingerprint::publication(&checkpoint.fingerprint), &publication];
+        let other =
+            query::read(client, "the slot's table").first(statement!(catalog, outbox_elsewhere), params).await?;
+        Ok(other.filter(|_| oid != table.oid).map(|(other, by): (String, String)| Diagnosis {
+            reason: format!("slot {slot} belongs to another outbox, {other}, which comes through publication {by}"),
+            remedy: format!(
+                "give {sql} a slot of its own: set postgres.slot to a new name, then run `walpost setup`. If {other} is no longer used, \
+                 `walpost teardown` with its settings frees the slot"
+            ),
+        }))
+    }
+
+    /// The tables of [`Config::tables`], or why a relay cannot stream them through the publication.
+    pub async fn all_tables(
+        &self,
+        client: &Client,
+        config: &Config,
+    ) -> Result<Result<Vec<TableFacts>, Diagnosis>, QueryError> {
+        let mut further = Vec::new();
+        for config in &config.further {
+            let name = TableName::parse(&config.postgres.table);
+            let name = name.map_err(|error| query::read(client, "the table").unreadable(error))?;
+            let lookup = catalog::table(client, &name).await?;
+            further.push((name, read_publication(client, config, self.version, lookup.found()).await?, lookup));
+        }
+        let first_name = self.table().map_or_else(|| self.table_name.clone(), TableFacts::table_name);
+        further.insert(0, (first_name, self.publication.clone(), self.lookup.clone()));
+        Ok(check_tables(config, &further))
+    }
+}
+
+/// A table's name in the settings, and what the catalog has for it.
+type TableEntry = (TableName, Option<PublicationFacts>, TableLookup);
+
+fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFacts>, Diagnosis> {
+    let (mut tables, ours) = (Vec::<TableFacts>::new(), &config.postgres.publication);
+    for (config, (name, publication, lookup)) in config.tables().zip(entries) {
+        let table = usable(name, lookup).map_err(|problem| problem.diagnosis)?;
+        let sql = table.sql();
+        if !name.is(&table.schema, &table.name) {
+            // Among several tables, rows are assigned by their table's name.
+            let reason = format!("the settings name the table {name}, but it is called {sql}");
+            return Err(Diagnosis::new(reason, "write its name in the settings with the quotes that it has in SQL"));
+        }
+        if tables.iter().any(|earlier| earlier.oid == table.oid) {
+            let reason = format!("the settings name the table {sql} twice, as postgres.table and under [tables]");
+            return Err(Diagnosis::new(reason, "remove one of the two"));
+        }
+        let Some(publication) = publication else {
+            return Err(Diagnosis::new(format!("there is no publication {ours}"), "run `walpost setup`"));
+        };
+        let mut problem = publication.problem(table);
+        if entries.len() > 1 {
+            problem = columns::without_own_ids(config, table).or(problem).or(publication.sharing_problem(table));
+        }
+        problem.map_or(Ok(()), Err)?;
+        if tables.is_empty() && publication.row_filter().is_none() && !config.route.row_filter.is_empty() {
+            let reason = format!("the publication {ours} has no row filter, and route.row_filter names one");
+            return Err(Diagnosis::new(reason, "run `walpost setup`, which adds it"));
+        }
+        tables.push(table.clone());
+    }
+    Ok(tables)
+}
+
+async fn read_publication(
+    client: &Client,
+    config: &Config,
+    version: u32,
+    table: Option<&TableFacts>,
+) -> Result<Option<PublicationFacts>, QueryError> {
+    let publication = catalog::publication(client, version, &config.postgres.publication, table).await?;
+    Ok(publication.map(|publication| publication.knowing(&config.postgres.others)))
+}

@@ -1,0 +1,264 @@
+//! Finds the outbox table, and checks that its rows reach the WAL.
+
+use serde::Deserialize;
+
+use crate::config;
+use crate::diagnosis::Diagnosis;
+use crate::names::{TableName, quote_ident};
+use crate::pgoutput::{Column, Relation};
+use crate::postgres::{Client, QueryError, query};
+
+/// A table as the catalog describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct TableFacts {
+    pub oid: u32,
+    pub schema: String,
+    pub name: String,
+    pub owner: String,
+    pub kind: RelationKind,
+    pub persistence: Persistence,
+    /// `d` primary key, `i` an index, `f` the whole row, `n` nothing.
+    pub replica_identity: String,
+    pub row_security: bool,
+    /// The planner's estimate; -1 where nothing ever counted.
+    pub estimated_rows: i64,
+    pub has_primary_key: bool,
+    /// The partitioned tables above this one, if it is a partition itself.
+    pub ancestors: Vec<RelationName>,
+    /// Leaves that are not in the WAL.
+    pub unlogged_partitions: Vec<String>,
+    /// Tables that inherit from this one without being partitions, as time-series extensions make them.
+    pub children: Vec<RelationName>,
+    /// Columns that choose a row's partition and may be updated: see [`crate::catalog::row_moves`].
+    pub moving_columns: Vec<String>,
+    pub columns: Vec<ColumnFacts>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum RelationKind {
+    #[default]
+    #[serde(rename = "r")]
+    Table,
+    #[serde(rename = "p")]
+    Partitioned,
+    #[serde(rename = "v")]
+    View,
+    #[serde(rename = "m")]
+    MaterializedView,
+    #[serde(rename = "f")]
+    ForeignTable,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum Persistence {
+    #[default]
+    #[serde(rename = "p")]
+    Permanent,
+    #[serde(rename = "u")]
+    Unlogged,
+    #[serde(rename = "t")]
+    Temporary,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct RelationName {
+    #[serde(default)]
+    pub oid: u32,
+    pub schema: String,
+    pub name: String,
+}
+
+impl RelationName {
+    /// As it is written in SQL.
+    pub fn sql(&self) -> String {
+        format!("{}.{}", quote_ident(&self.schema), quote_ident(&self.name))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct ColumnFacts {
+    pub name: String,
+    pub type_oid: u32,
+    /// The type behind a domain; else the same.
+    pub value_type_oid: u32,
+    /// As SQL writes it: `character varying(255)`.
+    #[serde(rename = "type")]
+    pub type_name: String,
+    pub not_null: bool,
+    pub identity: bool,
+    pub generated: Generated,
+    /// Part of the primary key.
+    pub key: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum Generated {
+    #[default]
+    #[serde(rename = "")]
+    No,
+    #[serde(rename = "s")]
+    Stored,
+    #[serde(rename = "v")]
+    Virtual,
+}
+
+impl TableFacts {
+    /// As it is written in SQL, with its schema.
+    pub fn sql(&self) -> String {
+        format!("{}.{}", quote_ident(&self.schema), quote_ident(&self.name))
+    }
+
+    /// With its schema.
+    pub fn table_name(&self) -> TableName {
+        TableName { schema: Some(self.schema.clone()), name: self.name.clone() }
+    }
+
+    /// The table as a Relation message would describe it, for whatever resolves columns before a stream is open.
+    pub fn relation(&self) -> Relation {
+        let columns =
+            self.columns.iter().map(|c| Column { name: c.name.clone(), type_oid: c.type_oid, key: c.key }).collect();
+        Relation { oid: self.oid, schema: self.schema.clone(), name: self.name.clone(), columns }
+    }
+}
+
+/// What looking for the configured table found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TableLookup {
+    Found(Box<TableFacts>),
+    /// Not under that name; but these schemas hold a table that is called so.
+    Elsewhere {
+        schemas: Vec<SchemaHint>,
+        search_path: String,
+    },
+    Missing {
+        search_path: String,
+    },
+}
+
+impl TableLookup {
+    pub fn found(&self) -> Option<&TableFacts> {
+        if let TableLookup::Found(table) = self { Some(table) } else { None }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SchemaHint {
+    pub schema: String,
+    /// The role has USAGE on it.
+    pub usable: bool,
+}
+
+/// Finds the table; without a schema, as the role's search path does. Where there is none of that name, the only one whose name differs in letter
+/// case alone is it: somebody left out its quotes.
+pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, QueryError> {
+    let read = query::read(client, "the table");
+    if let Some(facts) = read.json(statement!(catalog, table), &[&table.schema, &table.name]).await? {
+        return Ok(TableLookup::Found(facts));
+    }
+    let similar =
+        read.all::<(String, String, bool, bool)>(statement!(catalog, table_elsewhere), &[&table.name]).await?;
+    let (mut schemas, mut in_other_case) = (Vec::new(), Vec::new());
+    for (schema, name, usable, is_visible) in similar {
+        if name == table.name {
+            schemas.push(SchemaHint { schema: schema.clone(), usable });
+        }
+        if table.schema.as_ref().map_or(is_visible, |wanted| wanted.eq_ignore_ascii_case(&schema)) {
+            in_other_case.push((schema, name));
+        }
+    }
+    if let [(schema, name)] = in_other_case.as_slice()
+        && let Some(facts) = read.json(statement!(catalog, table), &[schema, name]).await?
+    {
+        return Ok(TableLookup::Found(facts));
+    }
+    let search_path = read.one("SELECT current_setting('search_path')", &[]).await?;
+    if schemas.is_empty() {
+        return Ok(TableLookup::Missing { search_path });
+    }
+    Ok(TableLookup::Elsewhere { schemas, search_path })
+}
+
+/// The table that the slot's record is of: this one, or the first of several.
+pub async fn recorded_table(
+    client: &Client,
+    postgres: &config::Postgres,
+    facts: &TableFacts,
+) -> Result<TableFacts, QueryError> {
+    let Some(first) = postgres.first_table.as_deref().and_then(|first| TableName::parse(first).ok()) else {
+        return Ok(facts.clone());
+    };
+    table(client, &first).await?.found().cloned().ok_or_else(|| QueryError::NoRow { what: format!("table {first}") })
+}
+
+/// Where this session makes a table that is named without a schema.
+pub async fn current_schema(client: &Client) -> Result<String, QueryError> {
+    query::read(client, "the current schema").one("SELECT coalesce(current_schema(), 'public')::text", &[]).await
+}
+
+/// Counts the rows whose `xmin` is at or after the horizon: what may not have been published. Within a minute, and
+/// rather an error than a number that row security has cut down.
+///
+/// It runs in a transaction of its own: the client must not be in one.
+pub async fn rows_at_risk(client: &Client, table: &TableFacts, horizon: u64) -> Result<i64, QueryError> {
+    let settings = "SET LOCAL statement_timeout = '60s'; SET LOCAL row_security = off";
+    let statement = statement!(catalog, rows_at_risk).replace("{table}", &table.sql());
+    query::read(client, "the rows at risk").one_with(settings, &statement, &[&horizon.to_string()]).await
+}
+
+/// The planner's estimate of a table's rows, which needs no scan. None: it was never analyzed.
+pub async fn estimated_rows(client: &Client, table_oid: u32) -> Result<Option<f64>, QueryError> {
+    query::read(client, "the table's size").one(statement!(catalog, estimated_rows), &[&table_oid]).await
+}
+
+/// The table cannot be relayed.
+#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
+#[error("{diagnosis}")]
+pub struct TableProblem {
+    pub diagnosis: Diagnosis,
+}
+
+/// The table, if rows written to it reach the WAL.
+pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a TableFacts, TableProblem> {
+    let problem = |reason: String, remedy: &str| Err(TableProblem { diagnosis: Diagnosis::new(reason, remedy) });
+    let table = match lookup {
+        TableLookup::Found(table) => table,
+        TableLookup::Missing { search_path } => {
+            let reason = format!("there is no table {name} (search path: {search_path})");
+            return problem(reason, "name it with postgres.table, or create it with `walpost setup --create-table`");
+        }
+        TableLookup::Elsewhere { schemas, search_path } => {
+            let first = schemas.iter().find(|hint| hint.usable).or(schemas.first());
+            let schema = first.map_or("", |hint| hint.schema.as_str());
+            let listed = search_path.split(',').any(|part| part.trim().trim_matches('"') == schema);
+            let schema = quote_ident(schema);
+            if listed || first.is_some_and(|hint| !hint.usable) {
+                let reason = format!("the role has no USAGE on schema {schema}, which holds {name}");
+                return problem(reason, &format!("run GRANT USAGE ON SCHEMA {schema} TO the role"));
+            }
+            let hint = format!("{schema}.{}", quote_ident(&name.name));
+            let reason = format!("there is no table {name} in the search path ({search_path}), but there is {hint}");
+            return problem(reason, &format!("set postgres.table = {hint:?}"));
+        }
+    };
+    let sql = table.sql();
+    let not_a_table = |what| {
+        let reason = format!("{sql} is {what}, and only the rows of a table or partitioned table are in the WAL");
+        problem(reason, "name the table behind it")
+    };
+    let not_in_wal = |what| {
+        let reason = format!("table {sql} is {what}, so its rows are not in the WAL");
+        problem(reason, &format!("run ALTER TABLE {sql} SET LOGGED"))
+    };
+    match (table.kind, table.persistence) {
+        (RelationKind::View, _) => not_a_table("a view"),
+        (RelationKind::MaterializedView, _) => not_a_table("a materialized view"),
+        (RelationKind::ForeignTable, _) => not_a_table("a foreign table"),
+        (_, Persistence::Unlogged) => not_in_wal("unlogged"),
+        (_, Persistence::Temporary) => not_in_wal("temporary"),
+        _ if table.unlogged_partitions.is_empty() => Ok(table),
+        _ => problem(
+            format!("partitions of {sql} are not in the WAL: {}", table.unlogged_partitions.join(", ")),
+            "run ALTER TABLE ... SET LOGGED for each",
+        ),
+    }
+}

@@ -1,0 +1,120 @@
+//! Why a session cannot begin now.
+
+use std::time::Duration;
+
+use crate::catalog::history::Verdict;
+use crate::catalog::synchronous;
+use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::postgres::error::may_pass;
+use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError};
+use crate::relay::condition::COMMITS_WAIT;
+use crate::relay::control;
+use crate::status::State;
+use crate::store::division::Division;
+use crate::units::Lsn;
+
+pub(super) const RETRIES: &str = "nothing: walpost retries automatically";
+
+/// Why a session cannot begin now.
+#[derive(Debug)]
+pub enum StartBlocked {
+    /// Another relay holds the slot, or there is no shard for this one.
+    Standby { reason: String },
+    /// Other slots have rows that come before those of this one.
+    Waits(Diagnosis),
+    /// Rows may be missing, so the operator must decide.
+    DecisionRequired(State, Diagnosis),
+    /// The database or the settings must be fixed.
+    Misconfigured(Diagnosis),
+    /// A retry may succeed.
+    Transient(ErrorKind, Diagnosis),
+    /// The outbox is sharded, and the slot belongs to none of its shards.
+    Divided(Division),
+    /// New shards have taken over: all rows of the slot are in Kafka, and it is dropped.
+    Closed,
+}
+
+/// From where to ask the server to stream, if at all.
+pub(super) fn start_position(verdict: &Verdict) -> Result<Lsn, StartBlocked> {
+    let (state, diagnosis) = match verdict.clone() {
+        Verdict::Resume { start_lsn } => return Ok(start_lsn),
+        Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => return Ok(Lsn::INVALID),
+        Verdict::NotSetUp(problem) | Verdict::Refused(problem) => return Err(StartBlocked::Misconfigured(problem)),
+        Verdict::Lost(diagnosis) => (State::Lost, diagnosis),
+        Verdict::Recovering(diagnosis) => (State::Recovering, diagnosis),
+        Verdict::Gap { diagnosis, .. } => (State::Gap, diagnosis),
+        Verdict::PublicationChanged(diagnosis) => (State::PublicationChanged, diagnosis),
+    };
+    Err(StartBlocked::DecisionRequired(state, diagnosis))
+}
+
+pub(super) fn misconfigured(reason: impl Into<String>, remedy: &str) -> StartBlocked {
+    StartBlocked::Misconfigured(Diagnosis::new(reason, remedy))
+}
+
+pub(super) fn transient(kind: ErrorKind, reason: impl Into<String>, remedy: &str) -> StartBlocked {
+    StartBlocked::Transient(kind, Diagnosis::new(reason, remedy))
+}
+
+/// Another session reads the slot.
+pub fn held(slot: &str, holder: &str) -> StartBlocked {
+    StartBlocked::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
+}
+
+impl From<ConnectError> for StartBlocked {
+    fn from(error: ConnectError) -> StartBlocked {
+        failed(error.sqlstate(), error.kind(), error.text(), &error.remedy())
+    }
+}
+
+impl From<QueryError> for StartBlocked {
+    fn from(error: QueryError) -> StartBlocked {
+        let kind = error.kind().unwrap_or(ErrorKind::Other);
+        let grant = "run `walpost setup --grants ROLE` as the owner of the table";
+        failed(error.sqlstate(), kind, error.text(), if kind == ErrorKind::NotPermitted { grant } else { RETRIES })
+    }
+}
+
+fn failed(sqlstate: Option<&str>, kind: ErrorKind, reason: String, remedy: &str) -> StartBlocked {
+    if kind == ErrorKind::Other && !may_pass(sqlstate) {
+        return misconfigured(reason, "fix what the server reports; walpost retries automatically");
+    }
+    transient(kind, reason, remedy)
+}
+
+/// The slot is ours, but a statement that takes over the checkpoint does not finish.
+pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> StartBlocked {
+    let text = format!("walpost.checkpoint could not be taken over within {} s, so nothing is read", limit.as_secs());
+    if let Ok(session) = connector.sql(control::APPLICATION_NAME).await
+        && synchronous::standbys(&session).await.is_ok_and(|standbys| standbys.commits_wait)
+    {
+        let (reason, remedy) = COMMITS_WAIT;
+        return transient(ErrorKind::Other, format!("{text}: {reason}"), remedy);
+    }
+    let remedy = "end the session that pg_blocking_pids() names for \"walpost control\"; walpost retries automatically";
+    transient(ErrorKind::Other, format!("{text}: another session holds a lock on it, or Postgres hangs"), remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_may_pass_is_worth_another_attempt() {
+        let needs_a_fix = |sqlstate: Option<&str>| {
+            matches!(
+                failed(sqlstate, sqlstate.map_or(ErrorKind::Other, ErrorKind::of_sqlstate), String::new(), ""),
+                StartBlocked::Misconfigured(_)
+            )
+        };
+        for (sqlstate, expected) in [
+            (Some("42P10"), true),
+            (Some("22023"), true),
+            (Some("40001"), false),
+            (Some("53100"), false),
+            (None, false),
+        ] {
+            assert_eq!(needs_a_fix(sqlstate), expected, "{sqlstate:?}");
+        }
+    }
+}
