@@ -5,7 +5,7 @@
 //!  field      what a column can mean, and the names that are usual for it
 //!  mapping    which column is which field, once per Relation; then row by row
 //!  expression what a setting may name: a column, a member of its JSON, the whole row; filters
-//!  found      the same in one relation          reader     reads it        filters, whole_row   parts of that
+//!  reader     reads an expression from rows, with json, filters and whole_row
 //!  describe   a message or row as text for logs
 //!  poison     why a message can never be sent as it is
 //! ```
@@ -20,7 +20,7 @@ mod due;
 mod expression;
 mod field;
 mod filters;
-mod found;
+pub(super) mod json;
 mod mapping;
 mod mapping_error;
 mod mark;
@@ -30,15 +30,15 @@ mod reader;
 pub(crate) mod tests;
 mod whole_row;
 
-pub use describe::{Described, Shown, object_json, row_json};
+pub use describe::{Shown, object_json, row_json};
 pub use due::is_ahead;
 pub use expression::ExpressionError;
 pub use field::Field;
-pub use found::Found;
 pub use mapping::Mapping;
 pub use mapping_error::{MappingError, MissingColumn};
 pub use mark::{MARK, Mark};
 pub use poison::{Poison, PoisonReason};
+pub use reader::FieldReader;
 
 pub(crate) use filters::base64;
 pub(crate) use mapping::topic_column;

@@ -5,7 +5,7 @@
 //!  binding    the settings for one relation's columns
 //!  template   route.topic, taken apart once             topic     which names Kafka allows
 //!  headers    the row's JSON object → Kafka headers     token     where a record stands in the stream
-//!  own_headers  what walpost writes on every record     event_time  times as CloudEvents wants them
+//!  own_headers  what walpost writes on every record     event_time  times as CloudEvents requires them
 //!  partition  the hashes of Java, librdkafka, Sarama    intern    one copy of each name, bounded
 //! ```
 
@@ -16,12 +16,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
-    Field, Found, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Shown, column_names, nearest_name,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Shown, column_names, nearest_name,
     table_name, topic_column,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
-use crate::pgoutput::{Relation, Row};
+use crate::pgoutput::{Relation, Row, oid};
 
 #[cfg(test)]
 mod fuzz_tests;
@@ -39,7 +39,7 @@ mod tests;
 mod token;
 mod topic;
 
-use binding::{Binding, Source, bound, topic_name};
+use binding::{RelationRouting, TopicPart, bound, topic_name};
 use intern::Names;
 use own_headers::OwnHeaders;
 use template::{Part, Template};
@@ -63,7 +63,6 @@ pub struct Record {
 impl Record {
     /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
     pub fn describe(&self) -> String {
-        use crate::message::outbox::Shown;
         let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| Shown(key).to_string());
         let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
         let headers: Vec<String> = headers.take(3).map(|(name, value)| format!("{name} {}", Shown(value))).collect();
@@ -98,7 +97,7 @@ pub enum Origin {
     Recover,
     /// `walpost backfill`: a polling relay has left it unpublished.
     Backfill,
-    /// `walpost replay`: somebody wants it once more.
+    /// `walpost replay`: the user requests it again.
     Replay,
 }
 
@@ -112,13 +111,9 @@ impl Origin {
     }
 }
 
-/// As `pg_type` numbers them in every Postgres.
-const JSON_OID: u32 = 114;
-const JSONB_OID: u32 = 3802;
-
 /// Where a row was read, which its record tells: one from the log has a place in the stream, one from the table has none.
 #[derive(Clone, Copy, Debug)]
-enum ReadFrom {
+enum RowSource {
     Log(Token),
     Table(Origin),
 }
@@ -150,14 +145,14 @@ impl SkipReason {
 #[derive(Debug)]
 pub struct Router {
     template: Template,
-    /// Nobody has set it: then a column that is called like a topic may stand in for it.
+    /// Only the default template yields to a column that is named like a topic.
     template_is_default: bool,
     partitioner: Partitioner,
     on_null_payload: OnNullPayload,
     on_null_key: OnNullKey,
     own: OwnHeaders,
     /// By the relation's OID.
-    bindings: HashMap<u32, Binding>,
+    bindings: HashMap<u32, RelationRouting>,
     topics: Names,
     header_names: Names,
     /// Where a topic's name is put together; kept for its capacity.
@@ -167,7 +162,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// Takes the topic template apart.
+    /// Parses the topic template.
     pub fn new(config: &Config) -> Result<Router, TemplateError> {
         let of_table = |own: &Config| {
             // The loader has parsed it before.
@@ -199,7 +194,7 @@ impl Router {
     }
 
     /// Finds the columns that the topic template and `headers.columns` name. Once per Relation message, and again
-    /// when a relation is told anew; rows of other relations are not touched by it.
+    /// when a relation is sent again; rows of other relations are not touched by it.
     pub fn bind(&mut self, relation: &Relation, mapping: &Mapping) -> Result<(), MappingError> {
         self.of(relation).bind_own(relation, mapping)
     }
@@ -220,13 +215,10 @@ impl Router {
             mapping.place(relation, text).map_err(expression)
         };
         let source = |part: &Part| match part {
-            Part::Literal(text) => Ok(Source::Literal(text.clone())),
+            Part::Literal(text) => Ok(TopicPart::Literal(text.clone())),
             Part::Column(name) => match place("route.topic", name)? {
-                Some(found) => Ok(match found.plain() {
-                    Some(index) => Source::Column(index, found.name().clone()),
-                    None => Source::Part(found),
-                }),
-                None if may_lack(name) => Ok(Source::Absent(name.clone())),
+                Some(reader) => Ok(TopicPart::Field(reader)),
+                None if may_lack(name) => Ok(TopicPart::Absent(name.clone())),
                 None => Err(MappingError::Template {
                     template: self.template.to_string(),
                     table: table_name(relation),
@@ -239,7 +231,7 @@ impl Router {
         let infers_topic = self.template_is_default && mapping.found(Field::AggregateType).is_none();
         let by_name = topic_column(relation, mapping).filter(|_| infers_topic);
         let topic = match by_name {
-            Some(column) => vec![Source::Column(column, relation.columns[column].name.as_str().into())],
+            Some(column) => vec![TopicPart::Field(column)],
             None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
         };
         let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
@@ -257,7 +249,7 @@ impl Router {
         let name_of =
             |field: Field| mapping.found(field).map_or_else(|| field.name().into(), |found| found.name().clone());
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
-        let binding = Binding {
+        let binding = RelationRouting {
             topic,
             uses_row_topic: infers_topic || !mapping.is_by_name(Field::Topic),
             columns: columns.collect::<Result<_, _>>()?,
@@ -266,7 +258,7 @@ impl Router {
             headers_column: name_of(Field::Headers),
             headers_are_base64: mapping.headers_are_base64(),
             headers_are_by_name: mapping.is_by_name(Field::Headers),
-            payload_is_json: payload.is_some_and(|column| matches!(column.type_oid, JSON_OID | JSONB_OID)),
+            payload_is_json: payload.is_some_and(|column| matches!(column.type_oid, oid::JSON | oid::JSONB)),
         };
         self.bindings.insert(relation.oid, binding);
         Ok(())
@@ -276,7 +268,7 @@ impl Router {
     pub fn columns_read(&mut self, relation: &Relation, mapping: &Mapping) -> Result<BTreeSet<usize>, MappingError> {
         self.bind(relation, mapping)?;
         let mut read: BTreeSet<usize> = BTreeSet::new();
-        let mut note = |found: &Found| match found.index() {
+        let mut note = |found: &FieldReader| match found.index() {
             Some(index) => _ = read.insert(index),
             None => read.extend(0..relation.columns.len()),
         };
@@ -284,10 +276,8 @@ impl Router {
         if let Some(binding) = self.of(relation).bindings.get(&relation.oid) {
             binding.columns.iter().flatten().for_each(&mut note);
             for source in &binding.topic {
-                match source {
-                    Source::Column(index, _) => note(&Found::column(relation, *index)),
-                    Source::Part(found) => note(found),
-                    Source::Literal(_) | Source::Absent(_) => {}
+                if let TopicPart::Field(reader) = source {
+                    note(reader);
                 }
             }
         }
@@ -299,9 +289,9 @@ impl Router {
     /// # Panics
     ///
     /// When the row's relation was never bound: that is a fault of the caller, not of the row, and going on would
-    /// set aside a row that is sound.
+    /// park a valid row.
     pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<Routed, Poison> {
-        self.of(&row.relation).record(message, row, ReadFrom::Log(token))
+        self.of(&row.relation).record(message, row, RowSource::Log(token))
     }
 
     /// The record of a message that was read from the table: the same, but with its origin for a token, because the table
@@ -311,10 +301,10 @@ impl Router {
     ///
     /// As [`Router::route`].
     pub fn route_from_table(&mut self, message: &OutboxMessage, row: &Row, origin: Origin) -> Result<Routed, Poison> {
-        self.of(&row.relation).record(message, row, ReadFrom::Table(origin))
+        self.of(&row.relation).record(message, row, RowSource::Table(origin))
     }
 
-    fn record(&mut self, message: &OutboxMessage, row: &Row, read: ReadFrom) -> Result<Routed, Poison> {
+    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RowSource) -> Result<Routed, Poison> {
         if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
             return Ok(Routed::Skip(SkipReason::NullPayload));
         }
@@ -353,15 +343,15 @@ impl Router {
     /// What is known of a message that has no record: for the dead letters. The topic is empty where none can be told; the
     /// value is the payload, else the whole row.
     pub fn as_it_is(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
-        self.of(&row.relation).bare(row, message, ReadFrom::Log(token))
+        self.of(&row.relation).bare(row, message, RowSource::Log(token))
     }
 
     /// The same of a row of the table.
     pub fn as_it_is_in_the_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
-        self.of(&row.relation).bare(row, message, ReadFrom::Table(origin))
+        self.of(&row.relation).bare(row, message, RowSource::Table(origin))
     }
 
-    fn bare(&mut self, row: &Row, message: Option<&OutboxMessage>, read: ReadFrom) -> Record {
+    fn bare(&mut self, row: &Row, message: Option<&OutboxMessage>, read: RowSource) -> Record {
         let topic = message.and_then(|message| self.topic(message, row).ok()).unwrap_or_else(|| "".into());
         let id = message.map(|message| message.message_id.clone());
         let mut headers = Vec::new();
@@ -369,8 +359,8 @@ impl Router {
             headers.push(Header { name: name.clone(), value: Some(id.clone()) });
         }
         let (name, value) = match read {
-            ReadFrom::Log(token) => (&self.own.token, token.to_bytes()),
-            ReadFrom::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
+            RowSource::Log(token) => (&self.own.token, token.to_bytes()),
+            RowSource::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
         };
         if let Some(name) = name {
             headers.push(Header { name: name.clone(), value: Some(value) });

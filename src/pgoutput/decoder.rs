@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::logical::Messages;
+use super::logical::LogicalMessages;
 use super::parser::{self, Message, PgoutputError};
 use super::{Ignored, Relation, Row, SourceEvent};
 use crate::units::Lsn;
@@ -52,14 +52,14 @@ pub enum DecodeError {
 /// The state of one connection's stream.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// By OID. Grows with the tables of the publication; nothing may be forgotten, as the server tells each once.
+    /// By OID. Grows with the tables of the publication; nothing may be forgotten, as the server sends each once.
     relations: HashMap<u32, Arc<Relation>>,
-    /// Domains over `bytea`, by OID: the server tells a domain as a Type with the name of what it is made of.
+    /// Domains over `bytea`, by OID: the server sends a domain as a Type with the name of its base type.
     bytea_domains: HashSet<u32>,
     /// Begin's final LSN, until the Commit.
     open: Option<Lsn>,
     /// None: no logical message is an event.
-    messages: Option<Messages>,
+    messages: Option<LogicalMessages>,
     announced: bool,
 }
 
@@ -71,7 +71,7 @@ impl Decoder {
 
     /// The same, where logical messages of this prefix are events. The server has to be asked for them.
     pub fn with_messages(prefix: Option<&str>) -> Self {
-        Decoder { messages: prefix.map(Messages::of), ..Self::default() }
+        Decoder { messages: prefix.map(LogicalMessages::of), ..Self::default() }
     }
 
     /// Whether a Relation came since this was asked last. The server sends one before the first row of a table, and again where the
@@ -142,7 +142,7 @@ impl Decoder {
                 if transactional {
                     self.inside("Message")?;
                 }
-                match self.messages.as_ref().filter(|messages| messages.is_one(&prefix)) {
+                match self.messages.as_ref().filter(|messages| messages.has_prefix(&prefix)) {
                     Some(messages) if transactional => SourceEvent::Row(messages.row(&content)),
                     Some(_) => SourceEvent::Ignored(Ignored::UnsafeMessage),
                     None => SourceEvent::Ignored(Ignored::Message),
@@ -158,7 +158,7 @@ impl Decoder {
     }
 
     /// The server repeats a Relation after events that changed nothing in it. Then the known one is kept, so that
-    /// whoever compares pointers sees no change. A domain over `bytea` becomes `bytea`, as which it is printed.
+    /// a caller that compares pointers sees no change. A domain over `bytea` becomes `bytea`, as which it is printed.
     fn remember(&mut self, mut relation: Relation) {
         for column in &mut relation.columns {
             if self.bytea_domains.contains(&column.type_oid) {

@@ -1,5 +1,5 @@
 //! Events without a table: what `pg_logical_emit_message(true, prefix, json)` writes into the log stands there in its transaction,
-//! among its rows. Such a message becomes a [`Row`] of a relation that no table has, so that from here on it goes the way of all rows.
+//! among its rows. Such a message becomes a [`Row`] of a relation that no table has, so that it is handled like any row.
 //!
 //! Pure. A content that is no JSON object becomes a row that has nothing but a payload, which the mapping then refuses.
 
@@ -9,14 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
+use super::oid::{JSON, TEXT, UUID};
 use super::{Column, Relation, Row, Value};
 
 /// In the place of a table's. Postgres starts at 16384 and has given out four billion before it comes to this one.
 pub const MESSAGES_OID: u32 = u32::MAX;
-
-const UUID: u32 = 2950;
-const TEXT: u32 = 25;
-const JSON: u32 = 114;
 
 /// The members of a message, which are the columns of the relation.
 const MEMBERS: [(&str, u32); 8] = [
@@ -32,14 +29,14 @@ const MEMBERS: [(&str, u32); 8] = [
 
 /// Knows the messages that are meant for this relay.
 #[derive(Clone, Debug)]
-pub struct Messages {
+pub struct LogicalMessages {
     prefix: String,
     relation: Arc<Relation>,
 }
 
-impl Messages {
+impl LogicalMessages {
     /// Those of this prefix.
-    pub fn of(prefix: &str) -> Messages {
+    pub fn of(prefix: &str) -> LogicalMessages {
         let column = |(name, type_oid): (&str, u32)| Column { name: name.to_owned(), type_oid, key: false };
         let relation = Relation {
             oid: MESSAGES_OID,
@@ -47,10 +44,10 @@ impl Messages {
             name: prefix.to_owned(),
             columns: MEMBERS.into_iter().map(column).collect(),
         };
-        Messages { prefix: prefix.to_owned(), relation: Arc::new(relation) }
+        LogicalMessages { prefix: prefix.to_owned(), relation: Arc::new(relation) }
     }
 
-    pub fn is_one(&self, prefix: &str) -> bool {
+    pub fn has_prefix(&self, prefix: &str) -> bool {
         self.prefix == prefix
     }
 
@@ -86,7 +83,7 @@ mod tests {
     use super::*;
 
     fn texts(content: &str) -> Vec<Option<String>> {
-        let row = Messages::of("outbox").row(content.as_bytes());
+        let row = LogicalMessages::of("outbox").row(content.as_bytes());
         (0..MEMBERS.len()).map(|at| row.text(at).map(|text| String::from_utf8(text.to_vec()).unwrap())).collect()
     }
 

@@ -17,6 +17,7 @@ use crate::units::Lsn;
 
 pub mod decoder;
 pub mod logical;
+pub mod oid;
 pub mod parser;
 
 /// What the loop sees of the write-ahead log, in the order of the log.
@@ -30,7 +31,7 @@ pub enum SourceEvent {
     Commit { commit_lsn: Lsn, end_lsn: Lsn },
     /// The server has nothing before `wal_end` that it has not sent.
     Keepalive { wal_end: Lsn, reply_requested: bool },
-    /// Something that is no insert and was passed over: the loop counts it.
+    /// Anything other than an insert: the loop counts it.
     Ignored(Ignored),
 }
 
@@ -82,15 +83,15 @@ impl Row {
     }
 }
 
-/// Columns as they are kept outside the log: name, type, text.
-type KeptColumn = (String, u32, KeptText);
+/// Columns as they are stored outside the log: name, type, text.
+type StoredColumn = (String, u32, KeptText);
 
-/// A row as it is kept outside the log.
+/// A row as it is stored outside the log.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum KeptRow {
-    Columns(Vec<KeptColumn>),
-    OfTable { oid: u32, schema: String, table: String, columns: Vec<KeptColumn> },
+enum StoredRow {
+    Columns(Vec<StoredColumn>),
+    OfTable { oid: u32, schema: String, table: String, columns: Vec<StoredColumn> },
 }
 
 /// A text as JSON can hold it.
@@ -147,8 +148,8 @@ impl Row {
     /// other text.
     pub fn from_json(json: &str) -> Option<Row> {
         let (oid, schema, name, kept) = match serde_json::from_str(json).ok()? {
-            KeptRow::Columns(columns) => (0, String::new(), String::new(), columns),
-            KeptRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
+            StoredRow::Columns(columns) => (0, String::new(), String::new(), columns),
+            StoredRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
         };
         let (mut columns, mut values, mut frame) = (Vec::new(), Vec::new(), Vec::new());
         for (name, type_oid, text) in kept {
@@ -171,7 +172,7 @@ pub enum Value {
     Text(Range<usize>),
 }
 
-/// What a Relation message tells of a table. Sent before its first row and again after each change.
+/// A table as a Relation message describes it. Sent before its first row and again after each change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
     pub oid: u32,

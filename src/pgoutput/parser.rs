@@ -1,7 +1,7 @@
 //! The messages of the pgoutput plugin, as they stand inside XLogData: protocol version 1, in the words of the
 //! chapter "Logical Replication Message Formats" of PostgreSQL's documentation.
 //!
-//! Pure: bytes in, one [`Message`] or an error out. Every read is checked, also of what is only passed over, and no
+//! Pure: bytes in, one [`Message`] or an error out. Every read is checked, also of what is only skipped, and no
 //! byte may be left: a message that was read wrongly must not look like one that was read. What may come when is not
 //! decided here but in [`super::decoder`].
 
@@ -36,9 +36,9 @@ pub enum Message {
     Type { oid: u32, schema: String, name: String },
     /// `Insert`: a new row. Its values point into the bytes that were parsed.
     Insert { relation_oid: u32, values: Vec<Value> },
-    /// `Update`: its rows are checked and passed over.
+    /// `Update`: its rows are checked and skipped.
     Update { relation_oid: u32 },
-    /// `Delete`: its row is checked and passed over.
+    /// `Delete`: its row is checked and skipped.
     Delete { relation_oid: u32 },
     /// `Truncate`: one or more tables at once.
     Truncate { relation_oids: Vec<u32>, cascade: bool, restart_identity: bool },
@@ -313,10 +313,10 @@ impl<'a> Reader<'a> {
         let count = usize::from(self.u16("number of columns")?);
         let mut values = Vec::with_capacity(count.min(self.left()));
         for column in 1..=count {
-            match self.value(relation_oid, column)? {
-                Sent::Value(value) => values.push(value),
-                Sent::UnchangedToast => return Err(PgoutputError::UnchangedToast { relation_oid, column }),
-            }
+            let Some(value) = self.value(relation_oid, column)? else {
+                return Err(PgoutputError::UnchangedToast { relation_oid, column });
+            };
+            values.push(value);
         }
         Ok(values)
     }
@@ -330,26 +330,21 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// None: an unchanged TOAST value.
     #[inline]
-    fn value(&mut self, relation_oid: u32, column: usize) -> Result<Sent, PgoutputError> {
+    fn value(&mut self, relation_oid: u32, column: usize) -> Result<Option<Value>, PgoutputError> {
         let message = self.message;
         match self.u8("value kind")? {
             b't' => {
                 let length = self.length("value length")?;
                 let start = self.at;
                 self.take("value", length)?;
-                Ok(Sent::Value(Value::Text(start..self.at)))
+                Ok(Some(Value::Text(start..self.at)))
             }
-            b'n' => Ok(Sent::Value(Value::Null)),
-            b'u' => Ok(Sent::UnchangedToast),
+            b'n' => Ok(Some(Value::Null)),
+            b'u' => Ok(None),
             b'b' => Err(PgoutputError::BinaryValue { message, relation_oid, column }),
             kind => Err(PgoutputError::BadValueKind { message, relation_oid, column, kind }),
         }
     }
-}
-
-/// A value of a row as it was sent.
-enum Sent {
-    Value(Value),
-    UnchangedToast,
 }

@@ -16,29 +16,19 @@ const WHOLE_BYTES: usize = 64 * 1024;
 
 impl OutboxMessage {
     /// `message_id 42, aggregate_id "order-7", topic "orders"`: for log lines about a message.
-    pub fn describe(&self) -> Described<'_> {
-        Described(self)
-    }
-
-    /// Every field as a JSON object on one line. What is no UTF-8 stands as `{"escaped": "\\xff..."}`; of a value
-    /// above 64 KiB the beginning and the size.
-    pub fn to_json(&self) -> String {
-        object_json([
-            ("message_id", Some(&self.message_id[..])),
-            ("aggregate_type", self.aggregate_type.as_deref()),
-            ("aggregate_id", self.aggregate_id.as_deref()),
-            ("event_type", self.event_type.as_deref()),
-            ("topic", self.topic.as_deref()),
-            ("payload", self.payload.as_deref()),
-            ("headers", self.headers.as_deref()),
-            ("created_at", self.created_at.as_deref()),
-            ("available_at", self.available_at.as_deref()),
-        ])
+    pub fn describe(&self) -> String {
+        let key = self.aggregate_id.as_ref().map_or("NULL".to_owned(), |key| Shown(key).to_string());
+        let route = match (&self.topic, &self.aggregate_type) {
+            (Some(topic), _) => format!(", topic {}", Shown(topic)),
+            (None, Some(kind)) => format!(", aggregate_type {}", Shown(kind)),
+            (None, None) => String::new(),
+        };
+        format!("message_id {}, aggregate_id {key}{route}", Shown(&self.message_id))
     }
 }
 
-/// Every column of a row as a JSON object on one line, as [`OutboxMessage::to_json`]: also for a row that cannot
-/// become a message.
+/// Every column of a row as a JSON object on one line. Invalid UTF-8 appears as `{"escaped": "\\xff..."}`, and a value above 64 KiB as
+/// its beginning and size.
 pub fn row_json(row: &Row) -> String {
     object_json(
         row.relation.columns.iter().enumerate().map(|(index, column)| (column.name.as_str(), column_bytes(row, index))),
@@ -69,25 +59,6 @@ fn whole(value: &[u8]) -> Json {
             ("text", text) => Json::String(text),
             (kind, text) => json!({ kind: text }),
         },
-    }
-}
-
-/// See [`OutboxMessage::describe`].
-pub struct Described<'a>(&'a OutboxMessage);
-
-impl fmt::Display for Described<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let message = self.0;
-        write!(f, "message_id {}, aggregate_id ", Shown(&message.message_id))?;
-        match &message.aggregate_id {
-            Some(id) => write!(f, "{}", Shown(id))?,
-            None => f.write_str("NULL")?,
-        }
-        match (&message.topic, &message.aggregate_type) {
-            (Some(topic), _) => write!(f, ", topic {}", Shown(topic)),
-            (None, Some(kind)) => write!(f, ", aggregate_type {}", Shown(kind)),
-            (None, None) => Ok(()),
-        }
     }
 }
 

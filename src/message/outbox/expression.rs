@@ -10,17 +10,17 @@ use std::fmt;
 /// A column, a path into its JSON, and filters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expression {
-    pub source: Source,
+    pub source: ValueSource,
     pub filters: Vec<Filter>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ValueSource {
     /// `*`: the whole row as a JSON object.
     Row,
     Column {
         name: String,
-        path: Vec<Step>,
+        path: Vec<PathStep>,
         /// `->` at the end: a string keeps its quotes.
         as_json: bool,
     },
@@ -28,11 +28,11 @@ pub enum Source {
 
 /// One step of a path, as Postgres' `->` takes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum PathStep {
     Member(String),
     /// Counted from 0.
     Element(usize),
-    /// A member whose name is like one of these; no text says it.
+    /// A member whose name is like one of these. Settings cannot express this.
     Like(&'static [&'static str]),
 }
 
@@ -67,13 +67,13 @@ pub enum ExpressionError {
     UnknownFilter(String),
     #[error("no column is named before the path or the filter")]
     NoColumn,
-    #[error("the path ends with an arrow or a point; name a member behind it, as in payload->>'order_id'")]
+    #[error("the path ends with an arrow or a dot; name a member after it, as in payload->>'order_id'")]
     NoMember,
     #[error("a quote is not closed")]
     Unclosed,
     #[error("a path counts the elements of an array from 0, not from their end")]
     FromTheEnd,
-    #[error("->> gives a text, in which no further member can be found; only the last arrow may have two points")]
+    #[error("->> gives a text, in which no further member can be found; only the last arrow may be ->>")]
     MemberOfText,
 }
 
@@ -82,7 +82,7 @@ impl Expression {
         let (source, filters) = split_filters(text);
         let filters = filters.map_or(Ok(Vec::new()), |filters| filters.split('|').map(Filter::parse).collect())?;
         let source = source.trim();
-        let source = if source == "*" { Source::Row } else { column(source)? };
+        let source = if source == "*" { ValueSource::Row } else { column(source)? };
         Ok(Expression { source, filters })
     }
 }
@@ -101,7 +101,7 @@ fn split_filters(text: &str) -> (&str, Option<&str>) {
     (text, None)
 }
 
-fn column(text: &str) -> Result<Source, ExpressionError> {
+fn column(text: &str) -> Result<ValueSource, ExpressionError> {
     let (name, mut rest) = word(text)?;
     if name.is_empty() {
         return Err(ExpressionError::NoColumn);
@@ -129,13 +129,13 @@ fn column(text: &str) -> Result<Source, ExpressionError> {
         }
         path.push(match member.parse::<i64>() {
             Ok(number) if !is_quoted => {
-                Step::Element(usize::try_from(number).map_err(|_| ExpressionError::FromTheEnd)?)
+                PathStep::Element(usize::try_from(number).map_err(|_| ExpressionError::FromTheEnd)?)
             }
-            _ => Step::Member(member),
+            _ => PathStep::Member(member),
         });
         rest = behind;
     }
-    Ok(Source::Column { name, path, as_json })
+    Ok(ValueSource::Column { name, path, as_json })
 }
 
 /// A name, quoted or up to the next arrow or point, and what follows it.
@@ -159,17 +159,17 @@ fn word(text: &str) -> Result<(String, &str), ExpressionError> {
 }
 
 /// As Postgres writes a path, from the first arrow on.
-pub(super) struct Arrows<'a>(pub &'a [Step], pub bool);
+pub(super) struct PathSql<'a>(pub &'a [PathStep], pub bool);
 
-impl fmt::Display for Arrows<'_> {
+impl fmt::Display for PathSql<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Arrows(path, as_json) = self;
+        let PathSql(path, as_json) = self;
         for (index, step) in path.iter().enumerate() {
             f.write_str(if index + 1 == path.len() && !as_json { "->>" } else { "->" })?;
             match step {
-                Step::Member(name) => write!(f, "'{}'", name.replace('\'', "''"))?,
-                Step::Element(number) => write!(f, "{number}")?,
-                Step::Like(names) => write!(f, "'{}'", names.join("|"))?,
+                PathStep::Member(name) => write!(f, "'{}'", name.replace('\'', "''"))?,
+                PathStep::Element(number) => write!(f, "{number}")?,
+                PathStep::Like(names) => write!(f, "'{}'", names.join("|"))?,
             }
         }
         Ok(())
@@ -182,10 +182,10 @@ mod tests {
 
     fn path(text: &str) -> (String, String, Vec<Filter>) {
         match Expression::parse(text).unwrap() {
-            Expression { source: Source::Column { name, path, as_json }, filters } => {
-                (name, Arrows(&path, as_json).to_string(), filters)
+            Expression { source: ValueSource::Column { name, path, as_json }, filters } => {
+                (name, PathSql(&path, as_json).to_string(), filters)
             }
-            Expression { source: Source::Row, filters } => ("*".to_owned(), String::new(), filters),
+            Expression { source: ValueSource::Row, filters } => ("*".to_owned(), String::new(), filters),
         }
     }
 

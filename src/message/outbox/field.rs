@@ -2,6 +2,7 @@
 
 use crate::config::{Columns, Preset};
 use crate::pgoutput::Column;
+use crate::pgoutput::oid::{INTEGERS, LARGE_OBJECT, TIMES};
 
 /// What a column means to walpost. Each is a setting `columns.<name>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -75,8 +76,8 @@ impl Field {
     }
 
     /// The names that a preset's table has for it.
-    pub(super) fn preset_names(self, preset: Preset) -> &'static [&'static str] {
-        match (preset, self) {
+    pub(super) fn preset_names(self, preset: Preset) -> Vec<&'static str> {
+        let names: &[&str] = match (preset, self) {
             // Framed values are for those who ask for them.
             (_, Field::SchemaId | Field::Partition) => &[],
             (Preset::Debezium, Field::Id) => &[],
@@ -87,20 +88,12 @@ impl Field {
             (Preset::Debezium, Field::CreatedAt) => &["created_at", "timestamp"],
             (Preset::Laravel, Field::Topic | Field::Headers | Field::AvailableAt) => &[],
             (Preset::LaravelTopic, Field::EventType | Field::Headers) => &[],
-            (_, Field::Id) => &["id"],
-            (_, Field::MessageId) => &["message_id"],
-            (_, Field::AggregateType) => &["aggregate_type"],
-            (_, Field::AggregateId) => &["aggregate_id"],
-            (_, Field::EventType) => &["event_type"],
-            (_, Field::Topic) => &["topic"],
-            (_, Field::Payload) => &["payload"],
-            (_, Field::Headers) => &["headers"],
-            (_, Field::CreatedAt) => &["created_at"],
-            (_, Field::AvailableAt) => &["available_at"],
-        }
+            _ => return vec![self.name()],
+        };
+        names.to_vec()
     }
 
-    /// Names that other tables have for it, as [`plain`] writes them. They count where no preset's name is there.
+    /// Names that other tables have for it, as [`plain`] writes them. They count if the table lacks the preset's name.
     pub(super) fn other_names(self) -> &'static [&'static str] {
         match self {
             Field::Id => &["id"],
@@ -175,11 +168,6 @@ impl Field {
         }
     }
 }
-
-/// As `pg_type` numbers them in every Postgres.
-pub(super) const INTEGERS: [u32; 3] = [20, 21, 23];
-pub(super) const TIMES: [u32; 2] = [1114, 1184];
-pub(super) const LARGE_OBJECT: u32 = 26;
 
 /// Names of columns that hold a topic, as [`plain`] writes them. They count where nothing else names one.
 pub(crate) const TOPIC_NAMES: [&str; 11] = [

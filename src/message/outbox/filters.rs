@@ -1,7 +1,6 @@
 //! What filters make of a text: a topic or a type out of a class name, bytes out of base64.
 
 use bytes::Bytes;
-use heck::{ToKebabCase as _, ToSnakeCase as _};
 
 /// The last part of a type's name, however its language writes it.
 pub(super) fn last_part(text: &str) -> &str {
@@ -9,18 +8,6 @@ pub(super) fn last_part(text: &str) -> &str {
     let end = text.find([',', '`', '<', '[', '?']).unwrap_or(text.len());
     let name = text.get(..end).unwrap_or_default().trim();
     name.rsplit(['.', ':', '\\', '/', '+', '$']).find(|part| !part.is_empty()).unwrap_or_default()
-}
-
-pub(super) fn lower(text: &str) -> String {
-    text.to_lowercase()
-}
-
-pub(super) fn snake(text: &str) -> String {
-    text.to_snake_case()
-}
-
-pub(super) fn kebab(text: &str) -> String {
-    text.to_kebab_case()
 }
 
 /// Standard and URL-safe, with or without padding and line breaks.
@@ -62,15 +49,6 @@ mod tests {
         ] {
             assert_eq!(last_part(text), last, "{text}");
         }
-    }
-
-    #[test]
-    fn words_are_joined_with_one_character() {
-        assert_eq!(
-            (&*snake("OrderLinePlaced"), &*kebab("OrderLinePlaced")),
-            ("order_line_placed", "order-line-placed")
-        );
-        assert_eq!((&*snake("HTTPCall"), &*kebab("order_placed")), ("http_call", "order-placed"));
     }
 
     #[test]

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::expression::{Expression, ExpressionError, Source};
-use super::field::{LARGE_OBJECT, TOPIC_NAMES, plain};
-use super::found::Found;
+use super::expression::{Expression, ExpressionError, Filter, ValueSource};
+use super::field::{TOPIC_NAMES, plain};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
+use super::reader::FieldReader;
 use super::{Field, Mark, OutboxMessage, Poison, PoisonReason};
 use crate::config::{Columns, Config, Preset};
 use crate::diagnosis::Diagnosis;
 use crate::pgoutput::logical::MESSAGES_OID;
+use crate::pgoutput::oid::LARGE_OBJECT;
 use crate::pgoutput::{Relation, Row};
 
 /// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
@@ -33,43 +34,43 @@ fn recognise(relation: &Relation) -> Preset {
 #[derive(Clone, Debug)]
 pub struct Mapping {
     preset: Preset,
-    found: [Option<Found>; Field::ALL.len()],
-    /// Fields whose column only its name tells, and no setting or preset.
+    found: [Option<FieldReader>; Field::ALL.len()],
+    /// Fields that were found by a usual name, not by a setting or preset.
     by_name: Vec<Field>,
     /// Settings that name a column which these rows lack.
     lacking: Vec<String>,
     /// Fields that stay unmapped because several columns could hold them.
     ambiguous: Vec<(Field, Vec<String>)>,
-    rows: Rows,
+    rows: RelationSource,
     preset_is_set: bool,
     mark: Option<Mark>,
-    /// The values of the headers are, and not their JSON as a whole.
+    /// Each header value is base64, not the JSON as a whole.
     headers_are_base64: bool,
 }
 
-/// What is known of a relation's age.
+/// Where a relation's description comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Rows {
+enum RelationSource {
     /// The table as it is: a setting that names no column of it is wrong.
-    OfTheTable,
+    Catalog,
     /// The log may hold rows that are older than a column.
-    OfTheLog,
+    Wal,
 }
 
 impl Mapping {
     /// Finds the columns of `relation`: by `columns` where it names some, else by the preset, else by the preset that
-    /// the columns themselves tell, else by other names of which only one is there.
+    /// the columns themselves tell, else by other names of which only one exists.
     ///
     /// Whether `aggregate_type` may be absent depends on the topic template: [`crate::message::router::Router::bind`] checks it.
     pub fn resolve(relation: &Relation, columns: &Columns, preset: Option<Preset>) -> Result<Mapping, MappingError> {
-        Mapping::resolve_rows(relation, columns, preset, Rows::OfTheTable)
+        Mapping::resolve_rows(relation, columns, preset, RelationSource::Catalog)
     }
 
     fn resolve_rows(
         relation: &Relation,
         columns: &Columns,
         preset: Option<Preset>,
-        rows: Rows,
+        rows: RelationSource,
     ) -> Result<Mapping, MappingError> {
         let mut mapping = Mapping {
             preset: preset.unwrap_or_else(|| recognise(relation)),
@@ -83,10 +84,10 @@ impl Mapping {
             headers_are_base64: false,
         };
         for field in Field::ALL {
-            let names = field.preset_names(mapping.preset).iter();
+            let names = field.preset_names(mapping.preset);
             let mut found = None;
             for name in field.configured(columns) {
-                let named = Found::named(relation, name).map_err(|error| MappingError::Expression {
+                let named = FieldReader::named(relation, name).map_err(|error| MappingError::Expression {
                     setting: format!("columns.{}", field.name()),
                     text: name.clone(),
                     error,
@@ -94,23 +95,22 @@ impl Mapping {
                 found = found.or(named);
             }
             if field.configured(columns).is_empty() {
-                found = names.filter_map(|name| position(relation, name)).next().map(|at| Found::column(relation, at));
+                found = names.iter().find_map(|name| FieldReader::column(relation, name));
             }
             mapping.found[field as usize] = found;
         }
-        if let Some(headers) = mapping.found(Field::Headers).and_then(Found::before_base64) {
-            mapping.found[Field::Headers as usize] = Some(headers);
-            mapping.headers_are_base64 = true;
+        if let Some(headers) = &mut mapping.found[Field::Headers as usize] {
+            mapping.headers_are_base64 = headers.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
         }
         mapping.look_into_envelope(columns);
-        if rows == Rows::OfTheTable {
+        if rows == RelationSource::Catalog {
             let wrong = |problem| MappingError::Mark { table: table_name(relation), problem };
             mapping.mark = Mark::find(relation, &columns.published_at).map_err(wrong)?;
         }
         let mut unclear = if preset.is_none() { mapping.find_by_name(relation, columns) } else { Vec::new() };
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
         if payload.is_some_and(|column| column.type_oid == LARGE_OBJECT) {
-            // It cannot be relayed at all, which is to be said first.
+            // It cannot be relayed at all, which is reported first.
             unclear.clear();
         }
         let mut missing = Vec::new();
@@ -128,7 +128,7 @@ impl Mapping {
                 _ => false,
             };
             let candidates = unclear.iter().find(|(of, _)| *of == field).map(|(_, names)| names.clone());
-            if rows == Rows::OfTheLog && !configured.is_empty() {
+            if rows == RelationSource::Wal && !configured.is_empty() {
                 mapping.lacking.extend_from_slice(configured);
             } else if required || !configured.is_empty() || candidates.is_some() {
                 missing.push((field, candidates.unwrap_or_default()));
@@ -150,7 +150,7 @@ impl Mapping {
         ] {
             if field.configured(columns).is_empty()
                 && self.found(field).is_none()
-                && let Some(found) = payload.beside(names)
+                && let Some(found) = payload.sibling(names)
             {
                 self.found[field as usize] = Some(found);
                 self.by_name.push(field);
@@ -160,40 +160,38 @@ impl Mapping {
 
     /// Finds what no setting and no preset names by other names that are usual for it. Returns the fields for which there are several.
     fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
-        let is_there = |mapping: &Mapping, field| mapping.found(field).is_some();
-        // Then some relay has read it so far, and goes on with what it knows.
-        let was_readable = is_there(self, Field::AggregateId) && is_there(self, Field::Payload);
-        let has_topic = is_there(self, Field::Topic);
+        let is_mapped = |mapping: &Mapping, field| mapping.found(field).is_some();
+        // An older release could read such a table, and must be upgradable without new settings.
+        let was_readable = is_mapped(self, Field::AggregateId) && is_mapped(self, Field::Payload);
+        let has_topic = is_mapped(self, Field::Topic);
         let mut unclear = Vec::new();
         for field in Field::ALL {
-            let is_idle = match field {
+            let is_skipped = match field {
                 // The row's own id is unique, whatever else is called an id.
-                Field::MessageId => is_there(self, Field::Id),
+                Field::MessageId => is_mapped(self, Field::Id),
                 // Without a topic the number may be that of one of Postgres' partitions. And where a relay has read the table so far, its
                 // keys would move: there a setting has to say so.
                 Field::Partition => !has_topic || was_readable,
                 _ => false,
             };
-            if is_idle || is_there(self, field) || !field.configured(columns).is_empty() {
+            if is_skipped || is_mapped(self, field) || !field.configured(columns).is_empty() {
                 continue;
             }
-            let used: Vec<usize> = self.found.iter().flatten().filter_map(Found::plain).collect();
+            let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
             let names = field.other_names().iter();
             let of_name = |name: &&str| {
                 let mut columns = relation.columns.iter().enumerate();
                 columns.find(|(at, column)| plain(&column.name) == **name && field.fits(column) && !used.contains(at))
             };
-            let places: Vec<usize> = names.filter_map(of_name).map(|(at, _)| at).collect();
-            match places.as_slice() {
+            let names: Vec<String> = names.filter_map(of_name).map(|(_, column)| column.name.clone()).collect();
+            match names.as_slice() {
                 [] => {}
                 [first, others @ ..] if others.is_empty() || field == Field::CreatedAt => {
-                    self.found[field as usize] = Some(Found::column(relation, *first));
+                    self.found[field as usize] = FieldReader::column(relation, first);
                     self.by_name.push(field);
                 }
-                all => {
-                    let names = all.iter().filter_map(|at| relation.columns.get(*at)).map(|column| column.name.clone());
-                    if was_readable { &mut self.ambiguous } else { &mut unclear }.push((field, names.collect()));
-                }
+                _ if was_readable => self.ambiguous.push((field, names)),
+                _ => unclear.push((field, names)),
             }
         }
         unclear
@@ -201,7 +199,7 @@ impl Mapping {
 
     fn error(&self, relation: &Relation, columns: &Columns, missing: Vec<(Field, Vec<String>)>) -> MappingError {
         // A column that already serves is no help for another field.
-        let used: Vec<usize> = self.found.iter().flatten().filter_map(Found::plain).collect();
+        let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
         let free = relation.columns.iter().enumerate().filter(|(at, _)| !used.contains(at)).map(|(_, column)| column);
         let free: Vec<&str> = free.map(|column| column.name.as_str()).collect();
         let missing = missing.into_iter().map(|(field, candidates)| {
@@ -224,7 +222,7 @@ impl Mapping {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
             _ => {
                 let config = config.of_table(&relation.schema, &relation.name);
-                let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, Rows::OfTheLog)?;
+                let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
                 for column in config.headers.columns.values() {
                     if matches!(mapping.place(relation, column), Ok(None)) {
                         mapping.lacking.push(column.clone());
@@ -267,28 +265,30 @@ impl Mapping {
 
     /// The id of a row that cannot become a message. Clean-up recognises a parked row by it.
     pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
-        let mapping = Mapping::resolve_rows(&row.relation, columns, None, Rows::OfTheLog).ok()?;
+        let mapping = Mapping::resolve_rows(&row.relation, columns, None, RelationSource::Wal).ok()?;
         mapping.message_id(row).ok()?
     }
 
     /// What a text of the settings names: a field, a column, or a part of one.
-    pub(crate) fn place(&self, relation: &Relation, text: &str) -> Result<Option<Found>, ExpressionError> {
+    pub(crate) fn place(&self, relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
         let of_field = |name: &str| Field::by_name(name).and_then(|field| self.found(field));
         if let Some(found) = of_field(text) {
             return Ok(Some(found.clone()));
         }
-        if position(relation, text).is_none()
-            && let Expression { source: Source::Column { name, path, .. }, filters } = Expression::parse(text)?
+        if FieldReader::column(relation, text).is_none()
+            && let Expression { source: ValueSource::Column { name, path, .. }, filters } = Expression::parse(text)?
             && let Some(found) = of_field(&name).filter(|_| path.is_empty())
         {
-            return Ok(Some(found.filtered(relation, &filters)));
+            let mut filtered = found.clone();
+            filtered.filters.extend(filters);
+            return Ok(Some(filtered));
         }
-        Found::named(relation, text)
+        FieldReader::named(relation, text)
     }
 
     /// Whether the rows may be older than the settings.
     pub(crate) fn is_of_the_log(&self) -> bool {
-        self.rows == Rows::OfTheLog
+        self.rows == RelationSource::Wal
     }
 
     /// How a row says that a polling relay has published it; None: it does not.
@@ -308,20 +308,20 @@ impl Mapping {
 
     /// Where a field's column stands in the relation; None where the table has none, or the field is a part of one.
     pub fn column(&self, field: Field) -> Option<usize> {
-        self.found(field).and_then(Found::plain)
+        self.found(field).and_then(FieldReader::plain)
     }
 
     /// What a field's column is called; None as for [`Mapping::column`].
     pub fn column_name(&self, field: Field) -> Option<&Arc<str>> {
-        self.found(field).filter(|found| found.plain().is_some()).map(Found::name)
+        self.found(field).filter(|found| found.plain().is_some()).map(FieldReader::name)
     }
 
     /// Where a field is read; None where the rows have no such thing.
-    pub fn found(&self, field: Field) -> Option<&Found> {
+    pub fn found(&self, field: Field) -> Option<&FieldReader> {
         self.found.get(field as usize)?.as_ref()
     }
 
-    /// A field in SQL, for whoever reads the table.
+    /// A field in SQL, for queries on the table.
     pub fn sql(&self, field: Field) -> Option<String> {
         self.found(field)?.sql()
     }
@@ -416,20 +416,15 @@ impl Mapping {
 }
 
 /// The one column that is called like a topic, where nothing else says which topic a row goes to.
-pub(crate) fn topic_column(relation: &Relation, mapping: &Mapping) -> Option<usize> {
+pub(crate) fn topic_column(relation: &Relation, mapping: &Mapping) -> Option<FieldReader> {
     if mapping.preset_is_set || mapping.found(Field::Topic).is_some() {
         return None;
     }
-    let mut columns = relation.columns.iter().enumerate();
-    let (index, _) = columns.find(|(_, column)| TOPIC_NAMES.contains(&plain(&column.name).as_str()))?;
-    columns.all(|(_, column)| !TOPIC_NAMES.contains(&plain(&column.name).as_str())).then_some(index)
+    let mut columns = relation.columns.iter().filter(|column| TOPIC_NAMES.contains(&plain(&column.name).as_str()));
+    FieldReader::column(relation, &columns.next()?.name).filter(|_| columns.next().is_none())
 }
 
-fn position(relation: &Relation, name: &str) -> Option<usize> {
-    relation.columns.iter().position(|column| column.name == name)
-}
-
-/// What a row is poisoned by where this field cannot be read.
+/// The poison reason if this field cannot be read.
 fn poison_of(field: Field) -> PoisonReason {
     match field {
         Field::Id | Field::MessageId => PoisonReason::NoMessageId,

@@ -1,6 +1,4 @@
-//! Why a table does not fit the settings: the text lists what exists, and ends with the section of the configuration file that mends it.
-
-use std::fmt;
+//! Why a table does not fit the settings: the text lists what exists, and ends with the section of the configuration file that fixes it.
 
 use super::Field;
 use super::expression::ExpressionError;
@@ -9,13 +7,13 @@ use crate::pgoutput::Relation;
 /// So many columns are offered for one field.
 const OFFERED: usize = 6;
 
-/// The table does not fit the settings. The text lists what exists and names the setting that mends it.
+/// The table does not fit the settings. The text lists what exists and names the setting that fixes it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     #[error(
         "table {table} {}. The columns that its publication sends are {}. In the configuration file, with what is right \
          (docs/tables.md):\n{}",
-        Sentences(.missing), existing.join(", "), Section { missing, free, payload }
+        problems(.missing), existing.join(", "), section(.missing, .free, .payload)
     )]
     Missing {
         table: String,
@@ -32,14 +30,14 @@ pub enum MappingError {
     Expression { setting: String, text: String, error: ExpressionError },
     #[error(
         "the topic template {template} names \"{column}\", but table {table} has no such column{}. The columns that \
-         its publication sends are {}. Mend route.topic (--topic, WALPOST_TOPIC): a topic's name, or a column in braces",
-        Nearest(.nearest), existing.join(", ")
+         its publication sends are {}. Fix route.topic (--topic, WALPOST_TOPIC): a topic's name, or a column in braces",
+        hint(.nearest), existing.join(", ")
     )]
     Template { template: String, table: String, column: String, nearest: Option<String>, existing: Vec<String> },
     #[error(
         "header \"{header}\" is to hold column \"{column}\", but table {table} has no such column{}. The columns that \
-         its publication sends are {}. Mend headers.columns (WALPOST_HEADERS_COLUMNS)",
-        Nearest(.nearest), existing.join(", ")
+         its publication sends are {}. Fix headers.columns (WALPOST_HEADERS_COLUMNS)",
+        hint(.nearest), existing.join(", ")
     )]
     Header { header: String, table: String, column: String, nearest: Option<String>, existing: Vec<String> },
 }
@@ -54,75 +52,42 @@ pub struct MissingColumn {
     pub candidates: Vec<String>,
 }
 
-struct Sentences<'a>(&'a [MissingColumn]);
-
-impl fmt::Display for Sentences<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, missing) in self.0.iter().enumerate() {
-            let name = missing.field.name();
-            let quoted =
-                |names: &[String]| names.iter().map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(" and ");
-            f.write_str(if index == 0 { "" } else { ", and " })?;
-            match missing.candidates.as_slice() {
-                [] => write!(
-                    f,
-                    "has no column for {name}: looked for {}{}; set columns.{name} (WALPOST_COLUMNS_{}) to its name",
-                    quoted(&missing.looked_for),
-                    Nearest(&missing.nearest),
-                    name.to_uppercase(),
-                )?,
-                several => write!(
-                    f,
-                    "has several columns that could be {name}: {}; set columns.{name} (WALPOST_COLUMNS_{}) to the right one",
-                    quoted(several),
-                    name.to_uppercase(),
-                )?,
-            }
+fn problems(missing: &[MissingColumn]) -> String {
+    let problem = |missing: &MissingColumn| {
+        let (name, hint) = (missing.field.name(), hint(&missing.nearest));
+        let [looked_for, candidates] = [&missing.looked_for, &missing.candidates].map(|names| names.join("\" and \""));
+        let setting = format!("columns.{name} (WALPOST_COLUMNS_{})", name.to_uppercase());
+        if missing.candidates.is_empty() {
+            format!("has no column for {name}: looked for \"{looked_for}\"{hint}; set {setting} to its name")
+        } else {
+            format!("has several columns that could be {name}: \"{candidates}\"; set {setting} to the right one")
         }
-        Ok(())
-    }
+    };
+    missing.iter().map(problem).collect::<Vec<_>>().join(", and ")
 }
 
-/// `[columns]` with a line for each column in question.
-struct Section<'a> {
-    missing: &'a [MissingColumn],
-    free: &'a [String],
-    payload: &'a Option<String>,
-}
-
-impl fmt::Display for Section<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.missing.iter().any(|missing| missing.field == Field::AggregateId) {
-            f.write_str("\n# on_null_key = \"allow\"  # no key at all, and no order")?;
-        }
-        f.write_str("\n[columns]")?;
-        for missing in self.missing {
-            let offered = if missing.candidates.is_empty() { self.free } else { &missing.candidates };
-            let member = match (missing.field, self.payload) {
-                (Field::Payload | Field::Headers, _) | (_, None) => None,
-                (_, Some(payload)) => Some(format!("{payload}->>'member'")),
-            };
-            let whole = (missing.field == Field::Payload).then(|| "*".to_owned());
-            for text in offered.iter().take(OFFERED).chain(&member).chain(&whole) {
-                write!(f, "\n# {} = {}", missing.field.name(), toml::Value::from(text.as_str()))?;
-                if text == "*" {
-                    f.write_str("  # the whole row as a JSON object")?;
-                }
-            }
-        }
-        Ok(())
+/// `[columns]` with a commented line for each candidate.
+fn section(missing: &[MissingColumn], free: &[String], payload: &Option<String>) -> String {
+    let mut text = String::new();
+    if missing.iter().any(|missing| missing.field == Field::AggregateId) {
+        text += "\n# on_null_key = \"allow\"  # no key at all, and no order";
     }
-}
-
-struct Nearest<'a>(&'a Option<String>);
-
-impl fmt::Display for Nearest<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(name) => write!(f, " (is it \"{name}\"?)"),
-            None => Ok(()),
+    text += "\n[columns]";
+    for MissingColumn { field, candidates, .. } in missing {
+        let offered = if candidates.is_empty() { free } else { candidates };
+        let json = payload.as_ref().filter(|_| !matches!(field, Field::Payload | Field::Headers));
+        for name in offered.iter().take(OFFERED).chain(&json.map(|json| format!("{json}->>'member'"))) {
+            text += &format!("\n# {} = {}", field.name(), toml::Value::from(name.as_str()));
+        }
+        if *field == Field::Payload {
+            text += "\n# payload = \"*\"  # the whole row as a JSON object";
         }
     }
+    text
+}
+
+fn hint(nearest: &Option<String>) -> String {
+    nearest.as_ref().map_or(String::new(), |name| format!(" (is it \"{name}\"?)"))
 }
 
 /// The name that somebody who wrote `wanted` may have meant; None where none is like it.

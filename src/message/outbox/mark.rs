@@ -1,15 +1,12 @@
 //! How a row of the table says that a polling relay has published it: `columns.published_at`, a column or a condition such as
 //! `status = 'SENT'`. It is read and written by SQL alone.
 
-use super::field::{INTEGERS, TIMES};
 use crate::names::{quote_ident, quote_literal};
+use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
 use crate::pgoutput::{Column, Relation};
 
 /// The column in which polling relays mark a published row, unless `columns.published_at` names another.
 pub const MARK: &str = "published_at";
-
-const BOOL: u32 = 16;
-const DATE: u32 = 1082;
 
 /// The mark of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]

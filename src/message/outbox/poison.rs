@@ -1,5 +1,5 @@
-//! Why a message can never be sent as it is: a reason for the metric's label and a sentence for the person who must
-//! mend it. What happens then (`on_poison`) is decided by the relay.
+//! Why a message can never be sent as it is: a reason for the metric's label and a sentence for the user who must
+//! fix it. What happens then (`on_poison`) is decided by the relay.
 
 use std::fmt;
 

@@ -1,287 +1,135 @@
-//! Reads a field that is no plain column: a member of JSON, the whole row, or a text that filters change. Made once per Relation message.
-//! No tree of the JSON is built: what is not on the path is passed over.
+//! Reads what a setting names from the rows of one relation: a column, a member of its JSON or the whole row, with filters.
 
-use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::value::RawValue;
+use heck::{ToKebabCase as _, ToSnakeCase as _};
 
 use super::Shown;
-use super::expression::{Arrows, Expression, Filter, Source, Step};
-use super::field::plain;
-use super::filters::{base64, kebab, last_part, lower, snake};
+use super::expression::{Expression, ExpressionError, Filter, PathSql, PathStep, ValueSource};
+use super::filters::{base64, last_part};
+use super::json::member;
 use super::whole_row::whole_row;
 use crate::names::{fill, quote_ident};
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
 
-/// How a field is read.
-#[derive(Clone, Debug)]
-pub struct Reader {
+/// An [`Expression`] resolved against one relation.
+#[derive(Clone, Debug, Default)]
+pub struct FieldReader {
     /// None: the whole row.
-    column: Option<ReadColumn>,
-    filters: Vec<Filter>,
-    /// As the settings say it, for texts.
-    name: String,
-}
-
-#[derive(Clone, Debug)]
-struct ReadColumn {
-    index: usize,
-    name: String,
+    index: Option<usize>,
+    column: Arc<str>,
     is_bytea: bool,
-    path: Vec<Step>,
+    path: Vec<PathStep>,
     as_json: bool,
+    pub(super) filters: Vec<Filter>,
+    name: Arc<str>,
 }
 
-impl ReadColumn {
-    fn whole(relation: &Relation, index: usize) -> ReadColumn {
-        let column = relation.columns.get(index);
-        ReadColumn {
-            index,
-            name: column.map(|column| column.name.clone()).unwrap_or_default(),
-            is_bytea: column.is_some_and(|column| column.type_oid == BYTEA_OID),
-            path: Vec::new(),
-            as_json: false,
+impl FieldReader {
+    /// The column with exactly this name.
+    pub(crate) fn column(relation: &Relation, name: &str) -> Option<FieldReader> {
+        let (index, column) = relation.columns.iter().enumerate().find(|(_, column)| column.name == name)?;
+        let (index, is_bytea) = (Some(index), column.type_oid == BYTEA_OID);
+        Some(FieldReader { index, column: name.into(), is_bytea, name: name.into(), ..FieldReader::default() })
+    }
+
+    /// The column with this name, or else `text` as an [`Expression`]. None: the relation lacks the column.
+    pub(super) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
+        if let Some(column) = FieldReader::column(relation, text) {
+            return Ok(Some(column));
         }
-    }
-}
-
-impl Reader {
-    /// None: the relation has no such column.
-    pub fn new(expression: Expression, text: &str, relation: &Relation) -> Option<Reader> {
-        let column = match expression.source {
-            Source::Row => None,
-            Source::Column { name, path, as_json } => {
-                let place = |name: &str| relation.columns.iter().position(|column| column.name == name);
-                // As Postgres reads a name without quotes.
-                let index = place(&name).or_else(|| place(&name.to_lowercase()))?;
-                Some(ReadColumn { path, as_json, ..ReadColumn::whole(relation, index) })
-            }
+        let Expression { source, filters } = Expression::parse(text)?;
+        let ValueSource::Column { name, path, as_json } = source else {
+            return Ok(Some(FieldReader { name: "*".into(), ..FieldReader::default() }));
         };
-        Some(Reader { column, filters: expression.filters, name: text.trim().to_owned() })
+        // Postgres folds an unquoted name to lower case.
+        let column = FieldReader::column(relation, &name).or(FieldReader::column(relation, &name.to_lowercase()));
+        if path.is_empty() && filters.is_empty() {
+            return Ok(column);
+        }
+        Ok(column.map(|column| FieldReader { path, as_json, filters, name: text.trim().into(), ..column }))
     }
 
-    /// Of a column as it is.
-    pub fn of_column(relation: &Relation, index: usize) -> Reader {
-        let column = ReadColumn::whole(relation, index);
-        Reader { name: column.name.clone(), column: Some(column), filters: Vec::new() }
+    /// The member of the same JSON object that has one of these names. None: this reads no member.
+    pub(super) fn sibling(&self, names: &'static [&'static str]) -> Option<FieldReader> {
+        let path = [self.path.split_last()?.1, &[PathStep::Like(names)]].concat();
+        let name = format!("{}{}", self.column, PathSql(&path, false)).into();
+        Some(FieldReader { path, as_json: false, filters: Vec::new(), name, ..self.clone() })
     }
 
-    /// The same, with further filters.
-    pub fn with(&self, filters: &[Filter]) -> Reader {
-        Reader { filters: [&self.filters, filters].concat(), ..self.clone() }
-    }
-
-    /// The same without `base64` at its end; None: it does not end so.
-    pub fn before_base64(&self) -> Option<Reader> {
-        let (last, filters) = self.filters.split_last()?;
-        (*last == Filter::Base64).then(|| Reader { filters: filters.to_vec(), ..self.clone() })
-    }
-
-    pub fn name(&self) -> &str {
+    /// As the settings or the table spell it.
+    pub fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// Where the column stands that it reads; None: it reads them all.
+    /// The column's index, if it is read unchanged.
+    #[inline]
+    pub fn plain(&self) -> Option<usize> {
+        self.index.filter(|_| self.path.is_empty() && self.filters.is_empty())
+    }
+
+    /// The index of the column that is read. None: all of them.
     pub fn index(&self) -> Option<usize> {
-        self.column.as_ref().map(|column| column.index)
+        self.index
     }
 
-    /// What stands beside this member under one of these names. None: it is no member of an object.
-    pub fn beside(&self, names: &'static [&'static str]) -> Option<Reader> {
-        let column = self.column.as_ref()?;
-        let (_, parent) = column.path.split_last()?;
-        let path = [parent, &[Step::Like(names)]].concat();
-        let name = format!("{}{}", column.name, Arrows(&path, false));
-        Some(Reader { column: Some(ReadColumn { path, as_json: false, ..column.clone() }), filters: Vec::new(), name })
-    }
-
-    /// Where it only names a column, that column's place.
-    pub fn plain_column(&self) -> Option<usize> {
-        let column = self.column.as_ref().filter(|column| column.path.is_empty() && self.filters.is_empty())?;
-        Some(column.index)
-    }
-
-    /// The same in SQL, for whoever reads the table. None: SQL has no word for it.
+    /// The same value in SQL. None for the whole row and for filters.
     pub fn sql(&self) -> Option<String> {
-        let column = self.column.as_ref().filter(|_| self.filters.is_empty())?;
-        let name = quote_ident(&column.name);
-        let json =
-            if column.is_bytea { format!("convert_from({name}, 'UTF8')::json") } else { format!("{name}::json") };
-        Some(match column.path.as_slice() {
+        self.index.filter(|_| self.filters.is_empty())?;
+        let name = quote_ident(&self.column);
+        let json = if self.is_bytea { format!("convert_from({name}, 'UTF8')::json") } else { format!("{name}::json") };
+        Some(match self.path.as_slice() {
             [] => name,
-            [parent @ .., Step::Like(names)] => {
-                let (parent, names) = (format!("{json}{}", Arrows(parent, true)), format!("'{}'", names.join("', '")));
+            [parent @ .., PathStep::Like(names)] => {
+                let (parent, names) = (format!("{json}{}", PathSql(parent, true)), format!("'{}'", names.join("', '")));
                 fill(statement!(cleanup, member_like), &[("parent", &parent), ("names", &names)])
             }
-            path => format!("({json}{})", Arrows(path, column.as_json)),
+            path => format!("({json}{})", PathSql(path, self.as_json)),
         })
     }
 
-    /// The value; None for NULL, for a member that is not there, and for JSON's null. The error is a sentence for whoever mends the row.
-    pub fn read(&self, row: &Row) -> Result<Option<Bytes>, String> {
-        let Some(column) = &self.column else { return Ok(Some(whole_row(row))) };
-        let Some(mut value) = row.text(column.index) else { return Ok(None) };
-        if column.is_bytea {
-            value = bytes_of_hex(&value).ok_or_else(|| not_hex(&column.name, &value))?;
+    /// The value; a plain column as Postgres prints it. None for NULL, a missing member and JSON null. The error is for the user.
+    #[inline]
+    pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
+        self.plain().map_or_else(|| self.read(row), |index| Ok(row.text(index)))
+    }
+
+    /// The same, with a `bytea` decoded from hex.
+    #[inline]
+    pub(super) fn bytes(&self, row: &Row) -> Result<Option<Bytes>, String> {
+        if self.is_bytea { self.read(row) } else { self.text(row) }
+    }
+
+    fn read(&self, row: &Row) -> Result<Option<Bytes>, String> {
+        let FieldReader { column, name, .. } = self;
+        let Some(index) = self.index else { return Ok(Some(whole_row(row))) };
+        let Some(mut value) = row.text(index) else { return Ok(None) };
+        if self.is_bytea {
+            let Some(bytes) = value.strip_prefix(b"\\x").and_then(|digits| hex::decode(digits).ok()) else {
+                let remedy = "the replication connection needs bytea_output = hex, which walpost requests";
+                return Err(format!("bytea column \"{column}\" is not hexadecimal: {}; {remedy}", Shown(&value)));
+            };
+            value = bytes.into();
         }
-        if !column.path.is_empty() {
-            match member(&value, &column.path, column.as_json) {
-                Ok(Some(found)) => value = found,
-                Ok(None) => return Ok(None),
-                Err(error) => {
-                    return Err(format!(
-                        "column \"{}\" cannot be read as JSON ({error}), and {} is a member of it",
-                        column.name, self.name
-                    ));
-                }
-            }
+        if !self.path.is_empty() {
+            let invalid =
+                |error| format!("column \"{column}\" cannot be read as JSON ({error}), which {name} requires");
+            let Some(member) = member(&value, &self.path, self.as_json).map_err(invalid)? else { return Ok(None) };
+            value = member;
         }
         for filter in &self.filters {
-            value = self.filtered(*filter, value)?;
+            let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8: {}", Shown(&value)));
+            value = match filter {
+                Filter::Last => value.slice_ref(last_part(text()?).as_bytes()),
+                Filter::Lower => text()?.to_lowercase().into(),
+                Filter::Snake => text()?.to_snake_case().into(),
+                Filter::Kebab => text()?.to_kebab_case().into(),
+                Filter::Base64 => base64(&value).ok_or_else(|| format!("{name} is not base64: {}", Shown(&value)))?,
+            };
         }
         Ok(Some(value))
-    }
-
-    fn filtered(&self, filter: Filter, value: Bytes) -> Result<Bytes, String> {
-        if filter == Filter::Base64 {
-            return base64(&value)
-                .ok_or_else(|| format!("{} is not base64: it begins with {}", self.name, Shown(&value)));
-        }
-        let Ok(text) = std::str::from_utf8(&value) else {
-            return Err(format!("{} is no text in UTF-8: {}", self.name, Shown(&value)));
-        };
-        Ok(match filter {
-            Filter::Last => value.slice_ref(last_part(text).as_bytes()),
-            Filter::Lower => lower(text).into(),
-            Filter::Snake => snake(text).into(),
-            Filter::Kebab => kebab(text).into(),
-            Filter::Base64 => value,
-        })
-    }
-}
-
-/// `\x` and pairs of hexadecimal digits.
-pub(super) fn bytes_of_hex(text: &[u8]) -> Option<Bytes> {
-    hex::decode(text.strip_prefix(b"\\x")?).ok().map(Bytes::from)
-}
-
-pub(super) fn not_hex(column: &str, text: &[u8]) -> String {
-    format!(
-        "column \"{column}\" is a bytea, but its text {} is not hexadecimal after \\x; the replication connection must have bytea_output = \
-         hex, which walpost asks for when it connects",
-        Shown(text)
-    )
-}
-
-/// What Postgres' `->` and `->>` find. Of two members of one name the last counts, as there.
-fn member(json: &Bytes, path: &[Step], as_json: bool) -> Result<Option<Bytes>, serde_json::Error> {
-    let mut deserializer = serde_json::Deserializer::from_slice(json);
-    let found = Find(path).deserialize(&mut deserializer)?;
-    deserializer.end()?;
-    let Some(text) = found.map(RawValue::get).filter(|text| *text != "null") else { return Ok(None) };
-    let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).filter(|_| !as_json);
-    Ok(Some(match quoted {
-        None => json.slice_ref(text.as_bytes()),
-        Some(plain) if !plain.contains('\\') => json.slice_ref(plain.as_bytes()),
-        Some(_) => Bytes::from(serde_json::from_str::<String>(text)?),
-    }))
-}
-
-struct Find<'p>(&'p [Step]);
-
-impl<'de> DeserializeSeed<'de> for Find<'_> {
-    type Value = Option<&'de RawValue>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        match self.0 {
-            [] => <&'de RawValue as serde::Deserialize>::deserialize(deserializer).map(Some),
-            [..] => deserializer.deserialize_any(self),
-        }
-    }
-}
-
-impl<'de> Visitor<'de> for Find<'_> {
-    type Value = Option<&'de RawValue>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
-        let mut found = None;
-        while let Some(is_it) = members.next_key_seed(Is(&self.0[0]))? {
-            if is_it {
-                found = members.next_value_seed(Find(&self.0[1..]))?;
-            } else {
-                members.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(found)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let Step::Element(wanted) = self.0[0] else {
-            while elements.next_element::<IgnoredAny>()?.is_some() {}
-            return Ok(None);
-        };
-        for _ in 0..wanted {
-            if elements.next_element::<IgnoredAny>()?.is_none() {
-                return Ok(None);
-            }
-        }
-        let found = elements.next_element_seed(Find(&self.0[1..]))?.flatten();
-        while elements.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(found)
-    }
-
-    // A member of something that has none.
-    fn visit_bool<E>(self, _: bool) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_i64<E>(self, _: i64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_u64<E>(self, _: u64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_f64<E>(self, _: f64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_str<E>(self, _: &str) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-}
-
-/// Whether a member's name is the one of the step.
-struct Is<'p>(&'p Step);
-
-impl<'de> DeserializeSeed<'de> for Is<'_> {
-    type Value = bool;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for Is<'_> {
-    type Value = bool;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a name")
-    }
-
-    fn visit_str<E>(self, name: &str) -> Result<bool, E> {
-        Ok(match self.0 {
-            Step::Member(wanted) => wanted == name,
-            Step::Like(names) => names.contains(&plain(name).as_str()),
-            Step::Element(_) => false,
-        })
     }
 }
 
@@ -292,7 +140,7 @@ mod tests {
 
     fn read(text: &str, value: &str) -> Result<Option<String>, String> {
         let relation = relation(&["id", "body"]);
-        let reader = Reader::new(Expression::parse(text).unwrap(), text, &relation).unwrap();
+        let reader = FieldReader::named(&relation, text).unwrap().unwrap();
         let value = reader.read(&row(&relation, &[("id", b"7"), ("body", value.as_bytes())]))?;
         Ok(value.map(|value| String::from_utf8(value.to_vec()).unwrap()))
     }
@@ -329,10 +177,22 @@ mod tests {
     }
 
     #[test]
+    fn words_are_joined_with_one_character() {
+        for (filter, text, wanted) in [
+            ("snake", "OrderLinePlaced", "order_line_placed"),
+            ("kebab", "OrderLinePlaced", "order-line-placed"),
+            ("snake", "HTTPCall", "http_call"),
+            ("kebab", "order_placed", "order-placed"),
+        ] {
+            assert_eq!(read(&format!("body|{filter}"), text), Ok(Some(wanted.into())));
+        }
+    }
+
+    #[test]
     fn the_json_may_stand_in_a_bytea() {
         let mut relation = relation(&["body"]);
         relation.columns[0].type_oid = BYTEA;
-        let reader = Reader::new(Expression::parse("body.a").unwrap(), "body.a", &relation).unwrap();
+        let reader = FieldReader::named(&relation, "body.a").unwrap().unwrap();
         let value = format!("\\x{}", hex::encode(r#"{"a": "b"}"#));
         assert_eq!(reader.read(&row(&relation, &[("body", value.as_bytes())])), Ok(Some("b".into())));
         assert_eq!(reader.sql().unwrap(), "(convert_from(body, 'UTF8')::json->>'a')");

@@ -368,10 +368,10 @@ fn a_message_is_described_in_one_short_line() {
     let relation = relation(&WALPOST);
     let key = format!("line\nquote\"{}", "x".repeat(100));
     let values: [(&str, &[u8]); 3] = [("id", b"7"), ("aggregate_id", key.as_bytes()), ("topic", b"orders")];
-    let text = message(&relation, &values).unwrap().describe().to_string();
+    let text = message(&relation, &values).unwrap().describe();
     let shown = format!("line\\nquote\\\"{}", "x".repeat(64 - 11));
     assert_eq!(text, format!("message_id \"7\", aggregate_id \"{shown}…\" (111 bytes), topic \"orders\""));
-    let text = message(&relation, &[("id", b"7"), ("aggregate_type", b"a")]).unwrap().describe().to_string();
+    let text = message(&relation, &[("id", b"7"), ("aggregate_type", b"a")]).unwrap().describe();
     assert_eq!(text, "message_id \"7\", aggregate_id NULL, aggregate_type \"a\"");
 }
 
@@ -392,19 +392,18 @@ fn a_row_is_written_whole() {
         row_json(&row),
         r#"{"id":"1","aggregate_id":{"escaped":"\\x00\\xff"},"payload":"{\"a\": 1}","extra":null}"#
     );
-    let message = message(&relation, &values).unwrap();
-    let json: serde_json::Value = serde_json::from_str(&message.to_json()).unwrap();
-    assert_eq!(json["message_id"], "1");
+    let json: serde_json::Value = serde_json::from_str(&row_json(&row)).unwrap();
+    assert_eq!(json["id"], "1");
     assert_eq!(json["payload"], "{\"a\": 1}");
-    assert!(json["topic"].is_null());
+    assert!(json["extra"].is_null());
 }
 
 #[test]
 fn a_large_value_is_cut_and_its_size_said() {
     let relation = relation(&["id", "aggregate_id", "payload"]);
     let written = |payload: &[u8]| -> serde_json::Value {
-        let message = message(&relation, &[("id", b"1"), ("payload", payload)]).unwrap();
-        serde_json::from_str::<serde_json::Value>(&message.to_json()).unwrap()["payload"].clone()
+        let row = row(&relation, &[("id", b"1"), ("payload", payload)]);
+        serde_json::from_str::<serde_json::Value>(&row_json(&row)).unwrap()["payload"].clone()
     };
     let limit = 64 * 1024;
     assert_eq!(written(&vec![b'x'; limit]), "x".repeat(limit));
@@ -472,7 +471,7 @@ proptest! {
             match Mapping::resolve(&row.relation, &Columns::default(), preset) {
                 Ok(mapping) => match mapping.message(&row) {
                     Ok(message) => {
-                        let _ = (message.describe().to_string(), message.to_json());
+                        let _ = message.describe();
                     }
                     Err(poison) => prop_assert!(!poison.sentence.is_empty()),
                 },

@@ -5,12 +5,7 @@ use serde_json::value::RawValue;
 
 use super::column_bytes;
 use crate::pgoutput::Row;
-
-/// As `pg_type` numbers them in every Postgres.
-const BOOL: u32 = 16;
-const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
-const JSON: [u32; 2] = [114, 3802];
-const TIMES: [u32; 2] = [1114, 1184];
+use crate::pgoutput::oid::{BOOL, JSON, JSONB, NUMBERS, TIMES};
 
 /// Columns in the order of the table. Arrays and other types are the text that Postgres prints.
 pub(super) fn whole_row(row: &Row) -> Bytes {
@@ -39,9 +34,7 @@ fn push_value(json: &mut Vec<u8>, type_oid: u32, value: &[u8]) {
         _ if NUMBERS.contains(&type_oid) && value.last().is_some_and(u8::is_ascii_digit) => {
             json.extend_from_slice(value)
         }
-        _ if JSON.contains(&type_oid) && serde_json::from_str::<&RawValue>(&text).is_ok() => {
-            json.extend_from_slice(value)
-        }
+        JSON | JSONB if serde_json::from_str::<&RawValue>(&text).is_ok() => json.extend_from_slice(value),
         _ if TIMES.contains(&type_oid) => push_text(json, &time(&text)),
         _ => push_text(json, &text),
     }

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use super::intern::Names;
 use super::template::Template;
 use super::topic;
-use crate::message::outbox::{Found, OutboxMessage, Poison, PoisonReason, Shown, column_bytes, table_name};
+use crate::message::outbox::{FieldReader, OutboxMessage, Poison, PoisonReason, Shown, column_bytes, table_name};
 use crate::pgoutput::Row;
 
 /// What the settings mean for one relation.
 #[derive(Debug)]
-pub(super) struct Binding {
-    pub(super) topic: Vec<Source>,
+pub(super) struct RelationRouting {
+    pub(super) topic: Vec<TopicPart>,
     /// False if the row's topic is only guessed from a member's name, which must not override a usable template.
     pub(super) uses_row_topic: bool,
     /// One for each of [`super::own_headers::OwnHeaders::columns`]; None: these rows are older than the column.
-    pub(super) columns: Vec<Option<Found>>,
+    pub(super) columns: Vec<Option<FieldReader>>,
     pub(super) key_column: Arc<str>,
     pub(super) payload_column: Arc<str>,
     pub(super) headers_column: Arc<str>,
@@ -30,23 +30,21 @@ pub(super) struct Binding {
 
 /// Where a part of the topic's name comes from.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum TopicPart {
     Literal(String),
-    Column(usize, Arc<str>),
-    /// A member of a column's JSON, or a text that filters change.
-    Part(Found),
+    Field(FieldReader),
     /// Something for which the table has no column. Only where a topic column may name the topic instead, or where the rows are older than
     /// the column.
     Absent(String),
 }
 
-pub(super) fn bound<'a>(bindings: &'a HashMap<u32, Binding>, row: &Row) -> &'a Binding {
+pub(super) fn bound<'a>(bindings: &'a HashMap<u32, RelationRouting>, row: &Row) -> &'a RelationRouting {
     let binding = bindings.get(&row.relation.oid);
     binding.unwrap_or_else(|| panic!("relation {} has rows to route but was never bound", table_name(&row.relation)))
 }
 
 pub(super) fn topic_name(
-    binding: &Binding,
+    binding: &RelationRouting,
     template: &Template,
     topics: &mut Names,
     scratch: &mut Vec<u8>,
@@ -59,17 +57,23 @@ pub(super) fn topic_name(
             scratch.clear();
             for source in &binding.topic {
                 match source {
-                    Source::Literal(text) => scratch.extend_from_slice(text.as_bytes()),
-                    Source::Column(index, column) => match column_bytes(row, *index) {
-                        Some(value) if !value.is_empty() => scratch.extend_from_slice(value),
-                        value => return Err(no_topic_part(template, column, value.is_some())),
-                    },
-                    Source::Part(found) => match found.text(row) {
-                        Ok(Some(value)) if !value.is_empty() => scratch.extend_from_slice(&value),
-                        Ok(value) => return Err(no_topic_part(template, found.name(), value.is_some())),
-                        Err(sentence) => return Err(Poison::new(PoisonReason::BadTopic, sentence)),
-                    },
-                    Source::Absent(field) => return Err(absent_topic_part(template, field)),
+                    TopicPart::Literal(text) => scratch.extend_from_slice(text.as_bytes()),
+                    TopicPart::Field(reader) => {
+                        let owned;
+                        // A plain column is borrowed, which saves a reference count.
+                        let value = match reader.plain() {
+                            Some(index) => column_bytes(row, index),
+                            None => {
+                                owned = reader.text(row).map_err(|text| Poison::new(PoisonReason::BadTopic, text))?;
+                                owned.as_deref()
+                            }
+                        };
+                        match value {
+                            Some(value) if !value.is_empty() => scratch.extend_from_slice(value),
+                            _ => return Err(no_topic_part(template, reader.name(), value.is_some())),
+                        }
+                    }
+                    TopicPart::Absent(field) => return Err(absent_topic_part(template, field)),
                 }
             }
             scratch
@@ -84,7 +88,7 @@ pub(super) fn topic_name(
         Ok(text) => Ok(topics.intern(text)),
         Err(why) => Err(Poison::new(
             PoisonReason::BadTopic,
-            format!("Kafka allows no topic {}: {why}; mend the row's topic or route.topic", Shown(name)),
+            format!("Kafka allows no topic {}: {why}; fix the row's topic or route.topic", Shown(name)),
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! A time as Postgres prints it in the session of a relay (ISO, UTC), in the form that CloudEvents wants: RFC 3339.
+//! A time as Postgres prints it in the session of a relay (ISO, UTC), in the form that CloudEvents requires: RFC 3339.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

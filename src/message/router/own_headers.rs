@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::intern::Names;
-use super::{Binding, Header, ReadFrom, event_time, headers};
+use super::{Header, RelationRouting, RowSource, event_time, headers};
 use crate::config::Headers;
 use crate::message::outbox::{OutboxMessage, Poison, PoisonReason};
 use crate::pgoutput::Row;
@@ -61,11 +61,11 @@ impl OwnHeaders {
 
     pub(super) fn write(
         &self,
-        binding: &Binding,
+        binding: &RelationRouting,
         names: &mut Names,
         message: &OutboxMessage,
         row: &Row,
-        read: ReadFrom,
+        read: RowSource,
     ) -> Result<Vec<Header>, Poison> {
         // One more than walpost's own usual three: `traceparent`.
         let mut headers = Vec::with_capacity(4 + self.columns.len() + self.fixed.len());
@@ -75,12 +75,12 @@ impl OwnHeaders {
             }
         };
         push(&self.id, Some(message.message_id.clone()));
-        // CloudEvents wants a type on each event.
+        // CloudEvents requires a type on each event.
         let untyped = || message.aggregate_type.clone().filter(|_| self.cloudevents);
         push(&self.event_type, message.event_type.clone().or_else(untyped));
         match read {
-            ReadFrom::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
-            ReadFrom::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
+            RowSource::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
+            RowSource::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
         }
         match &message.created_at {
             Some(time) if self.cloudevents => push(&self.created_at, event_time::rfc3339(time)),
@@ -95,8 +95,7 @@ impl OwnHeaders {
         }
         if let Some(json) = &message.headers {
             let own = headers.len();
-            let column = headers::Column { name: &binding.headers_column, is_base64: binding.headers_are_base64 };
-            match headers::append(json, column, &self.reserved, names, &mut headers) {
+            match headers::append(json, binding, &self.reserved, names, &mut headers) {
                 Err(_) if binding.headers_are_by_name => headers.truncate(own),
                 read => read?,
             }

@@ -22,7 +22,7 @@ pub enum Part {
 /// The template is not well written. `position` counts characters from 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the topic template {template:?} is wrong at character {position}: {problem}. Mend route.topic (--topic, \
+    "the topic template {template:?} is wrong at character {position}: {problem}. Fix route.topic (--topic, \
      WALPOST_TOPIC)"
 )]
 pub struct TemplateError {
@@ -43,7 +43,7 @@ pub enum TemplateProblem {
     Nested,
     #[error("no column is named between the braces")]
     NoName,
-    #[error("{0:?} may not stand in a topic's name")]
+    #[error("{0:?} is not allowed in a topic name")]
     IllegalCharacter(char),
     #[error("{0}")]
     IllegalName(#[source] topic::BadTopicName),

@@ -188,10 +188,10 @@ fn a_template_that_is_badly_written_is_an_error_with_its_place() {
         ("a.b}", 4, "a closing brace without an opening one"),
         ("a.{}", 3, "no column is named between the braces"),
         ("a.{b{c}}", 5, "a brace within a column's name"),
-        ("a{{b}}", 2, "'{' may not stand in a topic's name"),
-        ("a}}", 2, "'}' may not stand in a topic's name"),
-        ("a b.{c}", 2, "' ' may not stand in a topic's name"),
-        ("\u{e9}{c}", 1, "'é' may not stand in a topic's name"),
+        ("a{{b}}", 2, "'{' is not allowed in a topic name"),
+        ("a}}", 2, "'}' is not allowed in a topic name"),
+        ("a b.{c}", 2, "' ' is not allowed in a topic name"),
+        ("\u{e9}{c}", 1, "'é' is not allowed in a topic name"),
         ("..", 1, "the names . and .. are not allowed"),
         ("__x", 1, "names that begin with __ are Kafka's own"),
         ("__{x}", 1, "names that begin with __ are Kafka's own"),
@@ -221,7 +221,7 @@ fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
         bind_error(&config, &["id", "aggregate_type", "aggregate_id", "payload", "topic"]).to_string(),
         "the topic template x.{agregate_type} names \"agregate_type\", but table public.outbox_messages has no such \
          column (is it \"aggregate_type\"?). The columns that its publication sends are id, aggregate_type, \
-         aggregate_id, payload, topic. Mend route.topic (--topic, WALPOST_TOPIC): a \
+         aggregate_id, payload, topic. Fix route.topic (--topic, WALPOST_TOPIC): a \
          topic's name, or a column in braces"
     );
 }
@@ -272,8 +272,8 @@ fn a_name_that_kafka_does_not_allow_is_poison_and_quoted() {
     }
     assert_eq!(
         poison(&usual(&[("aggregate_type", b"my order")])).to_string(),
-        "Kafka allows no topic \"outbox.event.my order\": only letters, digits, '.', '_' and '-' may stand in it, not \
-         ' ' (byte 16); mend the row's topic or route.topic"
+        "Kafka allows no topic \"outbox.event.my order\": only letters, digits, '.', '_' and '-' are allowed, not \
+         ' ' (byte 16); fix the row's topic or route.topic"
     );
     let long = poison(&usual(&[("topic", &[b'x'; 300])])).to_string();
     assert!(long.len() < 300 && long.contains("…\" (300 bytes)"), "{long}");

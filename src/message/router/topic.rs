@@ -4,27 +4,22 @@
 /// Kafka's limit.
 const MAX_BYTES: usize = 249;
 
-/// Topics that walpost keeps for itself, to which no row may be routed.
-const OWN_TOPICS: &[&str] = &[];
-
-/// Why a name is none. Reads after "Kafka allows no topic x: ".
+/// Why a name is invalid. Reads after "Kafka allows no topic x: ".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadTopicName {
     #[error("the name is empty")]
     Empty,
     #[error("the name has {bytes} bytes, and {MAX_BYTES} is the most")]
     TooLong { bytes: usize },
-    #[error("only letters, digits, '.', '_' and '-' may stand in it, not '{}' (byte {at})", .byte.escape_ascii())]
+    #[error("only letters, digits, '.', '_' and '-' are allowed, not '{}' (byte {at})", .byte.escape_ascii())]
     BadByte { byte: u8, at: usize },
     #[error("the names . and .. are not allowed")]
     Dots,
     #[error("names that begin with __ are Kafka's own")]
     Internal,
-    #[error("it is one of walpost's own topics")]
-    Own,
 }
 
-/// The name as text, if Kafka allows it and it is nobody's own.
+/// The name as text, if Kafka allows it.
 pub fn check(name: &[u8]) -> Result<&str, BadTopicName> {
     if name.is_empty() {
         return Err(BadTopicName::Empty);
@@ -41,11 +36,7 @@ pub fn check(name: &[u8]) -> Result<&str, BadTopicName> {
     if name.starts_with(b"__") {
         return Err(BadTopicName::Internal);
     }
-    let text = std::str::from_utf8(name).map_err(|error| BadTopicName::BadByte { byte: 0, at: error.valid_up_to() })?;
-    if OWN_TOPICS.contains(&text) {
-        return Err(BadTopicName::Own);
-    }
-    Ok(text)
+    str::from_utf8(name).map_err(|error| BadTopicName::BadByte { byte: 0, at: error.valid_up_to() })
 }
 
 /// The first byte that stands in no topic's name, and its place from 0.
@@ -80,7 +71,7 @@ mod tests {
         }
         assert_eq!(
             BadTopicName::BadByte { byte: b'/', at: 3 }.to_string(),
-            "only letters, digits, '.', '_' and '-' may stand in it, not '/' (byte 3)"
+            "only letters, digits, '.', '_' and '-' are allowed, not '/' (byte 3)"
         );
     }
 }
