@@ -1,36 +1,32 @@
--- name: swept_rows
--- Rows after an id, in the order of their ids; of each who wrote it, whether its position is confirmed, whether it is parked, and how old it is in seconds. $1 the id, $2 how many,
--- $3 horizon. Put in are outbox_messages, row_id, row_message_id, row_created_at, and among_them: which rows are of interest.
---
--- What is parked is not in Kafka, although its position is confirmed. Ages are compared as in `rows_at_risk` of catalog.sql.
-WITH looked AS MATERIALIZED (
-    SELECT row_id AS id, coalesce(row_message_id::text, row_id::text) AS message, xmin AS written_by,
-           CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END AS age
+-- name: scan
+-- For each row in_scope: its id and version, whether it is confirmed, whether it is parked, and its age in seconds. `Cleaner` fills in
+-- the placeholders of this file. Transaction ages are compared as in `rows_at_risk` of catalog.sql.
+WITH scanned AS MATERIALIZED (
+    SELECT row_id AS scanned_id, xmin::text AS scanned_version, row_message_id AS scanned_message, xmin AS written_by,
+           CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END AS seconds
     FROM outbox_messages
-    WHERE row_id > $1::int8 AND among_them
-    ORDER BY row_id
-    LIMIT $2::int8
+    WHERE is_candidate AND in_scope
 )
-SELECT id::int8, written_by::text, age(written_by) NOT BETWEEN -100000000 AND age($3::text::xid8::xid), parked.message_id IS NOT NULL, looked.age
-FROM looked LEFT JOIN (SELECT DISTINCT message_id FROM walpost.parked_messages) parked ON parked.message_id = message
-ORDER BY id
+SELECT scanned_id::int8, scanned_version, age(written_by) NOT BETWEEN -100000000 AND age('horizon'::xid8::xid),
+       parked.message_id IS NOT NULL, seconds
+FROM scanned LEFT JOIN (SELECT DISTINCT message_id FROM walpost.parked_messages) parked ON parked.message_id = scanned_message
+ORDER BY scanned_id
+
+-- name: versions
+SELECT row_id, xmin::text FROM outbox_messages WHERE is_candidate AND NOT (is_earlier)
+
+-- name: count_earlier
+SELECT count(*) FROM outbox_messages WHERE is_candidate AND is_due AND (is_earlier)
 
 -- name: mark_rows
--- Marks rows as published. $1 their ids, $2 the transactions that wrote them: an id alone may be that of another row, where ids are not
--- unique or were given out anew. Put in are outbox_messages and row_id.
-UPDATE outbox_messages SET published_at = now()
-FROM unnest($1::int8[], $2::text[]) AS swept (swept_id, written_by)
-WHERE row_id = swept_id AND xmin = written_by::xid AND published_at IS NULL
+-- $1 ids, $2 versions: an id alone may belong to another row, if ids are not unique or are reused.
+UPDATE outbox_messages SET set_mark
+WHERE (row_id, xmin::text) IN (SELECT * FROM unnest($1::int8[], $2::text[]))
 
 -- name: delete_rows
--- Deletes rows. $1 their ids, $2 the transactions that wrote them, as in 114. Put in are outbox_messages and row_id.
+-- The same parameters as `mark_rows`.
 DELETE FROM outbox_messages
-USING unnest($1::int8[], $2::text[]) AS swept (swept_id, written_by)
-WHERE row_id = swept_id AND xmin = written_by::xid
-
--- name: first_row
--- From which row on the outbox is walpost's; no row: nobody has said so. $1 outbox, $2 the table's oid.
-SELECT row_id FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
+WHERE (row_id, xmin::text) IN (SELECT * FROM unnest($1::int8[], $2::text[]))
 
 -- name: lock
 -- One session sweeps an outbox, for its life. $1 outbox.

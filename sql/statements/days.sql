@@ -26,14 +26,13 @@ WHERE ends <= now() - make_interval(secs => $2::float8)
 ORDER BY ends
 
 -- name: unpublished
--- Whether a partition holds a row that is not in Kafka, or that nobody knows of. $1 horizon, $2 the first of walpost's rows. Put in are
--- partition_name, row_id, row_message_id and among_them: what the publication passes. Ages are compared as in `rows_at_risk` of catalog.sql.
+-- Whether a partition holds a row that is not known to be in Kafka. $1 horizon. The placeholders are those of cleanup.sql.
 SELECT EXISTS (
     SELECT FROM partition_name
-    WHERE row_id < $2::int8
-       OR (among_them) IS NOT TRUE
+    WHERE (is_earlier)
+       OR (is_candidate) IS NOT TRUE
        OR age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
-       OR coalesce(row_message_id::text, row_id::text) IN (SELECT message_id FROM walpost.parked_messages))
+       OR row_message_id IN (SELECT message_id FROM walpost.parked_messages))
 
 -- name: is_by_day
 -- Whether walpost keeps the partitions of the table. $1 its oid.

@@ -135,7 +135,6 @@ conversions! { error:
     crate::store::steps::StepError => by_sqlstate(error.sqlstate());
 
 
-    crate::table::cleanup::CleanupError => by_sqlstate(error.sqlstate());
 
     TableNameError => exit::CONFIGURATION, context("postgres.table cannot be used");
     TableProblem => exit::CONFIGURATION;

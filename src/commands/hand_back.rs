@@ -15,7 +15,7 @@ use crate::catalog;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::commands::cli::exit;
 use crate::commands::confirm::names_slot;
-use crate::commands::prune::{self, PruneError};
+use crate::commands::prune;
 use crate::commands::run::by_end;
 use crate::commands::setup::{by_kind, by_sqlstate};
 use crate::commands::teardown::{self, TeardownError, TeardownOptions};
@@ -25,7 +25,7 @@ use crate::kafka::{KafkaSink, SettingsRefused};
 use crate::message::router::{Router, TemplateError};
 use crate::names::TableName;
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::{AddressError, Connector, Session};
+use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{GaveUp, Relay, RunOptions};
 use crate::status::Telemetry;
@@ -33,7 +33,7 @@ use crate::store::checkpoint::{self, Checkpoint, CheckpointError, State};
 use crate::store::division;
 use crate::store::division::ShardState;
 use crate::store::parked;
-use crate::table::cleanup::{Cleaner, CleanupError, CleanupMode, Pass, ROWS_A_LOOK, RowVersion};
+use crate::table::cleanup::{Cleaner, CleanupMode, Pass, ROWS_A_LOOK, RowVersion};
 use crate::table::reader::TableReader;
 use crate::table::recovery;
 use crate::units::Lsn;
@@ -46,11 +46,9 @@ const APPLICATION_NAME: &str = "walpost hand-back";
 #[derive(Debug, thiserror::Error)]
 pub enum HandBackError {
     #[error(transparent)]
-    Prune(#[from] PruneError),
+    Prune(#[from] CommandError),
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    #[error(transparent)]
-    CleanupMode(#[from] CleanupError),
     #[error(transparent)]
     Kafka(#[from] SettingsRefused),
     #[error("route.topic cannot be used")]
@@ -87,7 +85,6 @@ impl HandBackError {
             HandBackError::Teardown(error) => error.exit_code(),
             HandBackError::Refused { .. } | HandBackError::Kafka(_) | HandBackError::Template(_) => exit::CONFIGURATION,
             HandBackError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
-            HandBackError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             HandBackError::Read(error) => by_kind(error.kind()),
             HandBackError::Relay(why) => by_end(why),
             HandBackError::NotConfirmed => exit::USAGE,
@@ -106,8 +103,8 @@ pub async fn run(
     out: &mut (dyn Write + Send),
 ) -> Result<(), HandBackError> {
     let shutdown = Shutdown::on_signals().map_err(HandBackError::Signals)?;
-    let connector = Connector::new(&config.postgres).map_err(|error: AddressError| PruneError::Address(error))?;
-    let session = connector.sql(APPLICATION_NAME).await.map_err(|error| PruneError::Connect(Box::new(error)))?;
+    let connector = Connector::new(&config.postgres).map_err(CommandError::from)?;
+    let session = connector.sql(APPLICATION_NAME).await.map_err(CommandError::from)?;
     let relayed = whole(&session, config).await?;
     let record = match checkpoint::read(&session, &relayed.postgres.slot).await {
         Err(CheckpointError::NotSetUp { .. }) => None,
@@ -117,7 +114,7 @@ pub async fn run(
         record.state == State::Recovering
             && record.holder.as_deref().is_some_and(|who| who.starts_with(APPLICATION_NAME))
     };
-    let slot = slot::facts(&session, &relayed.postgres.slot).await.map_err(PruneError::from)?;
+    let slot = slot::facts(&session, &relayed.postgres.slot).await.map_err(CommandError::from)?;
     if record.is_none() && slot.is_none() && !has_publication(&session, &relayed).await? {
         return Err(HandBackError::Refused {
             reason: format!(
@@ -146,7 +143,7 @@ pub async fn run(
         });
     }
     let outbox = prune::find(&session, config).await?;
-    let (broom, table) = (Cleaner::new(&outbox, CleanupMode::Mark).map_err(PruneError::from)?, &outbox.table);
+    let (broom, table) = (Cleaner::new(&outbox, CleanupMode::Mark).map_err(CommandError::from)?, &outbox.table);
     is_free(&session, config).await?;
     let published = prune::published(&session, config, &outbox).await?;
     let earlier = broom.unmarked_before(&session, published).await?;
@@ -225,9 +222,9 @@ async fn end(config: &Config, out: &mut (dyn Write + Send)) -> Result<(), HandBa
 /// Whether walpost's own publication is there: the last thing that the end of a hand-back drops.
 async fn has_publication(session: &Session, config: &Config) -> Result<bool, HandBackError> {
     let (version, postgres) = (session.server_version(), &config.postgres);
-    let name = TableName::parse(&postgres.table).map_err(PruneError::from)?;
+    let name = TableName::parse(&postgres.table).map_err(CommandError::from)?;
     let publication = catalog::publication(session, version, &postgres.publication, None).await;
-    let own = publication.map_err(PruneError::from)?.filter(|publication| publication.is_only_for(&name));
+    let own = publication.map_err(CommandError::from)?.filter(|publication| publication.is_only_for(&name));
     let Some(publication) = own else { return Ok(false) };
     match checkpoint::sharing(session, &postgres.slot, publication.oid).await {
         Err(CheckpointError::NotSetUp { .. }) => Ok(true),
@@ -237,7 +234,7 @@ async fn has_publication(session: &Session, config: &Config) -> Result<bool, Han
 
 /// The settings of the one relay that there is: a divided outbox has several points up to which it is published.
 async fn whole(session: &Session, config: &Config) -> Result<Config, HandBackError> {
-    let division = division::read(session, &config.postgres.slot).await.map_err(PruneError::from)?;
+    let division = division::read(session, &config.postgres.slot).await.map_err(CommandError::from)?;
     let is_closing = division.in_state(ShardState::Closing).next().is_some();
     division.whole(config).filter(|_| !is_closing).ok_or_else(|| HandBackError::Refused {
         reason: "the outbox is divided among several slots".to_owned(),
@@ -248,7 +245,7 @@ async fn whole(session: &Session, config: &Config) -> Result<Config, HandBackErr
 /// Whether nobody relays, and nothing is set aside that the polling relay would have to know of.
 async fn is_free(session: &Session, config: &Config) -> Result<(), HandBackError> {
     let slot = &whole(session, config).await?.postgres.slot;
-    let facts = slot::facts(session, slot).await.map_err(PruneError::from)?;
+    let facts = slot::facts(session, slot).await.map_err(CommandError::from)?;
     if facts.is_none() {
         return Err(HandBackError::Refused {
             reason: format!("there is no slot {slot}"),

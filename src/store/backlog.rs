@@ -2,14 +2,14 @@
 //! those without a mark are in Kafka only after `walpost backfill`.
 
 use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
 
-use crate::catalog::{self, CatalogError, TableFacts};
-use crate::names::{quote_ident, statement_of};
-use crate::store::steps::StepError;
-use crate::table::recovery::MARK;
+use super::first_rows::create_if_missing;
+use crate::catalog::{self, TableFacts};
+use crate::message::outbox::MARK;
+use crate::names::quote_ident;
+use crate::postgres::query::{self, QueryError};
 
-/// The table's name. It is made when it is needed.
+const WHAT: &str = "walpost.backlogs";
 const BACKLOGS: &str = "backlogs";
 
 /// What to do about them.
@@ -30,7 +30,7 @@ pub fn has_mark(table: &TableFacts) -> bool {
 }
 
 /// The unpublished rows from before the slot, as a sentence. None: there are none, or nobody has noted or marked which they are.
-pub async fn of_slot(client: &Client, slot: &str, table: &TableFacts) -> Result<Option<String>, CatalogError> {
+pub async fn of_slot(client: &Client, slot: &str, table: &TableFacts) -> Result<Option<String>, QueryError> {
     let Some(backlog) = read(client, slot, table.oid).await?.filter(|_| has_mark(table)) else { return Ok(None) };
     let rows = backlog.count(client, table).await.filter(|rows| *rows > 0);
     Ok(rows.map(|rows| description(table, rows)))
@@ -56,52 +56,36 @@ impl Backlog {
 
     /// Which rows these are, as a condition.
     pub fn condition(&self) -> String {
-        statement_of(statement!(backlog, rows)).replace("{snapshot}", &self.snapshot)
+        statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
     }
 
     /// How many of them nobody has marked as published; all, where the table has no mark. None: that took more than a few seconds.
     pub async fn count(&self, client: &Client, table: &TableFacts) -> Option<i64> {
         let unmarked = if has_mark(table) { format!("{} IS NULL AND ", quote_ident(MARK)) } else { String::new() };
         let statement = format!("SELECT count(*)::int8 FROM {} WHERE {unmarked}{}", table.sql(), self.condition());
-        client.batch_execute("BEGIN READ ONLY; SET LOCAL statement_timeout = '4s'").await.ok()?;
-        let counted = client.query_typed(&statement, &[]).await;
-        client.batch_execute("ROLLBACK").await.ok()?;
-        counted.ok()?.first()?.try_get(0).ok()
+        query::read(client, "the backlog").one_with("SET LOCAL statement_timeout = '4s'", &statement, &[]).await.ok()
     }
 }
 
-/// What was noted when the slot was made. None: nothing.
-pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<Backlog>, CatalogError> {
+/// The backlog that was recorded when the slot was created.
+pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<Backlog>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }
-    let read = |source| CatalogError::Read { what: "walpost.backlogs", source };
-    let statement = statement_of(statement!(backlog, read));
-    let rows = client.query_typed(&statement, &[(&slot, Type::TEXT), (&table_oid, Type::OID)]).await.map_err(read)?;
-    rows.first().map(|row| row.try_get(0).map(Backlog::of)).transpose().map_err(read)
+    Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(Backlog::of))
 }
 
-/// Notes it for a slot that was made in this moment, unless something was noted before: a slot that is made anew sends no older rows.
-pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &Backlog) -> Result<(), StepError> {
-    let failed = |source| StepError { title: format!("walpost.{BACKLOGS}"), remedy: "", source };
-    if !catalog::has_own_table(client, BACKLOGS).await.unwrap_or(false) {
-        let make = statement_of(include_str!("../../sql/007_backlogs.sql"));
-        client.batch_execute(&make).await.map_err(failed)?;
-        let grant = crate::names::fill(statement!(setup, record_keepers), &[("kept_table", BACKLOGS)]);
-        client.batch_execute(&grant).await.map_err(failed)?;
-    }
-    let params: [(&(dyn ToSql + Sync), Type); 3] =
-        [(&slot, Type::TEXT), (&table_oid, Type::OID), (&backlog.snapshot, Type::TEXT)];
-    let statement = statement_of(statement!(backlog, note));
-    client.execute_typed(&statement, &params).await.map(|_| ()).map_err(failed)
+/// Records the backlog of a new slot. An existing entry stays, because a recreated slot sends no older rows.
+pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &Backlog) -> Result<(), QueryError> {
+    create_if_missing(client, BACKLOGS, include_str!("../../sql/007_backlogs.sql")).await?;
+    let query = query::write(client, WHAT);
+    query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)
 }
 
-/// They are published, or the slot is torn down.
-pub async fn forget(client: &Client, slot: &str) -> Result<(), CatalogError> {
-    if !catalog::has_own_table(client, BACKLOGS).await? {
-        return Ok(());
+/// Removes the entry after a backfill or a teardown.
+pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+    if catalog::has_own_table(client, BACKLOGS).await? {
+        query::write(client, WHAT).execute(statement!(backlog, forget), &[&slot]).await?;
     }
-    let statement = statement_of(statement!(backlog, forget));
-    let forgotten = client.execute_typed(&statement, &[(&slot, Type::TEXT)]).await;
-    forgotten.map(|_| ()).map_err(|source| CatalogError::Read { what: "walpost.backlogs", source })
+    Ok(())
 }

@@ -1,83 +1,94 @@
-//! `walpost.first_rows`: from which row on an outbox is walpost's. What was there before its slot, or lies in a gap that somebody has
-//! accepted, nobody here has published.
+//! `walpost.first_rows`: where walpost's rows begin in an outbox. It has not published the earlier rows, which predate its slot or lie in
+//! an accepted gap.
 
 use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
 
-use crate::catalog::{self, CatalogError, TableFacts};
-use crate::message::outbox::Mapping;
-use crate::names::{fill, quote_ident, statement_of};
-use crate::table::cleanup::{CleanupError, failure, number};
+use crate::catalog::{TableFacts, has_own_table};
+use crate::message::outbox::{Field, Mapping};
+use crate::names::quote_ident;
+use crate::postgres::query::{self, QueryError};
+use crate::sql::fill;
 
-/// The table's name. It is made when it is needed.
-pub(crate) const FIRST_ROWS: &str = "first_rows";
+const FIRST_ROWS: &str = "first_rows";
+const WHAT: &str = "walpost.first_rows";
 
-/// From which rows on the outbox is walpost's.
+/// Where walpost's rows begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstRow {
-    /// All are: those that are there were published by others, or are now.
+    /// At the start: all existing rows have been published.
     All,
-    /// Those that are there are not, whatever was said before.
+    /// After the existing rows.
     Next,
-    /// The same, unless something was said before.
+    /// The same, unless a first row is already recorded.
     NextUnlessKnown,
 }
 
-/// Notes it. Rows that cannot be told by a number are all walpost's, or none of those that are there now.
+/// The column of [`Field::Id`] in SQL, if it is an integer.
+pub fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    let id = table.columns.get(mapping.column(Field::Id)?)?;
+    matches!(id.type_name.as_str(), "bigint" | "integer").then(|| quote_ident(&id.name))
+}
+
+/// The recorded first row.
+pub async fn read(client: &Client, outbox: &str, table: &TableFacts) -> Result<Option<i64>, QueryError> {
+    if !is_known(client).await? {
+        return Ok(None);
+    }
+    query::read(client, WHAT).first(statement!(first_rows, read), &[&outbox, &table.oid]).await
+}
+
+/// Records the first row.
 pub async fn note_first_row(
     client: &Client,
     outbox: &str,
     table: &TableFacts,
     mapping: &Mapping,
     first: FirstRow,
-) -> Result<(), CleanupError> {
+) -> Result<(), QueryError> {
+    create_if_missing(client, FIRST_ROWS, include_str!("../../sql/005_first_rows.sql")).await?;
     let name = table.sql();
-    let failed = |operation| failure(operation, "walpost.first_rows");
-    if !is_known(client).await? {
-        let make = statement_of(include_str!("../../sql/005_first_rows.sql"));
-        client.batch_execute(&make).await.map_err(failed("make"))?;
-        grant(client).await?;
-    }
-    let row_id = match (first, number(table, mapping)) {
+    let row_id: i64 = match (first, integer_id(table, mapping)) {
         (FirstRow::All, _) => 0,
         (_, Some(id)) => {
-            let words = [("outbox_messages", name.as_str()), ("row_id", &quote_ident(&id.name))];
-            let last = fill(statement!(marks, last_id), &words);
-            let rows = client.query_typed(&last, &[]).await.map_err(failure("read", &name))?;
-            let last: Option<String> = rows.first().and_then(|row| row.try_get(0).ok());
-            last.and_then(|last| last.parse::<i64>().ok()).map_or(0, |last| if last == 0 { 0 } else { last + 1 })
+            query::read(client, &name).one(&format!("SELECT coalesce(max({id})::int8 + 1, 0) FROM {name}"), &[]).await?
         }
         (_, None) => i64::MAX,
     };
-    let again = first != FirstRow::NextUnlessKnown;
-    let params: [(&(dyn ToSql + Sync), Type); 4] =
-        [(&outbox, Type::TEXT), (&table.oid, Type::OID), (&row_id, Type::INT8), (&again, Type::BOOL)];
-    let statement = statement_of(statement!(first_rows, set));
-    client.execute_typed(&statement, &params).await.map(|_| ()).map_err(failed("write"))
+    let (query, replace) = (query::write(client, WHAT), first != FirstRow::NextUnlessKnown);
+    query.execute(statement!(first_rows, set), &[&outbox, &table.oid, &row_id, &replace]).await.map(drop)
 }
 
-/// Whether it was ever noted for an outbox of this database.
-pub async fn is_known(client: &Client) -> Result<bool, CatalogError> {
-    catalog::has_own_table(client, FIRST_ROWS).await
+/// Whether a first row was ever recorded in this database.
+pub async fn is_known(client: &Client) -> Result<bool, QueryError> {
+    has_own_table(client, FIRST_ROWS).await
 }
 
-/// Gives whoever keeps the records the rights on the table, which must be there.
-pub async fn grant(client: &Client) -> Result<(), CleanupError> {
-    let grant = fill(statement!(setup, record_keepers), &[("kept_table", FIRST_ROWS)]);
-    client.batch_execute(&grant).await.map_err(failure("grant rights on", "walpost.first_rows"))
+/// Creates one of the optional tables of schema `walpost`.
+pub(super) async fn create_if_missing(client: &Client, table: &str, script: &str) -> Result<(), QueryError> {
+    if !has_own_table(client, table).await? {
+        query::to(client, "create", &format!("walpost.{table}")).batch(&format!("{script}{}", grants(table))).await?;
+    }
+    Ok(())
 }
 
-/// Forgets from which row on the outbox was walpost's.
-pub async fn forget(client: &Client, outbox: &str) -> Result<(), CleanupError> {
+fn grants(table: &str) -> String {
+    fill(statement!(setup, record_keepers), &[("kept_table", table)])
+}
+
+/// Lets every role that may write checkpoints write first rows. The table must exist.
+pub async fn grant(client: &Client) -> Result<(), QueryError> {
+    query::to(client, "grant privileges on", WHAT).batch(&grants(FIRST_ROWS)).await
+}
+
+/// Removes the first rows of all tables of an outbox.
+pub async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
     forget_table(client, outbox, None).await
 }
 
-/// The same of one table.
-pub async fn forget_table(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), CleanupError> {
-    if !is_known(client).await? {
-        return Ok(());
+/// The same for one table.
+pub async fn forget_table(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+    if is_known(client).await? {
+        query::write(client, WHAT).execute(statement!(first_rows, forget), &[&outbox, &table_oid]).await?;
     }
-    let statement = statement_of(statement!(first_rows, forget));
-    let forgotten = client.execute_typed(&statement, &[(&outbox, Type::TEXT), (&table_oid, Type::OID)]).await;
-    forgotten.map(|_| ()).map_err(failure("delete from", "walpost.first_rows"))
+    Ok(())
 }

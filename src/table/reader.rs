@@ -21,10 +21,10 @@ use crate::units::Lsn;
 const ROWS_A_FETCH: usize = 1_000;
 const CURSOR: &str = "walpost_rows";
 
-/// Reads one table in one transaction at a time. An error leaves it good for nothing but being dropped.
+/// Reads one table in one transaction at a time. After an error it must be dropped.
 pub struct TableReader {
     connection: Connection,
-    /// Of the server process, for whoever has to end it.
+    /// Of the server process, so that it can be terminated.
     pid: Option<i32>,
     cursor: Option<Cursor>,
 }
@@ -68,11 +68,6 @@ impl TableReader {
         self.pid
     }
 
-    /// `170011` for 17.11.
-    pub fn server_version(&self) -> u32 {
-        self.connection.server_version()
-    }
-
     /// Begins a read-only transaction. Its snapshot is taken by what comes first: a slot, or rows. Rather an error than
     /// fewer rows, where row security would leave some out.
     pub async fn begin(&mut self) -> Result<(), ConnectError> {
@@ -80,13 +75,13 @@ impl TableReader {
         self.connection.simple_query(begin).await.map(|_| ())
     }
 
-    /// Ends it.
+    /// Ends the transaction.
     pub async fn end(&mut self) -> Result<(), ConnectError> {
         self.cursor = None;
         self.connection.simple_query("ROLLBACK").await.map(|_| ())
     }
 
-    /// Makes a slot, first of all in a transaction, which then sees what commits before the slot's consistent point: that is
+    /// Creates a slot as the first step of a transaction, which then sees what commits before the slot's consistent point: that is
     /// returned. What commits after it is what the slot will send. The slot outlives the transaction, however that ends.
     ///
     /// Waits for every transaction that is open at that moment, as long as it takes.

@@ -1,10 +1,10 @@
-//! What a recovery does and asks in Postgres. The order of it all is the command's; here is one statement each:
+//! The SQL steps of a recovery. The command decides their order:
 //!
 //! ```text
 //!  lock      one recovery of a slot at a time, for as long as its session lives
-//!  begin     the record says `recovering`: nothing streams, and the horizon stays for whoever has to start over
-//!  finish    the record of the new slot, in the same statement that ends that state
-//!  give_up   a person goes on without
+//!  begin     the checkpoint says `recovering`: nothing streams, and the horizon stays for another attempt
+//!  finish    the checkpoint of the new slot, in the same statement that ends that state
+//!  give_up   the user continues without the recovery
 //! ```
 //!
 //! A session that begins or finishes must not run with `synchronous_commit = off`.
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use tokio_postgres::Client;
-use tokio_postgres::types::{ToSql, Type};
 
 use crate::catalog::slot::Holder;
-use crate::catalog::{self, CatalogError, GENERATED_COLUMNS, Generated, Identity, PublicationFacts, TableFacts};
-use crate::names::{fill, quote_ident, statement_of};
+use crate::catalog::{self, GENERATED_COLUMNS, Generated, Identity, PublicationFacts, TableFacts};
+use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::query;
-use crate::store::checkpoint::{Begun, Checkpoint, CheckpointError, State, execute};
+use crate::postgres::query::{self, Json, Params, Parsed, QueryError};
+use crate::sql::fill;
+use crate::store::checkpoint::{Begun, Checkpoint, State, execute};
 use crate::units::Lsn;
 
 /// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
@@ -28,7 +28,7 @@ pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
 pub use crate::message::outbox::MARK;
 
-/// The oldest transaction first. Its rows have lain down in about the order in which they were inserted. (What is older than 2^31
+/// The oldest transaction first. Its rows are stored in about the order in which they were inserted. (What is older than 2^31
 /// transactions has a negative age: see `statement!(catalog, rows_at_risk)`.)
 pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";
 
@@ -38,36 +38,30 @@ pub fn written_since(horizon: u64) -> String {
 }
 
 /// Takes the lock, which is held until the session ends. Some: it is held by somebody else, whom the text names.
-pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, CatalogError> {
-    let what = "the lock of the recovery";
-    let read = |source| CatalogError::Read { what, source };
-    let statement = statement_of(statement!(recovery, lock));
-    let rows = client.query_typed(&statement, &[(&slot, Type::TEXT)]).await.map_err(read)?;
-    if rows.first().map_or(Ok(false), |row| row.try_get(0)).map_err(read)? {
+pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryError> {
+    let query = query::to(client, "take", "the recovery lock");
+    if query.one::<bool>(statement!(recovery, lock), &[&slot]).await? {
         return Ok(None);
     }
-    let statement = statement!(recovery, lock_holder);
-    let holder: Option<Holder> = query::read(client, what).json(statement, &[&slot]).await?;
-    Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.to_string())))
+    let holder: Option<Json<Holder>> = query.first(statement!(recovery, lock_holder), &[&slot]).await?;
+    Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.0.to_string())))
 }
 
 /// Gives the lock back, for a session that lives on.
-pub async fn unlock(client: &Client, slot: &str) -> Result<(), CatalogError> {
-    let read = |source| CatalogError::Read { what: "the lock of the recovery", source };
-    let statement = statement_of(statement!(recovery, unlock));
-    client.query_typed(&statement, &[(&slot, Type::TEXT)]).await.map(|_| ()).map_err(read)
+pub async fn unlock(client: &Client, slot: &str) -> Result<(), QueryError> {
+    query::to(client, "release", "the recovery lock").execute(statement!(recovery, unlock), &[&slot]).await.map(drop)
 }
 
-/// Commits the state `recovering`. False: the record is not the one that was looked at.
-pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result<bool, CheckpointError> {
+/// Commits the state `recovering`. False: the checkpoint is not the one that was inspected.
+pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result<bool, QueryError> {
     execute(client, statement!(recovery, begin), &[&record.slot_name, &record.epoch, &record.confirmed_lsn, &holder])
         .await
 }
 
-/// What the record holds after a recovery.
+/// What the checkpoint holds after a recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Recovered<'a> {
-    /// As it was looked at.
+    /// As it was inspected.
     pub record: &'a Checkpoint,
     /// The new slot's: everything that committed before it is in Kafka.
     pub consistent_point: Lsn,
@@ -78,65 +72,53 @@ pub struct Recovered<'a> {
     pub fingerprint: &'a str,
 }
 
-/// Ends the recovery. None, and nothing is changed: the record is not `recovering` any more, or the slot is not the one that
+/// Ends the recovery. None, and nothing is changed: the checkpoint is not `recovering` any more, or the slot is not the one that
 /// was made, or it is lost again.
-pub async fn finish(client: &Client, new: Recovered<'_>) -> Result<Option<Begun>, CheckpointError> {
-    let failed = |source| CheckpointError::from_sql("write", source);
-    let slot = &new.record.slot_name;
-    let consistent_point = new.consistent_point.to_string();
-    let timeline = i64::from(new.identity.timeline.unwrap_or(0));
-    let params: [(&(dyn ToSql + Sync), Type); 9] = [
-        (slot, Type::TEXT),
-        (&new.record.epoch, Type::INT8),
-        (&consistent_point, Type::TEXT),
-        (&new.identity.system_identifier, Type::TEXT),
-        (&timeline, Type::INT8),
-        (&new.identity.database_oid, Type::OID),
-        (&new.table_oid, Type::OID),
-        (&new.kafka_cluster_id, Type::TEXT),
-        (&new.fingerprint, Type::TEXT),
+pub async fn finish(client: &Client, new: Recovered<'_>) -> Result<Option<Begun>, QueryError> {
+    let params: Params<'_> = &[
+        &new.record.slot_name,
+        &new.record.epoch,
+        &new.consistent_point,
+        &new.identity.system_identifier,
+        &i64::from(new.identity.timeline.unwrap_or(0)),
+        &new.identity.database_oid,
+        &new.table_oid,
+        &new.kafka_cluster_id,
+        &new.fingerprint,
     ];
-    let statement = statement_of(statement!(recovery, finish));
-    let rows = client.query_typed(&statement, &params).await.map_err(failed)?;
-    rows.first().map(query::FromRow::from_row).transpose().map_err(failed)
+    query::checkpoint(client, "write").first(statement!(recovery, finish), params).await
 }
 
 /// Ends the state `recovering` without a recovery. False: it was not that.
-pub async fn give_up(client: &Client, slot: &str) -> Result<bool, CheckpointError> {
+pub async fn give_up(client: &Client, slot: &str) -> Result<bool, QueryError> {
     execute(client, statement!(recovery, give_up), &[&slot]).await
 }
 
 /// The id of the next transaction, in the 64 bits that do not wrap.
-pub async fn next_transaction(client: &Client) -> Result<u64, CatalogError> {
-    let what = "the next transaction's id";
-    let read = |source| CatalogError::Read { what, source };
-    let statement = statement_of(statement!(recovery, next_transaction));
-    let rows = client.query_typed(&statement, &[]).await.map_err(read)?;
-    let text: String = rows.first().ok_or(CatalogError::Missing { what })?.try_get(0).map_err(read)?;
-    text.parse().map_err(|_| CatalogError::Missing { what })
+pub async fn next_transaction(client: &Client) -> Result<u64, QueryError> {
+    let query = query::read(client, "the next transaction id");
+    Ok(query.one::<Parsed<u64>>(statement!(recovery, next_transaction), &[]).await?.0)
 }
 
 /// The files of a table and of what a read of it reads beside it. See [`rewritten`].
 pub type Storage = BTreeMap<u32, Option<u32>>;
 
-pub async fn storage(client: &Client, table_oid: u32) -> Result<Storage, CatalogError> {
-    let read = |source| CatalogError::Read { what: "the table's files", source };
-    let statement = statement_of(statement!(recovery, storage));
-    let rows = client.query_typed(&statement, &[(&table_oid, Type::OID)]).await.map_err(read)?;
-    rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect::<Result<_, _>>().map_err(read)
+pub async fn storage(client: &Client, table_oid: u32) -> Result<Storage, QueryError> {
+    let query = query::read(client, "the table's files");
+    Ok(query.all::<(u32, _)>(statement!(recovery, storage), &[&table_oid]).await?.into_iter().collect())
 }
 
-/// Whether a part of the table was rewritten, truncated or taken out between two looks. A snapshot from between them may
-/// then see rows of it no more. What has come in between may be new, and matters not.
+/// Whether a part of the table was rewritten, truncated or taken out between two inspections. A snapshot from between them may
+/// then miss its rows. Partitions added in between do not matter.
 pub fn rewritten(before: &Storage, after: &Storage) -> bool {
     before.iter().any(|(oid, file)| after.get(oid) != Some(file))
 }
 
-/// A column as the stream tells it.
+/// A column as the stream describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct StreamedColumn {
     pub name: String,
-    /// A domain's is that of what it is made of.
+    /// For a domain, its base type.
     pub type_oid: u32,
     pub generated: Generated,
     /// A whole number that a sequence gives out: its order is that of the inserts, nearly.
@@ -144,14 +126,12 @@ pub struct StreamedColumn {
 }
 
 /// All columns of the table.
-pub async fn columns(client: &Client, table_oid: u32) -> Result<Vec<StreamedColumn>, CatalogError> {
-    let what = "the table's columns";
-    let statement = statement!(recovery, streamed_columns);
-    let columns: Option<_> = query::read(client, what).json(statement, &[&table_oid]).await?;
-    columns.ok_or(CatalogError::Missing { what })
+pub async fn columns(client: &Client, table_oid: u32) -> Result<Vec<StreamedColumn>, QueryError> {
+    let query = query::read(client, "the table's columns");
+    Ok(query.one::<Json<_>>(statement!(recovery, streamed_columns), &[&table_oid]).await?.0)
 }
 
-/// The table as a Relation message of this publication would tell it: what it leaves out, the records must leave out, too.
+/// The table as a Relation message of this publication would describe it: what it leaves out, the records must leave out, too.
 pub fn streamed_relation(
     table: &TableFacts,
     columns: &[StreamedColumn],
@@ -179,7 +159,7 @@ pub enum AtRisk {
     All,
 }
 
-/// Why the record does not tell which rows are at risk; a person has to choose.
+/// Why the checkpoint does not tell which rows are at risk; the user must choose.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Untold {
     #[error(
@@ -197,21 +177,21 @@ pub enum Untold {
          swapped, or restored from a dump, and the transaction ids of its rows need not be those of their first insert"
     )]
     Table { recorded: u32, now: u32 },
-    #[error("the record has no horizon, so nothing tells how old the oldest unpublished row is")]
+    #[error("the checkpoint has no horizon, so nothing tells how old the oldest unpublished row is")]
     NoHorizon,
     #[error(
-        "the record's horizon, transaction {horizon}, lies after the server's next transaction, {next}: its transaction ids \
+        "the checkpoint's horizon, transaction {horizon}, lies after the server's next transaction, {next}: its transaction ids \
          went back"
     )]
     Ahead { horizon: u64, next: u64 },
     #[error(
-        "the record's horizon, transaction {horizon}, is more than 2 billion transactions old (the next is {next}): what is \
+        "the checkpoint's horizon, transaction {horizon}, is more than 2 billion transactions old (the next is {next}): what is \
          older and what newer can no longer be told"
     )]
     TooOld { horizon: u64, next: u64 },
 }
 
-/// Which rows may not have been published. `upgraded`: a person says that the cluster was made of the recorded one by
+/// Which rows may not have been published. `upgraded`: the user states that the cluster was created from the recorded one by
 /// pg_upgrade, which keeps the ids of transactions and tables.
 pub fn at_risk(
     record: &Checkpoint,
@@ -277,7 +257,7 @@ impl Selection<'_> {
     }
 }
 
-/// Whether a recovery that was cut off, or is at work, has left its state in the record.
+/// Whether a recovery that was interrupted, or is running, has left its state in the checkpoint.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
     record.is_some_and(|record| record.state == State::Recovering)
 }

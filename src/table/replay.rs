@@ -1,16 +1,18 @@
-//! Which rows are published once more: chosen by a person, and always among those that are in Kafka already.
+//! Selects the rows that `walpost replay` publishes again, always among those that are already in Kafka.
 
 use tokio_postgres::Client;
-use tokio_postgres::types::Type;
 
-use super::cleanup::{CleanupError, CleanupUnsupported, Outbox, Published, failure, number};
+use super::published::{Outbox, Published};
 use super::recovery::{AtRisk, Selection};
 use crate::catalog::TableFacts;
 use crate::message::outbox::Field;
-use crate::names::{fill, quote_ident, quote_literal};
+use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::Relation;
+use crate::postgres::query::{self, QueryError};
+use crate::sql::fill;
+use crate::store::first_rows::integer_id;
 
-/// What a person asks for; a row has to meet all that is given.
+/// The user's criteria. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
     /// By the time when the row was created, as Postgres reads a time: from this one on.
@@ -57,12 +59,14 @@ impl Choice {
 /// Why rows cannot be chosen so.
 #[derive(Debug, thiserror::Error)]
 pub enum ChoiceError {
-    #[error(transparent)]
-    CleanupUnsupported(#[from] CleanupUnsupported),
+    #[error(
+        "the ids of {0} are not integers, so its rows cannot be replayed in order; name an integer column with columns.id"
+    )]
+    NoIntegerId(String),
     #[error("{table} has no column for {}; name it with columns.{}, or choose rows by something else", .field.name(), .field.name())]
     NoColumn { table: String, field: Field },
     #[error(transparent)]
-    Read(#[from] CleanupError),
+    Read(#[from] QueryError),
 }
 
 /// The ids of the chosen rows, in their order. `followed`: with all that came later for the same keys.
@@ -75,8 +79,7 @@ pub async fn rows(
 ) -> Result<Vec<i64>, ChoiceError> {
     let Outbox { table, mapping, .. } = outbox;
     let name = table.sql();
-    let row_id = number(table, mapping).map(|id| quote_ident(&id.name));
-    let row_id = row_id.ok_or_else(|| CleanupUnsupported::NoNumber { table: name.clone() })?;
+    let row_id = integer_id(table, mapping).ok_or_else(|| ChoiceError::NoIntegerId(name.clone()))?;
     let column = |field| mapping.sql(field);
     let chosen = choice.sql(column).map_err(|field| ChoiceError::NoColumn { table: name.clone(), field })?;
     let key = [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(column);
@@ -92,13 +95,10 @@ pub async fn rows(
         ("followed", if followed { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
-    let horizon = published.horizon.to_string();
-    let rows = client.query_typed(&statement, &[(&horizon, Type::TEXT)]).await.map_err(failure("read", &name))?;
-    let ids: Result<Vec<i64>, _> = rows.iter().map(|row| row.try_get(0)).collect();
-    Ok(ids.map_err(failure("read", &name))?)
+    Ok(query::read(client, &name).all(&statement, &[&published.horizon.to_string()]).await?)
 }
 
-/// The statement that reads these rows as the stream would tell them. `row_id` is a whole number.
+/// The statement that reads these rows as the stream would send them. `row_id` is an integer column.
 pub fn select(table: &TableFacts, relation: &Relation, row_id: &str, ids: &[i64]) -> String {
     let row_id = quote_ident(row_id);
     let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");

@@ -11,7 +11,6 @@ use crate::names::TableNameError;
 use crate::postgres::{AddressError, ConnectError};
 use crate::relay::table_publisher::PublishError;
 use crate::store::checkpoint::CheckpointError;
-use crate::table::cleanup::CleanupError;
 use crate::table::recovery::Untold;
 
 /// See the module.
@@ -39,8 +38,6 @@ pub enum RecoverError {
     Checkpoint(CheckpointError),
     #[error(transparent)]
     Slot(#[from] SlotError),
-    #[error("it could not be noted from which row on the outbox is walpost's; run this as the owner of schema walpost")]
-    FirstRow(#[from] CleanupError),
     #[error("this server is a standby (in recovery); connect to the primary")]
     Standby,
     #[error("{reason}; {remedy}")]
@@ -126,7 +123,6 @@ impl RecoverError {
             RecoverError::Catalog(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Slot(error) => by_sqlstate(error.sqlstate()),
-            RecoverError::FirstRow(error) => by_sqlstate(error.sqlstate()),
             RecoverError::Unreadable { .. } => exit::NOT_PERMITTED,
             RecoverError::Untold { .. } => exit::DECISION,
             RecoverError::Publish(error) => by_publishing(error),

@@ -10,7 +10,6 @@ use crate::postgres::{AddressError, ConnectError, ErrorKind};
 use crate::store::checkpoint::CheckpointError;
 use crate::store::shards::ShardError;
 use crate::store::steps::StepError;
-use crate::table::cleanup::CleanupError;
 
 /// Why setup did not come to its end.
 #[derive(Debug, thiserror::Error)]
@@ -25,8 +24,6 @@ pub enum SetupError {
     Table(#[from] TableProblem),
     #[error("the settings do not fit the table")]
     Columns(#[from] ColumnsError),
-    #[error(transparent)]
-    CleanupMode(#[from] CleanupError),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
     #[error(transparent)]
@@ -103,7 +100,6 @@ impl SetupError {
             SetupError::Catalog(error) => by_sqlstate(error.sqlstate()),
             SetupError::Checkpoint(error) => by_sqlstate(error.sqlstate()),
             SetupError::Slot(error) => by_sqlstate(error.sqlstate()),
-            SetupError::CleanupMode(error) => by_sqlstate(error.sqlstate()),
             SetupError::Step(error) => by_sqlstate(error.sqlstate()),
         }
     }

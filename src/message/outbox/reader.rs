@@ -10,9 +10,10 @@ use super::expression::{Expression, ExpressionError, Filter, PathSql, PathStep, 
 use super::filters::{base64, last_part};
 use super::json::member;
 use super::whole_row::whole_row;
-use crate::names::{fill, quote_ident};
+use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
+use crate::sql::fill;
 
 /// An [`Expression`] resolved against one relation.
 #[derive(Clone, Debug, Default)]

@@ -32,7 +32,7 @@ impl PoisonRow {
     }
 
     pub fn unroutable(message: &OutboxMessage, poison: Poison) -> Box<PoisonRow> {
-        let (description, message_id) = (message.describe().to_string(), Some(message.message_id.clone()));
+        let (description, message_id) = (message.describe(), Some(message.message_id.clone()));
         Box::new(PoisonRow { description, poison, message_id, message: Some(message.clone()) })
     }
 }
