@@ -151,8 +151,8 @@ pub async fn run(
         writeln!(
             out,
             "{earlier} unmarked rows are from before walpost, or came while it was set up: they stay unmarked, and the polling relay will \
-             publish them. Mark those first that must not be sent: id < {}",
-            published.first_row
+             publish them. Mark those first that must not be sent: {}",
+            outbox.is_earlier(published)
         )?;
     }
     if !yes {

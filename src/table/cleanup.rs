@@ -1,16 +1,19 @@
 //! Marks or deletes the rows that are in Kafka ([`super::published`]). No message waits for this.
+//!
+//! A table with an integer id is read in batches by id. Any other table is read once into a cursor, and its rows are addressed by `ctid`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio_postgres::Client;
 
+use super::published::created_at;
 pub use super::published::{Outbox, Published};
 use crate::config::{AfterPublish, Config};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{Field, MARK};
+use crate::message::outbox::MARK;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::store::first_rows::integer_id;
+use crate::store::first_rows::{KeyHash, integer_id};
 
 /// Rows that one statement reads or changes.
 pub const ROWS_A_LOOK: usize = 5_000;
@@ -61,7 +64,8 @@ pub async fn try_lock(client: &Client, outbox: &str) -> Result<bool, QueryError>
 /// Marks or deletes the published rows of one table.
 #[derive(Clone, Debug)]
 pub struct Cleaner {
-    outbox: Outbox,
+    pub(super) outbox: Outbox,
+    has_integer_id: bool,
     pub mode: CleanupMode,
     /// The values of the placeholders in `cleanup.sql`.
     words: Vec<(&'static str, String)>,
@@ -70,8 +74,9 @@ pub struct Cleaner {
 /// A row as one transaction wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowVersion {
+    /// The integer id, or else the hash of the key.
     pub id: i64,
-    /// Its `xmin`.
+    /// Its `xmin`; without an integer id also its `ctid`.
     pub written_by: String,
 }
 
@@ -97,6 +102,8 @@ pub struct Pass {
     /// The age of the oldest row that is due but not in Kafka.
     pub oldest_left_seconds: Option<f64>,
     pub is_over: bool,
+    /// How long it took to fill the cursor. None: no cursor was opened.
+    pub cursor_time: Option<Duration>,
 }
 
 impl Pass {
@@ -127,7 +134,7 @@ impl Pass {
             if !is_held {
                 let id = row.version.id;
                 is_held = !row.confirmed || !is_due(row);
-                self.done_to = if is_held { id - 1 } else { id };
+                self.done_to = if is_held { id.saturating_sub(1) } else { id };
             }
             self.at = row.version.id;
         }
@@ -146,10 +153,15 @@ impl Cleaner {
             let reason = format!("SQL cannot compute the message ids of {name}, so parked rows cannot be recognised");
             return unsupported(reason, "set columns.message_id to a column, or to a path without a filter");
         };
-        let Some(row_id) = integer_id(table, mapping) else {
-            return unsupported(format!("the ids of {name} are not integers"), "");
+        let has_integer_id = integer_id(table, mapping).is_some();
+        let (address, version, row_id) = match integer_id(table, mapping) {
+            Some(id) => (format!("{id} = ANY ($1::int8[])"), "xmin::text", id),
+            None => {
+                let hash = KeyHash::new(&outbox.name, table, mapping).expression;
+                (statement!(cleanup, by_ctid).to_owned(), "(xmin::text || ' ' || ctid::text)", hash)
+            }
         };
-        let created_at = mapping.sql(Field::CreatedAt);
+        let created_at = created_at(table, mapping);
         let (mut candidate, mut due, mut assignment) = (outbox.passes(), "true".to_owned(), String::new());
         match (mode, mapping.mark(), &created_at) {
             (CleanupMode::Mark, None, _) => {
@@ -178,24 +190,21 @@ impl Cleaner {
         let words = vec![
             ("outbox_messages", name),
             ("row_id", row_id),
+            ("row_version", version.to_owned()),
+            ("is_addressed", address),
             ("row_message_id", message_id),
             ("row_created_at", created_at.unwrap_or_else(|| "NULL::timestamptz".to_owned())),
             ("is_candidate", candidate),
             ("is_due", due),
             ("set_mark", assignment),
         ];
-        Ok(Cleaner { outbox: outbox.clone(), mode, words })
+        Ok(Cleaner { outbox: outbox.clone(), has_integer_id, mode, words })
     }
 
     /// Fills in a statement's placeholders. `overrides` take precedence.
     pub(super) fn sql(&self, statement: &str, overrides: &[(&str, &str)]) -> String {
         let own = self.words.iter().map(|(word, value)| (*word, value.as_str()));
         fill(statement, &overrides.iter().copied().chain(own).collect::<Vec<_>>())
-    }
-
-    /// SQL condition: the row is from before walpost.
-    pub fn is_earlier(&self, published: Published) -> String {
-        self.sql(&format!("row_id < {}", published.first_row), &[])
     }
 
     /// Whether the session's role has the privilege that the mode requires.
@@ -206,12 +215,12 @@ impl Cleaner {
 
     /// The statement that selects the [`RowVersion`] of each unmarked row.
     pub fn unmarked(&self, published: Published) -> String {
-        self.sql(statement!(cleanup, versions), &[("is_earlier", &self.is_earlier(published))])
+        self.sql(statement!(cleanup, versions), &[("is_earlier", &self.outbox.is_earlier(published))])
     }
 
     /// Counts the rows that stay only because they are from before walpost.
     pub async fn unmarked_before(&self, client: &Client, published: Published) -> Result<i64, QueryError> {
-        let count = self.sql(statement!(cleanup, count_earlier), &[("is_earlier", &self.is_earlier(published))]);
+        let count = self.sql(statement!(cleanup, count_earlier), &[("is_earlier", &self.outbox.is_earlier(published))]);
         query::read(client, &self.outbox.table.sql()).one(&count, &[]).await
     }
 
@@ -229,18 +238,42 @@ impl Cleaner {
         published: Published,
         pass: &mut Pass,
     ) -> Result<Vec<RowVersion>, QueryError> {
-        let after = pass.at.max(published.first_row.saturating_sub(1));
-        let batch = self.sql(&format!("row_id > {after} ORDER BY row_id LIMIT {ROWS_A_LOOK}"), &[]);
-        let horizon = published.horizon.to_string();
-        let select = self.sql(statement!(cleanup, scan), &[("in_scope", &batch), ("horizon", &horizon)]);
-        let rows = query::read(client, &self.outbox.table.sql()).all(&select, &[]).await?.into_iter();
+        let (table, horizon) = (self.outbox.table.sql(), published.horizon.to_string());
+        let (query, is_earlier) = (query::read(client, &table), self.outbox.is_earlier(published));
+        let scan = |scope: &str| {
+            let scope = self.sql(scope, &[]);
+            self.sql(
+                statement!(cleanup, scan),
+                &[("in_scope", &scope), ("is_earlier", &is_earlier), ("horizon", &horizon)],
+            )
+        };
+        if !self.has_integer_id && pass.cursor_time.is_none() {
+            // WITH HOLD keeps no snapshot, so vacuum continues while the batches are processed.
+            let started = Instant::now();
+            query.batch(&format!("DECLARE walpost_scan NO SCROLL CURSOR WITH HOLD FOR {}", scan("is_due"))).await?;
+            pass.cursor_time = Some(started.elapsed());
+        }
+        let select = match self.has_integer_id {
+            true => scan(&format!("row_id > {} ORDER BY row_id LIMIT {ROWS_A_LOOK}", pass.at)) + " ORDER BY scanned_id",
+            false => format!("FETCH {ROWS_A_LOOK} FROM walpost_scan"),
+        };
+        let rows = query.all(&select, &[]).await?.into_iter();
         let rows = rows.map(|(id, written_by, confirmed, parked, age_seconds)| ScannedRow {
             version: RowVersion { id, written_by },
             confirmed,
             parked,
             age_seconds,
         });
-        Ok(pass.advance(&rows.collect::<Vec<_>>(), self.mode))
+        let rows: Vec<_> = rows.collect();
+        let due = pass.advance(&rows, self.mode);
+        if !self.has_integer_id {
+            // The rows are unordered, so the scan cannot end early.
+            pass.is_over = rows.len() < ROWS_A_LOOK;
+            if pass.is_over {
+                query.batch("CLOSE walpost_scan").await?;
+            }
+        }
+        Ok(due)
     }
 
     /// Marks or deletes these rows without checking that they are published. Returns how many still existed.

@@ -70,7 +70,7 @@ pub async fn drop_published(
     published: Published,
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
-    let (mut pruned, is_earlier) = (PrunedPartitions::default(), cleaner.is_earlier(published));
+    let (mut pruned, is_earlier) = (PrunedPartitions::default(), cleaner.outbox.is_earlier(published));
     for partition in partitions {
         let words = [("partition_name", partition.as_str()), ("is_earlier", &is_earlier)];
         let unpublished = cleaner.sql(statement!(days, unpublished), &words);

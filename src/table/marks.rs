@@ -2,6 +2,7 @@
 
 use tokio_postgres::Client;
 
+use super::published::created_at;
 use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
 use crate::postgres::query::{self, Params, QueryError};
@@ -15,22 +16,23 @@ pub struct Marks {
     table: String,
     message_id: String,
     message_id_type: String,
-    /// A number that grows with the inserts.
+    /// A number that grows with the inserts: the id, or else the creation time.
     row_id: Option<String>,
     /// NULL where a row is not marked.
     mark: String,
 }
 
 impl Marks {
-    /// None: the table has no marks, or no id that SQL finds. The row's id counts only where it is a whole number.
+    /// None: the table has no marks, or no id that SQL finds.
     pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<Marks> {
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
+        let micros = |time| format!("CASE WHEN isfinite({time}) THEN (extract(epoch FROM {time}) * 1e6)::int8 END");
         Some(Marks {
             table: table.sql(),
             message_id: if column.is_some() { mapping.sql(field)? } else { mapping.message_id_sql()? },
             message_id_type: column.map_or("text", |column| &column.type_name).to_owned(),
-            row_id: integer_id(table, mapping),
+            row_id: integer_id(table, mapping).or(created_at(table, mapping).map(micros)),
             mark: mapping.mark()?.value.clone(),
         })
     }

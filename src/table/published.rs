@@ -7,11 +7,12 @@ use tokio_postgres::Client;
 
 use super::recovery::{self, COMPARABLE};
 use crate::catalog::{self, TableFacts};
-use crate::message::outbox::{MARK, Mapping};
+use crate::message::outbox::{Field, MARK, Mapping};
+use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::store::checkpoint::{self, State};
 use crate::store::division::{self, ShardState};
-use crate::store::first_rows;
+use crate::store::first_rows::{self, KeyHash, LISTED, integer_id};
 
 /// The rows that the checkpoint proves to be in Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +76,15 @@ impl Outbox {
         format!("'{name}'::regclass = {} AND {filter}", self.table.oid)
     }
 
+    /// SQL condition: the row is from before walpost.
+    pub fn is_earlier(&self, published: Published) -> String {
+        match (published.first_row, integer_id(&self.table, &self.mapping)) {
+            (LISTED, _) => KeyHash::new(&self.name, &self.table, &self.mapping).is_earlier(),
+            (first, Some(id)) => format!("{id} < {first}"),
+            (first, None) => (first > 0).to_string(),
+        }
+    }
+
     /// Reads the checkpoints of all shards in one snapshot, because a new division may take over at any time.
     pub async fn published(&self, client: &Client, include_earlier: bool) -> Lookup {
         let query = query::read(client, "walpost.checkpoint");
@@ -115,10 +125,17 @@ impl Outbox {
             }
             oldest = oldest.min(horizon);
         }
-        let first_row = first_rows::read(client, &self.name, &self.table).await?;
-        let first_row = first_row.map(|first| if include_earlier { i64::MIN } else { first });
+        let first_row = first_rows::read(client, &self.name, &self.table, &self.mapping).await?;
+        let first_row = if include_earlier { Some(i64::MIN) } else { first_row };
         Ok(first_row.map(|first_row| Published { horizon: oldest, first_row }).ok_or(PublishedUnknown::NoFirstRow))
     }
 }
 
 type Lookup = Result<Result<Published, PublishedUnknown>, QueryError>;
+
+/// A row's creation time, in SQL. None: the table has none, or stores it as a number, whose unit is unknown.
+pub(super) fn created_at(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    let column = mapping.column(Field::CreatedAt).and_then(|index| table.columns.get(index));
+    let is_time = column.is_none_or(|column| matches!(column.value_type_oid, DATE | TIMESTAMP | TIMESTAMPTZ));
+    mapping.sql(Field::CreatedAt).filter(|_| is_time).map(|time| format!("{time}::timestamptz"))
+}

@@ -89,7 +89,7 @@ pub async fn rows(
         ("row_id", &row_id),
         ("row_message_id", &column(Field::MessageId).unwrap_or_else(|| "NULL".to_owned())),
         ("row_key", &key),
-        ("first_row", &format!("({})", published.first_row)),
+        ("is_earlier", &outbox.is_earlier(published)),
         ("chosen", &chosen),
         ("among_them", &outbox.passes()),
         ("followed", if followed { "true" } else { "false" }),

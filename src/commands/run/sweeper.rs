@@ -203,7 +203,9 @@ impl CleanupWorker {
             metrics.pruned(table);
         }
         job.from = pass.done_to;
-        job.next_at = Instant::now() + if prunes { PRUNE_EVERY } else { Duration::ZERO };
+        // With a cursor, every scan is a full one.
+        let pause = (pass.cursor_time.unwrap_or_default() * 20).min(FULL_SCAN_MAX_PAUSE);
+        job.next_at = Instant::now() + if prunes { pause.max(PRUNE_EVERY) } else { pause };
         Ok(())
     }
 }
