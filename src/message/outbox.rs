@@ -43,6 +43,7 @@ pub use reader::FieldReader;
 pub(crate) use filters::base64;
 pub(crate) use mapping::topic_column;
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
+pub(crate) use poison::REPLACE_ROW;
 
 /// One outbox row, by the meaning of its columns. The bytes are slices of the frame it came in, except a `bytea`
 /// payload, which arrives as hex.

@@ -16,8 +16,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Shown, column_names, nearest_name,
-    table_name, topic_column,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, REPLACE_ROW, Shown, column_names,
+    nearest_name, table_name, topic_column,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -421,7 +421,7 @@ fn null_key(column: &str, empty: bool) -> Poison {
     Poison::new(
         PoisonReason::NullKey,
         format!(
-            "column \"{column}\" is {what}, and a record without a key has no place in any order; write a key, or \
+            "column \"{column}\" is {what}, and a record without a key has no place in any order; {REPLACE_ROW}, or \
              allow it with on_null_key = \"allow\""
         ),
     )

@@ -12,3 +12,4 @@ pub const JSONB: u32 = 3802;
 pub const INTEGERS: [u32; 3] = [20, 21, 23];
 pub const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 pub const TIMES: [u32; 2] = [TIMESTAMP, TIMESTAMPTZ];
+pub const TEXT_ARRAYS: [u32; 2] = [1009, 1015];

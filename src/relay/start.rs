@@ -146,7 +146,7 @@ impl Starter {
         }
         // Rows that a polling relay has left are in no stream.
         if inspection.checkpoint.as_ref().is_some_and(Checkpoint::is_unused)
-            && let Some(rows) = backlog::of_slot(&control, &postgres.slot, &tables[0]).await?
+            && let Some(rows) = backlog::of_slot(&control, &self.config, &tables[0]).await?
         {
             tracing::warn!("{rows}; {}", backlog::REMEDY);
         }

@@ -128,7 +128,9 @@ impl<'a> TableSource<'a> {
         let mapping = Mapping::of_stream(relation, config)?;
         let mut router = Router::new(config)?;
         router.bind(relation, &mapping)?;
-        let id_column = Mapping::resolve(relation, &config.columns, config.preset)?.column(Field::Id);
+        // The publication does not send the mark.
+        let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
+        let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
         let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
         let layout = TableLayout { lookup: Lookup::of(relation, &mapping), mapping, id_column, scope };
         Ok(TableSource { config, router, layout, is_new: true })

@@ -5,8 +5,8 @@ use tokio_postgres::Client;
 
 use super::first_rows::create_if_missing;
 use crate::catalog::{self, TableFacts};
-use crate::message::outbox::MARK;
-use crate::names::quote_ident;
+use crate::config::Config;
+use crate::message::outbox::{Mapping, Mark};
 use crate::postgres::query::{self, QueryError};
 
 const WHAT: &str = "walpost.backlogs";
@@ -16,24 +16,26 @@ const BACKLOGS: &str = "backlogs";
 pub const REMEDY: &str = "when the polling relay has stopped, `walpost backfill --where-unpublished` publishes them (best before the first `walpost \
                           run`: behind newer messages of their keys they are out of order)";
 
-/// What is to be said of so many unpublished rows.
-pub fn description(table: &TableFacts, rows: i64) -> String {
+/// The warning for this many unpublished rows.
+pub fn description(table: &TableFacts, mark: &Mark, rows: i64) -> String {
+    let (table, column) = (table.sql(), &mark.column);
+    let mark = if mark.value == *column { "" } else { "mark in " };
     format!(
-        "rows of {} that are older than the slot and have no {MARK}: {rows}. `walpost run` does not publish them",
-        table.sql()
+        "rows of {table} that are older than the slot and have no {mark}{column}: {rows}. `walpost run` does not publish them"
     )
 }
 
-/// Whether a polling relay says in the table what it has published.
-pub fn has_mark(table: &TableFacts) -> bool {
-    table.columns.iter().any(|column| column.name == MARK)
+/// How a polling relay marks the rows that it has published.
+pub fn mark(config: &Config, table: &TableFacts) -> Option<Mark> {
+    Mapping::resolve(&table.relation(), &config.columns, config.preset).ok()?.mark().cloned()
 }
 
-/// The unpublished rows from before the slot, as a sentence. None: there are none, or nobody has noted or marked which they are.
-pub async fn of_slot(client: &Client, slot: &str, table: &TableFacts) -> Result<Option<String>, QueryError> {
-    let Some(backlog) = read(client, slot, table.oid).await?.filter(|_| has_mark(table)) else { return Ok(None) };
-    let rows = backlog.count(client, table).await.filter(|rows| *rows > 0);
-    Ok(rows.map(|rows| description(table, rows)))
+/// The warning about unpublished rows from before the slot. None: there are none, or they are unknown.
+pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<String>, QueryError> {
+    let backlog = read(client, &config.postgres.slot, table.oid).await?;
+    let Some((backlog, mark)) = backlog.zip(mark(config, table)) else { return Ok(None) };
+    let rows = backlog.count(client, config, table).await.filter(|rows| *rows > 0);
+    Ok(rows.map(|rows| description(table, &mark, rows)))
 }
 
 /// Rows that had committed when the slot was made.
@@ -60,9 +62,11 @@ impl Backlog {
     }
 
     /// How many of them nobody has marked as published; all, where the table has no mark. None: that took more than a few seconds.
-    pub async fn count(&self, client: &Client, table: &TableFacts) -> Option<i64> {
-        let unmarked = if has_mark(table) { format!("{} IS NULL AND ", quote_ident(MARK)) } else { String::new() };
-        let statement = format!("SELECT count(*)::int8 FROM {} WHERE {unmarked}{}", table.sql(), self.condition());
+    pub async fn count(&self, client: &Client, config: &Config, table: &TableFacts) -> Option<i64> {
+        let mut conditions = vec![self.condition()];
+        conditions.extend(mark(config, table).map(|mark| format!("{} IS NULL", mark.value)));
+        conditions.extend(Some(config.route.row_filter.clone()).filter(|filter| !filter.is_empty()));
+        let statement = format!("SELECT count(*) FROM {} WHERE ({})", table.sql(), conditions.join(") AND ("));
         query::read(client, "the backlog").one_with("SET LOCAL statement_timeout = '4s'", &statement, &[]).await.ok()
     }
 }

@@ -3,6 +3,7 @@
 
 mod a_message_that_cannot_be_sent;
 mod after_publish;
+mod any_table;
 mod bench;
 mod broker_faults;
 mod debezium;

@@ -99,3 +99,24 @@ fn a_comparison_that_came_too_early_to_compare_anything_is_no_success() {
     assert_eq!(output.code, 1, "{}", output.stderr);
     assert!(output.stdout.contains("\"too_recent\":1"), "{}", output.stdout);
 }
+
+#[test]
+fn a_comparison_finds_a_missed_row_by_its_time_where_the_id_is_a_uuid() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let scene = Scene::without_setup(&postgres, kafka, Table::Debezium);
+    let insert =
+        |key: &str| format!("insert into outbox_messages values (gen_random_uuid(), 'order', '{key}', 'Placed', '1');");
+    scene.sql().execute(&format!(
+        "alter table outbox_messages add created_at timestamptz default now(), add status text default 'SENT'; {}
+         create publication walpost for table outbox_messages where (aggregateid <> 'missed') with (publish = 'insert')",
+        insert("early")
+    ));
+    scene.walpost("setup").succeeds(seconds(30));
+    let file = new_dir(&scene.name).join("walpost.toml");
+    std::fs::write(&file, "columns.published_at = \"status = 'SENT'\"").expect("a file");
+    let arguments = format!("tail --compare --seconds 8 --json -c {}", file.display());
+    let output = tail(&scene, &arguments, |sql| sql.execute(&(insert("a") + &insert("missed"))));
+    for part in ["\"marked\":1,", "\"marked_and_not_in_the_log\":1,"] {
+        assert!(output.stdout.contains(part), "{}{}", output.stdout, output.stderr);
+    }
+}

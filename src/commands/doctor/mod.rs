@@ -313,7 +313,7 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
         ));
     }
     if let Some(table) = table
-        && let Ok(Some(rows)) = backlog::of_slot(session, slot, table).await
+        && let Ok(Some(rows)) = backlog::of_slot(session, config, table).await
     {
         checks.push(Check::warn(
             "table.backlog",

@@ -61,12 +61,12 @@ pub(super) async fn note_backlog(
         if let Err(error) = backlog::note(client, &config.postgres.slot, table.oid, backlog).await {
             writeln!(out, "note: `walpost backfill` will work before the first run alone: {}", error.text())?;
         }
-        match backlog.count(client, &table).await {
-            None | Some(0) => {}
-            Some(rows) if backlog::has_mark(&table) => {
-                writeln!(out, "warning: {}; {}", backlog::description(&table, rows), backlog::REMEDY)?;
+        match (backlog.count(client, config, &table).await, backlog::mark(config, &table)) {
+            (None | Some(0), _) => {}
+            (Some(rows), Some(mark)) => {
+                writeln!(out, "warning: {}; {}", backlog::description(&table, &mark, rows), backlog::REMEDY)?;
             }
-            Some(rows) => {
+            (Some(rows), None) => {
                 writeln!(out, "note: rows of {} that are older than the slot, and not published: {rows}", table.sql())?;
             }
         }

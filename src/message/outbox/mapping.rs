@@ -8,11 +8,11 @@ use super::expression::{Expression, ExpressionError, Filter, ValueSource};
 use super::field::{TOPIC_NAMES, plain};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
-use super::{Field, Mark, OutboxMessage, Poison, PoisonReason};
+use super::{Field, Mark, OutboxMessage, Poison, PoisonReason, REPLACE_ROW};
 use crate::config::{Columns, Config, Preset};
 use crate::diagnosis::Diagnosis;
 use crate::pgoutput::logical::MESSAGES_OID;
-use crate::pgoutput::oid::LARGE_OBJECT;
+use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TEXT_ARRAYS, TIMES};
 use crate::pgoutput::{Relation, Row};
 
 /// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
@@ -212,7 +212,11 @@ impl Mapping {
             MissingColumn { field, nearest: nearest.map(str::to_owned), looked_for, candidates }
         });
         let (missing, payload) = (missing.collect(), self.found(Field::Payload).map(|found| found.name().to_string()));
-        let free = free.into_iter().map(str::to_owned).collect();
+        let of_type = |name: &str, types: &[u32]| {
+            relation.columns.iter().any(|column| column.name == name && types.contains(&column.type_oid))
+        };
+        let payload = payload.or(free.iter().find(|name| of_type(name, &[JSON, JSONB])).map(|name| name.to_string()));
+        let free = free.into_iter().filter(|name| !of_type(name, &TIMES)).map(str::to_owned).collect();
         MappingError::Missing { table: table_name(relation), missing, existing: column_names(relation), free, payload }
     }
 
@@ -247,7 +251,7 @@ impl Mapping {
         &self.lacking
     }
 
-    /// Fields of `table` that records will lack until a setting chooses between their candidate columns. These are no errors, because an
+    /// What the mapping of `table` leaves out or can only guess. These are no errors, because an
     /// upgrade must not stop a relay that already reads the table.
     pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
         let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
@@ -260,7 +264,19 @@ impl Mapping {
                 format!("set columns.{field} to the right one and run `walpost setup`"),
             )
         };
-        mapping.ambiguous.iter().map(warning).collect()
+        let (name, mut warnings) = (table_name(table), mapping.ambiguous.iter().map(warning).collect::<Vec<_>>());
+        if mapping.is_by_name(Field::Topic)
+            && mapping.found(Field::AggregateType).is_none()
+            && config.route.topic == Config::default().route.topic
+        {
+            let reason = format!("a row of {name} cannot be sent unless its JSON has a topic beside the payload");
+            warnings.push(Diagnosis::new(reason, "set route.topic, or name that member with columns.topic"));
+        }
+        if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&table.columns[index].type_oid)) {
+            let reason = format!("the headers of {name} are a Postgres array, and walpost reads only JSON");
+            warnings.push(Diagnosis::new(reason, "set columns.headers to a JSON column, which a trigger can fill"));
+        }
+        warnings
     }
 
     /// The id of a row that cannot become a message. Clean-up recognises a parked row by it.
@@ -409,7 +425,7 @@ impl Mapping {
             PoisonReason::NoMessageId,
             format!(
                 "{columns} {verb} NULL, so the message has no id by which a repeat could be recognised; give the \
-                 column a default, such as gen_random_uuid()"
+                 column a default, such as gen_random_uuid(), then {REPLACE_ROW}"
             ),
         )
     }

@@ -11,8 +11,8 @@ const OFFERED: usize = 6;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     #[error(
-        "table {table} {}. The columns that its publication sends are {}. In the configuration file, with what is right \
-         (docs/tables.md):\n{}",
+        "table {table} {}. The columns that its publication sends are {}. Uncomment the right lines in a file, and pass it with \
+         -c walpost.toml (docs/tables.md):\n{}",
         problems(.missing), existing.join(", "), section(.missing, .free, .payload)
     )]
     Missing {

@@ -3,6 +3,9 @@
 
 use std::fmt;
 
+/// The remedy for a wrong value. An UPDATE is none, because walpost keeps the row as it was inserted.
+pub(crate) const REPLACE_ROW: &str = "insert a corrected row and discard this one";
+
 /// The message's own fault, found before or by the broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Poison {

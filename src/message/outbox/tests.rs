@@ -137,7 +137,7 @@ fn a_preset_that_does_not_fit_says_what_it_looked_for() {
         "table public.outbox_messages has no column for aggregate_id: looked for \"aggregateid\" (is it \
          \"aggregate_id\"?); set columns.aggregate_id (WALPOST_COLUMNS_AGGREGATE_ID) to its name. The columns that its \
          publication sends are id, message_id, aggregate_type, aggregate_id, event_type, topic, payload, headers, \
-         created_at. In the configuration file, with what is right (docs/tables.md):"
+         created_at. Uncomment the right lines in a file, and pass it with -c walpost.toml (docs/tables.md):"
     );
     assert_eq!(
         section,

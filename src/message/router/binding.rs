@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::intern::Names;
 use super::template::Template;
 use super::topic;
-use crate::message::outbox::{FieldReader, OutboxMessage, Poison, PoisonReason, Shown, column_bytes, table_name};
+use crate::message::outbox::{
+    FieldReader, OutboxMessage, Poison, PoisonReason, REPLACE_ROW, Shown, column_bytes, table_name,
+};
 use crate::pgoutput::Row;
 
 /// What the settings mean for one relation.
@@ -86,10 +88,12 @@ pub(super) fn topic_name(
     }
     match topic::check(name) {
         Ok(text) => Ok(topics.intern(text)),
-        Err(why) => Err(Poison::new(
-            PoisonReason::BadTopic,
-            format!("Kafka allows no topic {}: {why}; fix the row's topic or route.topic", Shown(name)),
-        )),
+        Err(why) => {
+            let setting =
+                if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
+            let sentence = format!("Kafka allows no topic {}: {why}; {REPLACE_ROW}, or change {setting}", Shown(name));
+            Err(Poison::new(PoisonReason::BadTopic, sentence))
+        }
     }
 }
 
@@ -98,7 +102,7 @@ fn no_topic_part(template: &Template, column: &str, empty: bool) -> Poison {
     Poison::new(
         PoisonReason::BadTopic,
         format!(
-            "column \"{column}\" is {what}, but the topic template {template} needs it; write a value, or change \
+            "column \"{column}\" is {what}, but the topic template {template} needs it; {REPLACE_ROW}, or change \
              route.topic"
         ),
     )
@@ -108,7 +112,7 @@ fn absent_topic_part(template: &Template, field: &str) -> Poison {
     Poison::new(
         PoisonReason::BadTopic,
         format!(
-            "the row names no topic, and the topic template {template} needs {field}, for which it has no column; write a topic, or \
+            "the row names no topic, and the topic template {template} needs {field}, for which it has no column; {REPLACE_ROW}, or \
              change route.topic"
         ),
     )

@@ -12,7 +12,7 @@ use super::Header;
 use super::binding::RelationRouting;
 use super::intern::Names;
 use crate::message::outbox::json::{for_each_member, value_bytes};
-use crate::message::outbox::{Poison, PoisonReason, Shown, base64};
+use crate::message::outbox::{Poison, PoisonReason, REPLACE_ROW, Shown, base64};
 
 /// Adds a header for each member of `json`, the text of the headers column.
 pub(super) fn append(
@@ -37,7 +37,7 @@ pub(super) fn append(
         None => Some("empty"),
     };
     let poison = |problem: String| {
-        Poison::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}", binding.headers_column))
+        Poison::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", binding.headers_column))
     };
     if let Some(kind) = kind {
         return Err(poison(format!(
@@ -87,7 +87,7 @@ fn header_value(
         let (column, name) = (&binding.headers_column, Shown(name.as_bytes()));
         Poison::new(reason, format!("column \"{column}\" has a member {name}, {problem}"))
     };
-    let bad = |problem: &str| poison(PoisonReason::BadHeaders, problem);
+    let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
     if reserved.iter().any(|reserved| **reserved == *name) {
         let problem =
             "which is the name of a header that walpost writes itself; rename walpost's header with headers.*";

@@ -257,8 +257,8 @@ fn null_in_a_column_of_the_template_is_poison() {
     assert_eq!(null.reason, PoisonReason::BadTopic);
     assert_eq!(
         null.to_string(),
-        "column \"aggregate_type\" is NULL, but the topic template outbox.event.{aggregate_type} needs it; write a \
-         value, or change route.topic"
+        "column \"aggregate_type\" is NULL, but the topic template outbox.event.{aggregate_type} needs it; insert a \
+         corrected row and discard this one, or change route.topic"
     );
     assert!(poison(&usual(&[("aggregate_type", b"")])).sentence.contains("is empty"));
 }
@@ -273,7 +273,7 @@ fn a_name_that_kafka_does_not_allow_is_poison_and_quoted() {
     assert_eq!(
         poison(&usual(&[("aggregate_type", b"my order")])).to_string(),
         "Kafka allows no topic \"outbox.event.my order\": only letters, digits, '.', '_' and '-' are allowed, not \
-         ' ' (byte 16); fix the row's topic or route.topic"
+         ' ' (byte 16); insert a corrected row and discard this one, or change route.topic"
     );
     let long = poison(&usual(&[("topic", &[b'x'; 300])])).to_string();
     assert!(long.len() < 300 && long.contains("…\" (300 bytes)"), "{long}");

@@ -219,7 +219,7 @@ impl RowMapper {
         if !mapping.lacking().is_empty() {
             let columns = mapping.lacking().join(", ");
             tracing::warn!(
-                "rows of {name} that were written before the table had {columns} are published with NULL there"
+                "rows of {name} were written before the publication had {columns}: those values count as NULL (docs/tables.md)"
             );
         }
         let config = publisher.config.of_table(&relation.schema, &relation.name);
