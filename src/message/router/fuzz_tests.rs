@@ -43,7 +43,7 @@ fn nearly_json() -> impl Strategy<Value = String> {
 fn append(json: &str) -> Result<Vec<Header>, Poison> {
     let (mut names, mut written) = (Names::default(), Vec::new());
     let reserved: [Arc<str>; 2] = ["id".into(), "token".into()];
-    let column = headers::Column { name: "headers", is_base64: false };
+    let column = headers::HeadersColumn { name: "headers", is_base64: false };
     headers::append(&json.to_owned().into(), column, &reserved, &mut names, &mut written).map(|()| written)
 }
 

@@ -9,15 +9,21 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use super::Header;
-use super::binding::RelationRouting;
 use super::intern::Names;
 use crate::message::outbox::json::{for_each_member, value_bytes};
 use crate::message::outbox::{Poison, PoisonReason, REPLACE_ROW, Shown, base64};
 
+#[derive(Clone, Copy)]
+pub(super) struct HeadersColumn<'a> {
+    pub name: &'a str,
+    /// Each value is base64.
+    pub is_base64: bool,
+}
+
 /// Adds a header for each member of `json`, the text of the headers column.
 pub(super) fn append(
     json: &Bytes,
-    binding: &RelationRouting,
+    column: HeadersColumn<'_>,
     reserved: &[Arc<str>],
     names: &mut Names,
     headers: &mut Vec<Header>,
@@ -37,7 +43,7 @@ pub(super) fn append(
         None => Some("empty"),
     };
     let poison = |problem: String| {
-        Poison::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", binding.headers_column))
+        Poison::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", column.name))
     };
     if let Some(kind) = kind {
         return Err(poison(format!(
@@ -46,7 +52,7 @@ pub(super) fn append(
     }
     // Parsing continues after a refused member, because invalid JSON is reported first.
     let mut refused = None;
-    let mut push = |name: &str, value: &RawValue| match header_value(json, binding, reserved, name, value) {
+    let mut push = |name: &str, value: &RawValue| match header_value(json, column, reserved, name, value) {
         Ok(value) => headers.push(Header { name: names.intern(name), value }),
         Err(poison) => _ = refused.get_or_insert(poison),
     };
@@ -78,13 +84,13 @@ fn for_each_pair(json: &Bytes, mut each: impl FnMut(&str, &RawValue)) -> serde_j
 
 fn header_value(
     json: &Bytes,
-    binding: &RelationRouting,
+    column: HeadersColumn<'_>,
     reserved: &[Arc<str>],
     name: &str,
     value: &RawValue,
 ) -> Result<Option<Bytes>, Poison> {
     let poison = |reason, problem: &str| {
-        let (column, name) = (&binding.headers_column, Shown(name.as_bytes()));
+        let (column, name) = (column.name, Shown(name.as_bytes()));
         Poison::new(reason, format!("column \"{column}\" has a member {name}, {problem}"))
     };
     let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
@@ -99,7 +105,7 @@ fn header_value(
     }
     // Half of a surrogate pair (\ud800) is valid JSON, but has no encoding.
     match value_bytes(json, value, false).map_err(|error| bad(&format!("whose text is not UTF-8 ({error})")))? {
-        Some(text) if binding.headers_are_base64 => {
+        Some(text) if column.is_base64 => {
             base64(&text).map(Some).ok_or_else(|| bad(&format!("whose value is not base64: {}", Shown(&text))))
         }
         value => Ok(value),

@@ -95,7 +95,9 @@ impl OwnHeaders {
         }
         if let Some(json) = &message.headers {
             let own = headers.len();
-            match headers::append(json, binding, &self.reserved, names, &mut headers) {
+            let (name, is_base64) = (&*binding.headers_column, binding.headers_are_base64);
+            let column = headers::HeadersColumn { name, is_base64 };
+            match headers::append(json, column, &self.reserved, names, &mut headers) {
                 Err(_) if binding.headers_are_by_name => headers.truncate(own),
                 read => read?,
             }
