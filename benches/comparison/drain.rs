@@ -49,7 +49,7 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
         servers.fresh_table();
         servers.divide(DIVIDED, spec.shards);
         load::backlog(servers, spec);
-    } else {
+    } else if spec.peer.reads_slot() {
         if !shared.as_ref().is_some_and(|there| there.spec.same_backlog(spec)) {
             *shared = None;
             eprintln!("bench:   making the backlog");
@@ -71,7 +71,7 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
     servers.sql.execute("checkpoint");
 
     let start = Reading::take(servers, None, spec.peer.table());
-    let relay = Relay::start(servers, spec.peer, &slot, end.as_deref());
+    let relay = Relay::start(servers, spec, &slot, end.as_deref());
     let mut figures = watch(servers, spec, &relay, &start);
     relay.stop();
     if spec.peer.writes_kafka() {

@@ -8,7 +8,7 @@ use super::load;
 use super::meter::{now_s, peak_rss_mb};
 use super::relay::Relay;
 use super::servers::Servers;
-use super::spec::{Peer, Spec};
+use super::spec::Spec;
 
 const BOUND_S: u64 = 120;
 
@@ -35,7 +35,7 @@ fn appended_s(servers: &Servers, spec: &Spec, records: u64, relay: &Relay) -> f6
 pub fn start(servers: &Servers, spec: &Spec) -> Figures {
     let slot = empty(servers, spec);
     load::one_row(servers, spec);
-    let relay = Relay::start(servers, spec.peer, &slot, None);
+    let relay = Relay::start(servers, spec, &slot, None);
     let figures = one("start_s", appended_s(servers, spec, 1, &relay) - relay.started_s);
     relay.stop();
     servers.drop_slot(&slot);
@@ -44,9 +44,9 @@ pub fn start(servers: &Servers, spec: &Spec) -> Figures {
 
 pub fn takeover(servers: &Servers, spec: &Spec) -> Figures {
     let slot = empty(servers, spec);
-    let leader = Relay::start(servers, Peer::Walpost, &slot, None);
+    let leader = Relay::start(servers, spec, &slot, None);
     leader.wait_reading(servers);
-    let standby = Relay::start(servers, Peer::Walpost, &slot, None);
+    let standby = Relay::start(servers, spec, &slot, None);
     standby.wait_standby();
     load::one_row(servers, spec);
     appended_s(servers, spec, 1, &leader);
@@ -62,7 +62,7 @@ pub fn takeover(servers: &Servers, spec: &Spec) -> Figures {
 
 pub fn restart(servers: &Servers, spec: &Spec) -> Figures {
     let slot = empty(servers, spec);
-    let old = Relay::start(servers, Peer::Walpost, &slot, None);
+    let old = Relay::start(servers, spec, &slot, None);
     old.wait_reading(servers);
     load::one_row(servers, spec);
     appended_s(servers, spec, 1, &old);
@@ -70,7 +70,7 @@ pub fn restart(servers: &Servers, spec: &Spec) -> Figures {
     old.stop();
     let ended = now_s();
     load::one_row(servers, spec);
-    let new = Relay::start(servers, Peer::Walpost, &slot, None);
+    let new = Relay::start(servers, spec, &slot, None);
     let mut figures = one("restart_s", appended_s(servers, spec, 2, &new) - asked);
     figures.insert("stop_s".to_owned(), ended - asked);
     new.stop();
@@ -81,7 +81,7 @@ pub fn restart(servers: &Servers, spec: &Spec) -> Figures {
 /// The load ends when Kafka is back, so that what is measured is the backlog alone.
 pub fn outage(servers: &mut Servers, spec: &Spec) -> Figures {
     let slot = empty(servers, spec);
-    let relay = Relay::start(servers, spec.peer, &slot, None);
+    let relay = Relay::start(servers, spec, &slot, None);
     relay.wait_reading(servers);
     let before = load::steady(servers, spec, spec.warm_up.max(1));
     load::finish(&before, spec.warm_up.max(1));

@@ -1,14 +1,15 @@
 //! The comparison: walpost against what users have today, on the same servers, in turns. `make bench` runs the whole plan
-//! and renders docs/performance/results.md; each measurement is a subcommand too. Needs what the tests need, and pgbench, pg_recvlogical
+//! and renders docs/performance/results.csv; each measurement is a subcommand too. Needs what the tests need, and pgbench, pg_recvlogical
 //! and, for Debezium, Maven.
 //!
 //! `spec` says what one measurement is, `drain`, `steady` and `events` carry it out, `results` keeps what came out, `report` and
-//! `plot` show it. Nothing of walpost's library is used.
+//! `plot` show it.
 
 mod drain;
 mod events;
 #[path = "../../tests/end_to_end/kit/mod.rs"]
 mod kit;
+mod limits;
 mod load;
 mod meter;
 mod plan;
@@ -135,10 +136,14 @@ enum Task {
         #[arg(long, default_value_t = 60)]
         seconds: u64,
     },
-    /// Renders docs/performance/results.md and its plots from the results
+    /// Renders docs/performance/results.csv and its plots from the results
     Report,
     #[command(hide = true)]
     Polling,
+    #[command(hide = true)]
+    Walsender { slot: String, end: walpost::units::Lsn },
+    #[command(hide = true)]
+    Producer { spec: String },
 }
 
 /// Of drains that are not kept.
@@ -155,12 +160,12 @@ fn main() -> ExitCode {
             eprintln!("bench: nothing was asked; `make bench` runs the plan, `-- --help` shows the measurements");
             return ExitCode::SUCCESS;
         }
-        Some(Task::Polling) => {
-            let Err(error) = polling::run() else { return ExitCode::SUCCESS };
-            eprintln!("polling: {error}");
-            return ExitCode::FAILURE;
+        Some(Task::Polling) => return exit_code(polling::run()),
+        Some(Task::Walsender { slot, end }) => return exit_code(limits::read(&slot, end)),
+        Some(Task::Producer { spec }) => {
+            return exit_code(limits::produce(&serde_json::from_str(&spec).expect("a spec")));
         }
-        Some(Task::Report) => return report::write(&Results::open(&path)),
+        Some(Task::Report) => return exit_code(report::write(&Results::open(&path))),
         Some(Task::Plan { short, long, list }) => {
             let form = if short {
                 Form::Short
@@ -177,7 +182,7 @@ fn main() -> ExitCode {
             }
             let mut results = open(&path);
             perform(&plan::groups(form), plan::runs(form), &mut results);
-            return report::write(&results);
+            return exit_code(report::write(&results));
         }
         Some(Task::Drain { who, rows, per_commit, payload, topics, keys, shards }) => {
             let make = |peer| Spec { payload, topics, keys, shards, ..Spec::drain(peer, rows, per_commit) };
@@ -199,6 +204,12 @@ fn main() -> ExitCode {
     };
     perform(&groups, runs, &mut open(&path));
     ExitCode::SUCCESS
+}
+
+fn exit_code(result: Result<(), Box<dyn std::error::Error>>) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    eprintln!("bench: {error}");
+    ExitCode::FAILURE
 }
 
 /// The target directory's, found from where this program was built: `target/release/deps`.

@@ -87,5 +87,20 @@ pub fn groups(form: Form) -> Vec<Vec<Spec>> {
         ..Spec::new(Workload::Outage, Peer::Walpost)
     };
     groups.push(vec![outage]);
+    groups.iter_mut().for_each(add_references);
     groups
+}
+
+/// Adds what each end gives alone, and the baseline build if one is named.
+fn add_references(group: &mut Vec<Spec>) {
+    let ours = group[0].clone();
+    let has_peers = group.iter().any(|spec| spec.peer == Peer::Polling);
+    let limits: &[Peer] = match ours.workload {
+        Workload::Drain if has_peers => &[Peer::Walsender, Peer::Producer],
+        Workload::Drain if ours.topics == 1000 => &[Peer::Producer],
+        Workload::Steady if ours.rate == 1000 && !ours.old_snapshot => &[Peer::Producer],
+        _ => &[],
+    };
+    let baseline = super::relay::baseline().map(|_| Peer::Baseline);
+    group.splice(1..1, baseline.iter().chain(limits).map(|&peer| Spec { peer, ..ours.clone() }));
 }

@@ -17,7 +17,8 @@ fn colour(peer: Peer) -> RGBColor {
         Peer::DebeziumDefault => RGBColor(230, 159, 0),
         Peer::DebeziumTuned => RGBColor(213, 94, 0),
         Peer::DebeziumBest => RGBColor(204, 121, 167),
-        Peer::None => RGBColor(0, 0, 0),
+        Peer::Baseline => RGBColor(86, 180, 233),
+        Peer::Walsender | Peer::Producer | Peer::None => RGBColor(0, 0, 0),
     }
 }
 
@@ -28,7 +29,11 @@ type Groups = Vec<(String, Vec<(String, RGBColor, f64)>)>;
 pub fn all(results: &Results, folder: &Path) -> Result<Vec<(&'static str, &'static str)>, String> {
     std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     let drain = |spec: &Spec| {
-        spec.workload == Workload::Drain && spec.payload == USUAL_PAYLOAD && spec.topics == 1 && spec.keys == 10_000
+        spec.workload == Workload::Drain
+            && spec.payload == USUAL_PAYLOAD
+            && spec.topics == 1
+            && spec.keys == 10_000
+            && spec.shards == 1
     };
     let compared = |spec: &Spec| drain(spec) && [1, 100, 1000].contains(&spec.per_commit);
     let commit = |spec: &Spec| (spec.per_commit, format!("{} rows a commit", spec.per_commit));

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use super::kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
 use super::meter::now_s;
 use super::servers::{FULL_PUBLICATION, Servers};
-use super::spec::Peer;
+use super::spec::{Peer, Spec};
 
 pub struct Relay {
     pub peer: Peer,
@@ -25,11 +25,14 @@ enum Program {
 
 impl Relay {
     /// Starts it on a slot; `end` is where pg_recvlogical ends by itself.
-    pub fn start(servers: &Servers, peer: Peer, slot: &str, end: Option<&str>) -> Relay {
-        let started_s = now_s();
+    pub fn start(servers: &Servers, spec: &Spec, slot: &str, end: Option<&str>) -> Relay {
+        let (peer, started_s) = (spec.peer, now_s());
         let program = match peer {
-            Peer::Walpost => {
-                let run = walpost("run").postgres(&servers.postgres, "bench").kafka(&servers.kafka).slot(slot);
+            Peer::Walpost | Peer::Baseline => {
+                let mut run = walpost("run").postgres(&servers.postgres, "bench").kafka(&servers.kafka).slot(slot);
+                if peer == Peer::Baseline {
+                    run = run.installed_at(baseline().expect("WALPOST_TEST_BASELINE names a binary"));
+                }
                 Program::Walpost(run.spawn())
             }
             Peer::PgRecvlogical => {
@@ -41,9 +44,14 @@ impl Relay {
                 }
                 other(peer, command)
             }
-            Peer::Polling => {
+            Peer::Polling | Peer::Walsender | Peer::Producer => {
                 let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
-                command.arg("polling").env("DATABASE_URL", &servers.url).env("TABLE", peer.table());
+                match peer {
+                    Peer::Walsender => command.args(["walsender", slot, end.expect("a backlog")]),
+                    Peer::Producer => command.args(["producer", &serde_json::to_string(spec).expect("JSON")]),
+                    _ => command.arg("polling"),
+                };
+                command.env("DATABASE_URL", &servers.url).env("TABLE", peer.table());
                 command.env("KAFKA_BOOTSTRAP_SERVERS", servers.kafka.bootstrap());
                 other(peer, command)
             }
@@ -122,6 +130,11 @@ impl Relay {
             self.exit_code().is_some()
         });
     }
+}
+
+/// The build of walpost to compare with, if one is named.
+pub fn baseline() -> Option<PathBuf> {
+    std::env::var_os("WALPOST_TEST_BASELINE").map(|path| fs::canonicalize(path).expect("the binary of the baseline"))
 }
 
 fn other(peer: Peer, mut command: Command) -> Program {

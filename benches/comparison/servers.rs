@@ -99,7 +99,7 @@ impl Servers {
     pub fn new_slot(&self, peer: Peer) -> String {
         let slot = format!("bench_{}", unique());
         match peer {
-            Peer::Walpost => self.set_up_walpost(&slot),
+            _ if peer.is_walpost() => self.set_up_walpost(&slot),
             _ if peer.reads_slot() => {
                 self.sql.execute(&format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"));
             }
@@ -112,7 +112,7 @@ impl Servers {
     pub fn copy_slot(&self, master: &str, peer: Peer) -> String {
         let slot = format!("bench_{}", unique());
         self.sql.execute(&format!("select pg_copy_logical_replication_slot('{master}', '{slot}')"));
-        if peer == Peer::Walpost {
+        if peer.is_walpost() {
             self.set_up_walpost(&slot);
         }
         slot

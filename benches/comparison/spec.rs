@@ -9,6 +9,12 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum Peer {
     Walpost,
+    /// Another build of walpost: the binary that WALPOST_TEST_BASELINE names.
+    Baseline,
+    /// The walsender alone, with walpost's columns; for a drain.
+    Walsender,
+    /// librdkafka alone, with walpost's settings.
+    Producer,
     /// Postgres' own client, to the null device.
     #[serde(rename = "pg_recvlogical")]
     #[value(name = "pg_recvlogical")]
@@ -27,12 +33,16 @@ impl Peer {
         self.to_possible_value().expect("no peer is hidden").get_name().to_owned()
     }
 
+    pub fn is_walpost(self) -> bool {
+        matches!(self, Peer::Walpost | Peer::Baseline)
+    }
+
     pub fn reads_slot(self) -> bool {
-        !matches!(self, Peer::Polling | Peer::None)
+        !matches!(self, Peer::Polling | Peer::Producer | Peer::None)
     }
 
     pub fn writes_kafka(self) -> bool {
-        !matches!(self, Peer::PgRecvlogical | Peer::None)
+        !matches!(self, Peer::PgRecvlogical | Peer::Walsender | Peer::None)
     }
 
     /// A table that is polled has a column and an index more.
@@ -122,11 +132,6 @@ impl Spec {
             && other.shards == 1
             && self.peer.reads_slot() == other.peer.reads_slot()
             && size(self) == size(other)
-    }
-
-    /// Whether both are rows of one table.
-    pub fn same_but_peer(&self, other: &Spec) -> bool {
-        Spec { peer: other.peer, ..self.clone() } == *other
     }
 
     pub fn topic_names(&self) -> Vec<String> {

@@ -91,7 +91,7 @@ fn ready(servers: &Servers, spec: &Spec) -> (Option<Relay>, String) {
     servers.fresh_topics(spec);
     servers.rest();
     let slot = servers.new_slot(spec.peer);
-    let relay = (spec.peer != Peer::None).then(|| Relay::start(servers, spec.peer, &slot, None));
+    let relay = (spec.peer != Peer::None).then(|| Relay::start(servers, spec, &slot, None));
     if let Some(relay) = &relay {
         relay.wait_reading(servers);
     }
