@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
@@ -48,7 +48,7 @@ Exit codes:
    75  a temporary failure
    77  not permitted
    78  wrong configuration
-  100  a person must decide: the slot is lost, there is a gap, a message cannot be sent";
+  100  manual decision required: the slot is lost, there is a gap, a message cannot be sent";
 
 const SETTINGS_ELSEWHERE: &str =
     "The flags of settings, the files and variables that give them, and the exit codes are on the page walpost(1).";
@@ -66,7 +66,7 @@ const AFTER_SHORT_HELP: &str = "`--help` adds examples and the exit codes.";
     subcommand_required = true,
     arg_required_else_help = true
 )]
-struct Shape {
+struct CommandLine {
     #[command(subcommand)]
     command: Command,
 }
@@ -79,46 +79,46 @@ pub enum Command {
     Setup(setup::SetupArgs),
     /// Check every precondition: what was seen, why it matters, the remedy
     Doctor(doctor::DoctorArgs),
-    /// Show where the relay stands, with or without a running one
+    /// Show the relay's state, with or without a running one
     Status(status::StatusArgs),
-    /// Watch where the running relay stands, in this terminal; q ends it
+    /// Watch the running relay in this terminal; q ends it
     ///
-    /// The page at the admin server for those who have no browser at hand: state and remedy, lag, rates, topics and what happened
-    /// lately, anew each second.
+    /// The page at the admin server without a browser: state and remedy, lag, rates, topics and what happened
+    /// recently, refreshed each second.
     Top,
-    /// Heal a lost slot: publish again from the table what may be missing, and stream on without a gap
+    /// Recover from a lost slot: publish again from the table what may be missing, and resume without a gap
     ///
-    /// For when the slot was dropped, lost, moved or made again, or the publication was changed. The rows that may not have
-    /// been published are those that were written by the oldest transaction in doubt (the record's horizon) or later: too
+    /// For when the slot was dropped, lost, moved or recreated, or the publication was changed. The rows that may not have
+    /// been published are those that were written by the oldest transaction in doubt (the checkpoint's horizon) or later: too
     /// many of them rather than too few. They are published from the table in the order of their id, with their message
     /// ids, marked by the header `origin`, and without a token. A new slot takes over at exactly the point up to which the
-    /// table was read. Cut off at any moment, it starts over when it is run again. Rows that were deleted from the table
-    /// before cannot be healed.
+    /// table was read. If interrupted, it starts over when it is run again. Rows that were deleted from the table
+    /// before cannot be recovered.
     Recover(recover::RecoverArgs),
     /// Messages that could not be sent: list them, show one, publish or discard them
     ///
-    /// What cannot be sent as it is (too large, refused by the topic, a row that makes no record) is set aside in
+    /// What cannot be sent as it is (too large, refused by the topic, a row that makes no record) is stored in
     /// walpost.parked_messages, and later messages of the same topic and key wait behind it. `retry` and `discard` leave a
-    /// wish there, which the running relay follows within a second or two: it alone publishes, in order.
+    /// request there, which the running relay applies within a second or two: it alone publishes, in order.
     #[command(subcommand)]
     Parked(parked::ParkedCommand),
     /// Show what would be published, live, and publish nothing
     ///
     /// Reads through a slot of its own, which the server drops when this ends, whatever happens. Needs the publication that
-    /// `walpost setup` makes, and no broker. `--compare` sets what it sees beside the marks (`published_at`) of the polling relay
-    /// that is still at work: exit code 1 where the two differ.
+    /// `walpost setup` makes, and no broker. `--compare` compares the rows with the marks (`published_at`) of the polling relay
+    /// that is still running: exit code 1 where the two differ.
     Tail(tail::TailArgs),
     /// Publish what a polling relay has left unpublished, then let walpost take over without a gap
     ///
     /// For the day on which the polling relay is stopped for good. The rows that it has not marked (`published_at` is null) are
-    /// published from the table in the order of their id, with the header `origin`, and the slot is made anew at exactly the point up to
+    /// published from the table in the order of their id, with the header `origin`, and the slot is recreated at exactly the point up to
     /// which the table was read: what commits later streams. Best before the first `walpost run`. After it, only rows from before the slot
-    /// are published, behind newer messages of their keys, and the slot stays as it is. Cut off at any moment, it starts over when it
+    /// are published, behind newer messages of their keys, and the slot stays as it is. If interrupted, it starts over when it
     /// is run again.
     Backfill(recover::BackfillArgs),
     /// Drop slot and publication; refuses while a relay uses the slot
     Teardown(teardown::TeardownArgs),
-    /// Publish rows once more that are in Kafka already
+    /// Publish rows again that are already in Kafka
     ///
     /// From the table, in the order of their ids, with their message ids and the header `origin: replay`. To their own topics only while
     /// no relay runs, and with all that came later for the same keys: so old records are never mixed with new ones, and the last
@@ -127,14 +127,14 @@ pub enum Command {
     Replay(replay::ReplayArgs),
     /// Delete rows of the outbox that are old and in Kafka
     ///
-    /// A few thousand at a time, with a pause. Which rows are in Kafka follows from the relay's record: those of transactions that
-    /// are still open, parked ones, and rows that were there before walpost stay. `prune.older_than` has a running relay do the same
+    /// A few thousand at a time, with a pause. Which rows are in Kafka follows from the relay's checkpoint: those of transactions that
+    /// are still open, parked ones, and rows that existed before walpost stay. `prune.older_than` has a running relay do the same
     /// once a minute.
     Prune(prune::PruneArgs),
     /// Give the outbox back to a polling relay, at one point of the log
     ///
-    /// For a table with published_at. Stop `walpost run` first; the application writes on. What committed before that point is published
-    /// and marked, so that the polling relay goes on exactly behind it. Then the slot, its record and the publication are dropped,
+    /// For a table with published_at. Stop `walpost run` first; the application keeps writing. What committed before that point is published
+    /// and marked, so that the polling relay continues exactly after it. Then the slot, its checkpoint and the publication are dropped,
     /// as by `teardown`. Start the polling relay when this has ended.
     HandBack(hand_back::HandBackArgs),
     /// Check, show or print the settings, without connecting to anything
@@ -185,7 +185,9 @@ impl Cli {
         let arguments = spelling::plain(arguments.into_iter().map(Into::into).collect(), &command);
         let matches = command.try_get_matches_from_mut(arguments);
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
-        Cli::from_matches(&matches).map_err(|error| error.format(&mut command))
+        let CommandLine { command } =
+            CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        Ok(Cli { settings: SettingFlags::read(&matches), command })
     }
 
     /// clap's description of the command line.
@@ -194,9 +196,9 @@ impl Cli {
     /// the command would replace the ones before it, and `-X a=1 run -X b=2` would silently lose `a`.
     pub fn command() -> clap::Command {
         fn at_every_level(command: clap::Command) -> clap::Command {
-            with_settings(command).mut_subcommands(at_every_level)
+            SettingFlags::add_to(command).mut_subcommands(at_every_level)
         }
-        at_every_level(Shape::command())
+        at_every_level(CommandLine::command())
     }
 
     /// The same for the manual: the flags of settings stand on walpost's own page alone, and the others refer to it.
@@ -204,21 +206,10 @@ impl Cli {
         fn refers(command: clap::Command) -> clap::Command {
             command.after_long_help(SETTINGS_ELSEWHERE).mut_subcommands(refers)
         }
-        with_settings(Shape::command()).mut_subcommands(refers)
+        SettingFlags::add_to(CommandLine::command()).mut_subcommands(refers)
     }
 
-    fn from_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
-        let Shape { command } = Shape::from_arg_matches(matches)?;
-        let mut settings = SettingFlags::default();
-        let mut level = Some(matches);
-        while let Some(matches) = level {
-            settings.merge(SettingFlags::from_arg_matches(matches)?);
-            level = matches.subcommand().map(|(_, matches)| matches);
-        }
-        Ok(Cli { settings, command })
-    }
-
-    /// Which ends the command cannot do without.
+    /// Which servers the command requires.
     fn needs(&self) -> Needs {
         match &self.command {
             Command::Run(args) if args.to_stdout => Needs { postgres: true, kafka: false },
@@ -245,22 +236,10 @@ impl Cli {
     }
 }
 
-/// Adds the flags of settings to one level.
-fn with_settings(command: clap::Command) -> clap::Command {
-    // A group of arguments would put its own description in the place of the command's.
-    let about = command.get_about().cloned().unwrap_or_default();
-    let long_about = command.get_long_about().cloned();
-    let command = SettingFlags::augment_args(command).about(about);
-    match long_about {
-        Some(long_about) => command.long_about(long_about),
-        None => command.long_about(None),
-    }
-}
-
 /// Joins the flags with the other layers of the configuration.
 pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors> {
     let mut given = Given { file: cli.settings.config.clone(), ..Given::default() };
-    for (key, value) in cli.settings.values() {
+    for (key, value) in cli.settings.values.clone() {
         if let Some(flag) = settings::find(key).and_then(|setting| setting.flag) {
             given.settings.push((key, format!("--{flag}"), value));
         }

@@ -9,16 +9,17 @@
 //!  child     a process that ends with us
 //! ```
 
+use std::error::Error;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::commands::cli::exit;
+use crate::commands::background::{self, SIGHUP, SIGINT, SIGTERM};
+use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{self, SecretSource};
 use crate::kafka::reader::{Arrival, ReadError, Reader};
-use crate::postgres::{AddressError, ConnectError, Connector, Session};
+use crate::postgres::{Connector, Session};
 use crate::units::counted;
 
 mod child;
@@ -29,12 +30,12 @@ mod relay;
 mod screen;
 mod servers;
 
-use judge::{Ledger, Pace, Seen, Verdict, Wrong};
-use orders::{Ending, Shop, TOPIC, WriteError};
-use programs::{KafkaPrograms, PostgresPrograms};
-use relay::{Launch, Relay, RelayError};
+use judge::{ArrivalKind, DeliveryLedger, DeliveryReport, LatencyClass};
+use orders::{OrderWriter, TOPIC, TransactionEnd};
+use programs::PostgresPrograms;
+use relay::RelayLauncher;
 use screen::{Screen, milliseconds};
-use servers::{Broker, Folder, Postgres, ServerError};
+use servers::{Broker, Postgres, TempDir};
 
 const OUTBOX_TABLE: &str = include_str!("../../sql/001_outbox_table.sql");
 
@@ -53,122 +54,96 @@ const BURST_SHOWN: usize = 4;
 const MEANWHILE_EVERY: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_millis(50);
 
-/// What keeps the demo from its good end.
-#[derive(Debug, thiserror::Error)]
-pub enum DemoError {
-    #[error(transparent)]
-    Server(#[from] ServerError),
-    #[error(transparent)]
-    Relay(#[from] RelayError),
-    #[error("the address of the demo's Postgres cannot be used: is one of the PG* variables set?")]
-    Address(#[from] AddressError),
-    #[error("the demo's own connection to its Postgres failed")]
-    Connect(#[from] Box<ConnectError>),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error("a table of the demo cannot be made: {0}")]
-    Table(String),
-    #[error("the first message did not arrive within {} s; the relay's log ends with:\n{tail}", FIRST_WITHIN.as_secs())]
-    First { tail: String },
-    #[error("the demo did not show what it should: {}", .0.join("; "))]
-    Differs(Vec<String>),
-    #[error("stopped by {0}; the servers are stopped and their data deleted")]
-    Interrupted(&'static str),
-    #[error("signals cannot be listened for")]
-    Signals(#[source] std::io::Error),
-    #[error("nothing can be printed")]
-    Output(#[from] std::io::Error),
-}
-
-impl DemoError {
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            DemoError::Server(_) => exit::UNREACHABLE,
-            _ => exit::FOUND,
-        }
-    }
-}
-
-/// Runs the demo.
-pub async fn run() -> Result<(), DemoError> {
-    let listen = |kind| signal(kind).map_err(DemoError::Signals);
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let mut hangup = listen(SignalKind::hangup())?;
+/// Runs the demo. Exit code 69: its servers could not be started; 1: any other failure.
+pub async fn run() -> CommandResult {
+    let signal = background::first_signal(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = Screen::new();
-    // Whichever ends first, the other is dropped, and with it all that was started.
-    tokio::select! {
-        told = tell(&screen) => told,
-        _ = interrupt.recv() => Err(DemoError::Interrupted("SIGINT")),
-        _ = terminate.recv() => Err(DemoError::Interrupted("SIGTERM")),
-        _ = hangup.recv() => Err(DemoError::Interrupted("SIGHUP")),
+    // On a signal the demo is dropped, and with it all that it started.
+    let signal = tokio::select! {
+        result = start_and_run(&screen) => return result,
+        signal = signal => signal,
+    };
+    Err(CommandError::new(
+        exit::FOUND,
+        format!("stopped by {signal}; the servers are stopped and their data deleted"),
+        "",
+    ))
+}
+
+/// For `map_err`: says what failed.
+fn failed<E: Error + Send + Sync + 'static>(what: impl Into<String>) -> impl FnOnce(E) -> CommandError {
+    |error| CommandError::caused_by(exit::UNREACHABLE, error).context(what.into())
+}
+
+impl From<ReadError> for CommandError {
+    fn from(error: ReadError) -> CommandError {
+        CommandError::caused_by(exit::FOUND, error)
     }
 }
 
-async fn tell(screen: &Screen) -> Result<(), DemoError> {
+async fn start_and_run(screen: &Screen) -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
-    screen.say(&format!(
+    screen.print(&format!(
         "walpost {version} demo: an application writes orders with their events to Postgres, one transaction"
     ))?;
-    screen.say("each; walpost reads the write-ahead log and publishes the events to Kafka. It takes about 25 s.")?;
+    screen.print("each; walpost reads the write-ahead log and publishes the events to Kafka. It takes about 25 s.")?;
     let programs = PostgresPrograms::find()?;
 
     screen.title("Servers, on 127.0.0.1, in a temporary folder")?;
-    let folder = Folder::create()?;
+    let folder = TempDir::create()?;
     // Dropped in the opposite order: the relay, the servers, the folder.
-    let (postgres, broker) = tokio::try_join!(
-        Postgres::start(&programs, &folder, screen),
-        Broker::start(KafkaPrograms::find(), &folder, screen)
-    )?;
+    let servers = tokio::try_join!(Postgres::start(&programs, &folder, screen), Broker::start(&folder, screen));
+    let (postgres, broker) = servers.map_err(|error| error.with_exit_code(exit::UNREACHABLE))?;
+    let http = ([127, 0, 0, 1], servers::free_port()?).into();
+    let launch =
+        RelayLauncher { postgres: &postgres, brokers: broker.brokers(), http, log: folder.path().join("relay.log") };
+    relay_orders(screen, &launch, &broker).await.map_err(|error| error.with_exit_code(exit::FOUND))
+}
 
+async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> CommandResult {
     screen.title("The tables: the application's own, and the outbox beside it")?;
-    let session = connect(&postgres).await?;
+    let session = connect(launch.postgres).await?;
     for sql in [orders::ORDERS_TABLE, OUTBOX_TABLE] {
         screen.code(sql)?;
-        session.batch_execute(sql).await.map_err(|error| DemoError::Table(error.to_string()))?;
+        session.batch_execute(sql).await.map_err(failed("cannot create a table of the demo"))?;
     }
 
     screen.title("The relay")?;
-    let launch = Launch {
-        database_url: postgres.url(),
-        password: postgres.password().clone(),
-        brokers: broker.brokers(),
-        http_port: servers::free_port()?,
-        log: folder.path().join("relay.log"),
-    };
     screen.code(&launch.command_line())?;
     let mut relay = launch.start()?;
-    relay.ready(screen).await?;
+    relay.wait_ready(screen, async || launch.not_ready().await).await?;
     screen
         .step(&format!("ready: it made a publication, a replication slot and its own schema (pid {})", relay.id()))?;
 
     let reader = Reader::start(&broker.brokers(), &[TOPIC])?;
-    let mut show = Show { screen, reader, launch: &launch, relay, ledger: Ledger::default(), outage: None };
-    let mut shop = Shop::new();
-    show.first(&mut shop, &session).await?;
-    show.trade(&mut shop, &session).await?;
-    show.relay.drain().await?;
-    screen.aside("SIGTERM to the relay: it has drained and ended with exit code 0")?;
-    conclude(screen, &show.ledger.verdict(), broker.is_kafka())
+    let mut scenario = Scenario { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
+    let mut orders = OrderWriter::new();
+    scenario.first(&mut orders, &session).await?;
+    scenario.write_orders(&mut orders, &session).await?;
+    scenario.relay.check()?;
+    scenario.relay.signal(libc::SIGTERM);
+    scenario.relay.wait_success().await?;
+    screen.note("SIGTERM to the relay: it has drained and ended with exit code 0")?;
+    conclude(screen, &scenario.ledger.verdict(), broker.is_kafka())
 }
 
-async fn connect(postgres: &Postgres) -> Result<Session, DemoError> {
+async fn connect(postgres: &Postgres) -> CommandResult<Session> {
     let connector = Connector::new(&config::Postgres {
-        url: Some(SecretSource::Value(config::Secret::new(format!("{}?sslmode=disable", postgres.url())))),
-        password: Some(SecretSource::Value(postgres.password().clone())),
+        url: Some(SecretSource::Value(config::Secret::new(format!("{}?sslmode=disable", postgres.url)))),
+        password: Some(SecretSource::Value(postgres.password.clone())),
         ..config::Config::default().postgres
-    })?;
-    Ok(connector.sql("walpost demo").await.map_err(Box::new)?)
+    })
+    .map_err(failed("the address of the demo's Postgres cannot be used (is a PG* variable set?)"))?;
+    Ok(connector.sql("walpost demo").await?)
 }
 
-/// The part with messages.
-struct Show<'a> {
+/// Writes orders, shows their messages, and kills the relay once.
+struct Scenario<'a> {
     screen: &'a Screen,
     reader: Reader,
-    launch: &'a Launch,
-    relay: Relay,
-    ledger: Ledger,
+    launch: &'a RelayLauncher<'a>,
+    relay: child::Child,
+    ledger: DeliveryLedger,
     outage: Option<Outage>,
 }
 
@@ -188,45 +163,45 @@ struct Outage {
 #[derive(Default)]
 struct Burst {
     shown: usize,
-    folded: usize,
+    hidden: usize,
 }
 
 impl Burst {
     /// Whether the next one is to be shown.
     fn shows(&mut self) -> bool {
         let shows = self.shown < BURST_SHOWN;
-        *if shows { &mut self.shown } else { &mut self.folded } += 1;
+        *if shows { &mut self.shown } else { &mut self.hidden } += 1;
         shows
     }
 }
 
 impl Outage {
-    fn pace(&self, committed: Instant, arrived: Instant) -> Pace {
+    fn pace(&self, committed: Instant, arrived: Instant) -> LatencyClass {
         let before = arrived < self.killed;
         let after = self.resumed.is_some_and(|resumed| committed > resumed);
-        if before || after { Pace::Calm } else { Pace::HeldUp }
+        if before || after { LatencyClass::Normal } else { LatencyClass::Delayed }
     }
 }
 
-impl Show<'_> {
+impl Scenario<'_> {
     /// One transaction that is shown as it is written, and its message.
-    async fn first(&mut self, shop: &mut Shop, session: &Session) -> Result<(), DemoError> {
+    async fn first(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
         self.screen
             .title("One transaction, and what a consumer of Kafka sees of it (the first message makes its topic)")?;
-        let (written, shown) = shop.example(session, self.screen).await?;
-        shown?;
-        self.screen.say("")?;
+        let written = orders.example(session, self.screen).await?;
+        self.screen.print("")?;
         self.ledger.committed(written);
         let first = tokio::time::timeout(FIRST_WITHIN, self.reader.next()).await;
-        let arrival = first.map_err(|_| DemoError::First { tail: self.relay.tail() })??;
-        self.arrived(&arrival, Some(Pace::First))
+        let arrival =
+            first.map_err(|_| self.relay.failure(&format!("delivered no message within {FIRST_WITHIN:?}")))??;
+        self.arrived(&arrival, Some(LatencyClass::First))
     }
 
     /// Many transactions, and a kill in the middle. Ends when everything has arrived, or nothing comes any more.
-    async fn trade(&mut self, shop: &mut Shop, session: &Session) -> Result<(), DemoError> {
+    async fn write_orders(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
         self.screen.title(&format!("{TRANSACTIONS} transactions, ten a second; every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
-        let mut trade = pin!(shop.trade(session, TRANSACTIONS, announce));
+        let mut write_orders = pin!(orders.write_orders(session, TRANSACTIONS, announce));
         let mut turn = tokio::time::interval(TURN);
         let mut written_at: Option<Instant> = None;
         loop {
@@ -234,8 +209,8 @@ impl Show<'_> {
                 biased;
                 // First, so that a message is known before it can arrive.
                 Some(ending) = endings.recv() => self.ending(ending)?,
-                traded = &mut trade, if written_at.is_none() => {
-                    traded?;
+                result = &mut write_orders, if written_at.is_none() => {
+                    result.map_err(failed("a transaction of the demo failed"))?;
                     written_at = Some(Instant::now());
                 }
                 arrival = self.reader.next() => self.arrived(&arrival?, None)?,
@@ -256,16 +231,16 @@ impl Show<'_> {
         while let Ok(arrival) = tokio::time::timeout(SETTLE, self.reader.next()).await {
             self.arrived(&arrival?, None)?;
         }
-        self.unfold()
+        self.report_hidden()
     }
 
-    fn ending(&mut self, ending: Ending) -> Result<(), DemoError> {
+    fn ending(&mut self, ending: TransactionEnd) -> CommandResult {
         match ending {
-            Ending::Commit(written) => self.ledger.committed(written),
-            Ending::Rollback(written) => {
+            TransactionEnd::Commit(written) => self.ledger.committed(written),
+            TransactionEnd::Rollback(written) => {
                 let text = format!("-- ROLLBACK of order {}, {}: it must not arrive", written.key, written.event);
                 self.ledger.rolled_back(written);
-                self.screen.aside(&text)?;
+                self.screen.note(&text)?;
             }
         }
         if self.ledger.written() >= KILL_AFTER && self.outage.is_none() {
@@ -274,15 +249,16 @@ impl Show<'_> {
         Ok(())
     }
 
-    /// `kill -9`, and a start anew.
-    fn kill(&mut self) -> Result<(), DemoError> {
+    /// `kill -9`, and a restart.
+    fn kill(&mut self) -> CommandResult {
         let killed = self.relay.id();
         self.relay.kill();
         let now = Instant::now();
-        self.screen.loud_aside(&format!("-- kill -9 of the relay (pid {killed}); orders go on being written --"))?;
+        self.screen
+            .important_note(&format!("-- kill -9 of the relay (pid {killed}); orders go on being written --"))?;
         self.relay = self.launch.start()?;
         let pid = self.relay.id();
-        self.screen.loud_aside(&format!(
+        self.screen.important_note(&format!(
             "-- started again (pid {pid}); it takes the slot and waits 5 s, because one that did not sign off may still live --"
         ))?;
         self.outage = Some(Outage {
@@ -295,15 +271,15 @@ impl Show<'_> {
         Ok(())
     }
 
-    /// What time brings.
-    fn turn(&mut self) -> Result<(), DemoError> {
+    /// Checks the relay, and reports the backlog during the outage.
+    fn turn(&mut self) -> CommandResult {
         self.relay.check()?;
         let now = Instant::now();
         if let Some(outage) =
             self.outage.as_mut().filter(|outage| outage.resumed.is_none() && now >= outage.meanwhile_at)
         {
             outage.meanwhile_at = now + MEANWHILE_EVERY;
-            self.screen.aside(&format!(
+            self.screen.note(&format!(
                 "-- waiting in the write-ahead log: {}",
                 counted(self.ledger.missing() as u64, "message")
             ))?;
@@ -312,85 +288,88 @@ impl Show<'_> {
     }
 
     /// A message has arrived. `pace`: None where the outage decides.
-    fn arrived(&mut self, arrival: &Arrival, pace: Option<Pace>) -> Result<(), DemoError> {
+    fn arrived(&mut self, arrival: &Arrival, pace: Option<LatencyClass>) -> CommandResult {
         if let Some(outage) = self.outage.as_mut().filter(|outage| arrival.at >= outage.killed) {
             outage.resumed.get_or_insert(arrival.at);
         }
-        let mut held_up = false;
+        let mut delayed = false;
         let outage = self.outage.as_ref();
         let seen = self.ledger.arrived(arrival.header("id"), arrival.key.as_deref(), arrival.at, |committed| {
-            let pace = pace.unwrap_or_else(|| outage.map_or(Pace::Calm, |outage| outage.pace(committed, arrival.at)));
-            held_up = pace == Pace::HeldUp;
+            let pace = pace
+                .unwrap_or_else(|| outage.map_or(LatencyClass::Normal, |outage| outage.pace(committed, arrival.at)));
+            delayed = pace == LatencyClass::Delayed;
             pace
         });
         let burst = match (seen, &mut self.outage) {
-            (Seen::New { .. }, Some(outage)) if held_up => Some(&mut outage.waited),
-            (Seen::Again, Some(outage)) => Some(&mut outage.again),
+            (ArrivalKind::New { .. }, Some(outage)) if delayed => Some(&mut outage.waited),
+            (ArrivalKind::Duplicate, Some(outage)) => Some(&mut outage.again),
             _ => None,
         };
         match burst.map(Burst::shows) {
             Some(true) => {}
             Some(false) => return Ok(()),
-            None => self.unfold()?,
+            None => self.report_hidden()?,
         }
         let (wait, note) = match seen {
-            Seen::New { wait } => (Some(wait), ""),
-            Seen::Again => (None, "again"),
-            Seen::Wrong(Wrong::OutOfOrder) => (None, "OUT OF ORDER"),
-            Seen::Wrong(Wrong::RolledBack) => (None, "WAS ROLLED BACK"),
-            Seen::Wrong(Wrong::Unknown) => (None, "WAS NEVER WRITTEN"),
-            Seen::Wrong(Wrong::Key) => (None, "HAS ANOTHER KEY"),
+            ArrivalKind::New { wait } => (Some(wait), ""),
+            ArrivalKind::Duplicate => (None, "again"),
+            ArrivalKind::OutOfOrder => (None, "OUT OF ORDER"),
+            ArrivalKind::RolledBack => (None, "WAS ROLLED BACK"),
+            ArrivalKind::Unknown => (None, "WAS NEVER WRITTEN"),
+            ArrivalKind::WrongKey => (None, "HAS ANOTHER KEY"),
         };
         Ok(self.screen.row(arrival, wait, note)?)
     }
 
     /// Says how many messages were not shown one by one.
-    fn unfold(&mut self) -> Result<(), DemoError> {
+    fn report_hidden(&mut self) -> CommandResult {
         let Some(outage) = &mut self.outage else { return Ok(()) };
         for (burst, what) in [(&mut outage.waited, "that had waited"), (&mut outage.again, "that came again")] {
-            if burst.folded > 0 {
-                self.screen.aside(&format!("   ... and {} more {what}", burst.folded))?;
-                burst.folded = 0;
+            if burst.hidden > 0 {
+                self.screen.note(&format!("   ... and {} more {what}", burst.hidden))?;
+                burst.hidden = 0;
             }
         }
         Ok(())
     }
 }
 
-fn conclude(screen: &Screen, verdict: &Verdict, is_kafka: bool) -> Result<(), DemoError> {
+fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> CommandResult {
     let differences = verdict.differences();
     screen.title("Summary")?;
-    let Verdict { committed, arrived, lost, out_of_order, rolled_back, rolled_back_arrived, repeated, .. } = verdict;
+    let DeliveryReport { committed, arrived, lost, out_of_order, rolled_back, rolled_back_arrived, repeated, .. } =
+        verdict;
     let of_those = if *rolled_back_arrived == 0 { "none" } else { "SOME" };
-    screen.say(&format!(
+    screen.print(&format!(
         "  committed    {committed:>4}   arrived {arrived}, lost {lost}, out of order within a key {out_of_order}"
     ))?;
-    screen.say(&format!("  rolled back  {rolled_back:>4}   {of_those} of them arrived"))?;
-    screen.say(&format!(
+    screen.print(&format!("  rolled back  {rolled_back:>4}   {of_those} of them arrived"))?;
+    screen.print(&format!(
         "  repeated     {repeated:>4}   only a crash may cause repeats; consumers drop them by the header \"id\""
     ))?;
     if let Some(latency) = &verdict.latency {
         let (median, p99) = (milliseconds(latency.median), milliseconds(latency.p99));
         let messages = latency.messages;
-        screen.say(&format!(
+        screen.print(&format!(
             "  latency             median {median}, p99 {p99}, from COMMIT to a consumer ({messages} messages)"
         ))?;
     }
-    if verdict.held_up > 0 {
-        let (count, most) = (verdict.held_up, milliseconds(verdict.held_up_max));
-        screen
-            .say(&format!("                      {count} more waited for the relay that was killed, at most {most}"))?;
+    if verdict.delayed > 0 {
+        let (count, most) = (verdict.delayed, milliseconds(verdict.delay_max));
+        screen.print(&format!(
+            "                      {count} more waited for the relay that was killed, at most {most}"
+        ))?;
     }
     if !is_kafka {
         screen.warning("This was NOT Apache Kafka but a stand-in: it shows what walpost does, and proves nothing.")?;
     }
     if !differences.is_empty() {
         screen.verdict(false, &format!("\nNot as promised: {}", differences.join("; ")))?;
-        return Err(DemoError::Differs(differences));
+        return Err(CommandError::new(exit::FOUND, format!("the demo failed: {}", differences.join("; ")), ""));
     }
     screen.verdict(true, "\nNothing lost, nothing invented, order kept.")?;
     screen.title("Next")?;
-    screen.say("  walpost setup --print    the SQL that your own database needs, for a migration")?;
-    screen.say("  README.md and docs/      how to write to the outbox, run walpost, and read its messages")?;
+    screen.print("  walpost setup --print    the SQL that your own database needs, for a migration")?;
+    screen.print("  README.md and docs/      how to write to the outbox, run walpost, and read its messages")?;
     Ok(())
 }

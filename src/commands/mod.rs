@@ -71,10 +71,8 @@ async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
         Command::HandBack(args) => args.run(&config()?, console).await,
         Command::Bench(args) => args.run(&config()?, console).await,
         Command::Tail(args) => args.run(&config()?).await,
-        Command::Top => top::run(&config()?).await.map_err(|error| CommandError::caused_by(error.exit_code(), error)),
-        Command::Demo => {
-            config().map(|_| demo::run())?.await.map_err(|error| CommandError::caused_by(error.exit_code(), error))
-        }
+        Command::Top => top::run(&config()?).await,
+        Command::Demo => config().map(|_| demo::run())?.await,
         Command::Config(command) => config::run(cli, command, &environment, console, &mut io::stderr()),
         Command::Completions(args) => Ok(completions::run(args, console)?),
         Command::Man(args) => man::run(args, console),

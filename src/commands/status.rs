@@ -1,7 +1,6 @@
 //! `walpost status`: one screen on the relay, or with `--json` the document that scripts read. A running relay is asked
 //! at its admin server; without one, what Postgres says about the slot is shown. It changes nothing anywhere.
 
-use std::future::Future;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -9,88 +8,91 @@ use crate::catalog::slot;
 use crate::commands::{CommandResult, Console, connect, shards};
 use crate::config::Config;
 use crate::relay::session::slot_status;
-use crate::status::client::{Answer, Silence, ask};
-use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text};
-
-/// The relay answers in a millisecond; what takes this long hangs.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
+use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown};
 
 /// How long Postgres may take to say something about the slot.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
 
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct StatusArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl StatusArgs {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
+        Ok(run(config, self.json, read_slot(config), console).await?)
+    }
+}
+
 /// Prints the status to `out`. `slot_lookup` asks Postgres for the slot's row and its lag; it is awaited only where no
 /// relay answers.
-pub async fn run(
+async fn run(
     config: &Config,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    match ask(&config.http, ANSWER_WITHIN).await {
+    match request_status(&config.http, TIMEOUT).await {
         Ok(answer) => {
-            let notes = notes(config, &answer);
+            let note = other_slot_note(config, &answer);
             if json {
-                for note in notes {
+                if let Some(note) = note {
                     tracing::warn!("{note}");
                 }
                 return print_json(&answer.document, out);
             }
-            print_text(&answer.status, &notes, out)
+            print_text(&answer.status, note, out)
         }
-        Err(silence) => {
+        Err(error) => {
             let slot = tokio::time::timeout(SLOT_WITHIN, slot_lookup).await.unwrap_or(None);
-            let status = without_relay(config, &silence, slot);
-            if json { print_json(&status, out) } else { print_text(&status, &[], out) }
+            let status = without_relay(config, &error, slot);
+            if json { print_json(&status, out) } else { print_text(&status, None, out) }
         }
     }
 }
 
-/// What is odd about the answer, for whoever asked.
-fn notes(config: &Config, answer: &Answer) -> Vec<String> {
-    let mut notes = Vec::new();
-    if let Some(slot) = &answer.status.slot.name
-        && *slot != config.postgres.slot
-    {
-        notes.push(format!(
-            "the relay at {} reads slot {slot:?}, not {:?} as set here (postgres.slot, --slot): this is its status. \
-             Name the other relay's address with --http.",
-            answer.from, config.postgres.slot
-        ));
-    }
-    notes
+/// A warning if the relay that answered is not the configured one.
+fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
+    let slot = answer.status.slot.name.as_ref().filter(|slot| **slot != config.postgres.slot)?;
+    Some(format!(
+        "the relay at {} reads slot {slot:?}, not {:?} as set here (postgres.slot, --slot): this is its status. \
+         Name the other relay's address with --http.",
+        answer.from, config.postgres.slot
+    ))
 }
 
-fn without_relay(config: &Config, silence: &Silence, found: Option<(SlotStatus, Option<u64>)>) -> Status {
-    let slot_is_there = found.is_some();
+fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
+    let slot_exists = found.is_some();
     let (mut slot, lag_bytes) = found.unwrap_or_default();
     slot.name.get_or_insert_with(|| config.postgres.slot.clone());
-    let (reason, remedy) = if slot.wal_status == Some(WalStatus::Lost) {
+    let mut reason = error.to_string();
+    let remedy = match (error, slot.wal_status) {
+        (_, Some(WalStatus::Lost)) => {
+            reason += ". The slot is lost";
+            "`walpost setup --accept-gap` prints what may be missing and makes a new one; then start the relay with `walpost run`."
+        }
+        _ if slot.active == Some(true) => {
+            reason += ". But the slot is in use, so a relay reads it elsewhere";
+            "Name the address of that relay with --http."
+        }
         (
-            format!("{silence}. The slot is lost"),
-            "`walpost setup --accept-gap` prints what may be missing and makes a new one; then start the relay with `walpost run`.",
-        )
-    } else if slot.active == Some(true) {
-        (
-            format!("{silence}. But the slot is in use, so a relay reads it elsewhere"),
-            "Name the address of that relay with --http.",
-        )
-    } else if let Silence::Refused(_) | Silence::Token(..) | Silence::HangsUp(_) | Silence::Certificate { .. } = silence
-    {
-        (
-            silence.to_string(),
-            "Give this command the http settings of the relay, or name another relay's address with --http.",
-        )
-    } else if silence.is_somebody() {
-        (silence.to_string(), "Name the address of the relay with --http, or start one with `walpost run`.")
-    } else if slot.wal_status == Some(WalStatus::Unreserved) {
-        (
-            silence.to_string(),
-            "Start it with `walpost run`, at once: the slot is above its cap. `walpost doctor` says how to give it room.",
-        )
-    } else if slot_is_there {
-        (silence.to_string(), "Start it with `walpost run`; the slot keeps what is committed meanwhile.")
-    } else {
-        (silence.to_string(), "Start it with `walpost run`; `walpost doctor` says what it lacks.")
+            RequestError::Unauthorized(_)
+            | RequestError::Token(..)
+            | RequestError::Closed(_)
+            | RequestError::Certificate { .. },
+            _,
+        ) => "Give this command the http settings of the relay, or name another relay's address with --http.",
+        (RequestError::Timeout(..) | RequestError::Unexpected(..), _) => {
+            "Name the address of the relay with --http, or start one with `walpost run`."
+        }
+        (_, Some(WalStatus::Unreserved)) => {
+            "Start it with `walpost run`, at once: the slot is above its cap. `walpost doctor` says how to give it room."
+        }
+        _ if slot_exists => "Start it with `walpost run`; the slot keeps what is committed meanwhile.",
+        _ => "Start it with `walpost run`; `walpost doctor` says what it lacks.",
     };
     Status {
         reason: Some(reason),
@@ -106,10 +108,10 @@ fn print_json(document: &impl serde::Serialize, out: &mut dyn Write) -> io::Resu
     writeln!(out, "{}", json_text(document)?)
 }
 
-fn print_text(status: &Status, notes: &[String], out: &mut dyn Write) -> io::Result<()> {
+fn print_text(status: &Status, note: Option<String>, out: &mut dyn Write) -> io::Result<()> {
     let mut line = |label: &str, value: &str| writeln!(out, "{label:<12}{value}");
-    for note in notes {
-        line("note", note)?;
+    if let Some(note) = note {
+        line("note", &note)?;
     }
     let ready = if status.state.is_ready() { "ready" } else { "not ready" };
     match status.state {
@@ -122,24 +124,11 @@ fn print_text(status: &Status, notes: &[String], out: &mut dyn Write) -> io::Res
     }
     for (label, value) in facts(status) {
         // Without a relay most is unknown, and a screen of that word helps nobody.
-        if status.state != State::NotRunning || value != "unknown" {
-            line(&label, &value)?;
+        if status.state != State::NotRunning || value.is_some() {
+            line(&label, &or_unknown(value))?;
         }
     }
     Ok(())
-}
-
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct StatusArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-impl StatusArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        Ok(run(config, self.json, read_slot(config), console).await?)
-    }
 }
 
 /// What Postgres says of the slot, for a status without a relay; of a divided outbox, of the slot that is worst off. None: it
@@ -291,7 +280,7 @@ mod tests {
     async fn a_relay_that_hangs_does_not_hang_the_command() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let http = config(listener.local_addr().ok()).http;
-        let silence = ask(&http, Duration::from_millis(20)).await.err().unwrap();
-        assert!(silence.to_string().ends_with("did not answer within 20ms"), "{silence}");
+        let error = request_status(&http, Duration::from_millis(20)).await.err().unwrap();
+        assert!(error.to_string().ends_with("did not answer within 20ms"), "{error}");
     }
 }

@@ -1,5 +1,5 @@
-//! Since when and until when the certificates count that this process shows to others. They are renewed by somebody else, and
-//! when that fails, nobody notices before the day they end.
+//! The validity periods of the certificates that this process presents. Something else renews them, and a failed renewal
+//! otherwise goes unnoticed until they expire.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -17,29 +17,17 @@ use super::metrics::add;
 const LEFT_SECONDS: f64 = 7.0 * 86_400.0;
 const LEFT_SHARE: f64 = 0.2;
 
-/// Whom a certificate is shown to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShownTo {
-    /// Whoever asks the admin server.
-    Http,
-    Postgres,
-    Kafka,
-}
-
-impl ShownTo {
-    const ALL: [ShownTo; 3] = [ShownTo::Http, ShownTo::Postgres, ShownTo::Kafka];
-
-    /// The label `shown_to`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            ShownTo::Http => "http",
-            ShownTo::Postgres => "postgres",
-            ShownTo::Kafka => "kafka",
-        }
+label_enum! {
+    /// Whom a certificate is shown to.
+    ShownTo {
+        /// Clients of the admin server.
+        Http = "http",
+        Postgres = "postgres",
+        Kafka = "kafka",
     }
 }
 
-/// Where a certificate stands, as PEM.
+/// Where a certificate is stored, as PEM.
 #[derive(Clone, Debug)]
 pub enum Pem {
     File(PathBuf),
@@ -53,7 +41,7 @@ pub struct Certificate {
     pub pem: Pem,
 }
 
-/// When a certificate begins and ceases to count, in Unix time.
+/// When a certificate is valid, in Unix time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Validity {
     pub not_before: f64,
@@ -61,7 +49,7 @@ pub struct Validity {
 }
 
 impl Certificate {
-    /// As it is now. None where it cannot be read: whoever uses it says so.
+    /// As it is now. None where it cannot be read: its user reports that.
     pub fn validity(&self) -> Option<Validity> {
         let pem = match &self.pem {
             Pem::File(path) => std::fs::read(path).ok()?,
@@ -88,30 +76,9 @@ fn unix(time: &Asn1TimeRef) -> Result<f64, ErrorStack> {
 }
 
 /// Their metrics. The files are read for each answer, so that it is true also after a renewal.
+#[derive(Default)]
 pub struct Certificates {
-    registry: Registry,
-    not_before: GaugeVec,
-    not_after: GaugeVec,
     shown: OnceLock<Vec<Certificate>>,
-}
-
-impl Default for Certificates {
-    fn default() -> Certificates {
-        let registry = Registry::new();
-        let gauges = |name, help| add(&registry, GaugeVec::new(Opts::new(name, help), &["shown_to"]));
-        Certificates {
-            not_before: gauges(
-                "walpost_certificate_not_before_timestamp_seconds",
-                "Since when the certificate counts that the relay shows to this end, in Unix time; NaN without one.",
-            ),
-            not_after: gauges(
-                "walpost_certificate_not_after_timestamp_seconds",
-                "Until when the certificate counts that the relay shows to this end, in Unix time; NaN without one.",
-            ),
-            shown: OnceLock::new(),
-            registry,
-        }
-    }
 }
 
 impl Certificates {
@@ -121,14 +88,24 @@ impl Certificates {
     }
 
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
+        let registry = Registry::new();
+        let gauges = |name, help| add(&registry, GaugeVec::new(Opts::new(name, help), &["shown_to"]));
+        let not_before = gauges(
+            "walpost_certificate_not_before_timestamp_seconds",
+            "Since when the certificate that the relay presents to this peer is valid, in Unix time; NaN without one.",
+        );
+        let not_after = gauges(
+            "walpost_certificate_not_after_timestamp_seconds",
+            "When the certificate that the relay presents to this peer expires, in Unix time; NaN without one.",
+        );
         for end in ShownTo::ALL {
             let shown = self.shown.get().into_iter().flatten().find(|certificate| certificate.shown_to == end);
             let validity = shown.and_then(Certificate::validity);
             let known = |value: Option<f64>| value.unwrap_or(f64::NAN);
-            self.not_before.with_label_values(&[end.as_str()]).set(known(validity.map(|validity| validity.not_before)));
-            self.not_after.with_label_values(&[end.as_str()]).set(known(validity.map(|validity| validity.not_after)));
+            not_before.with_label_values(&[end.as_str()]).set(known(validity.map(|validity| validity.not_before)));
+            not_after.with_label_values(&[end.as_str()]).set(known(validity.map(|validity| validity.not_after)));
         }
-        self.registry.gather()
+        registry.gather()
     }
 }
 

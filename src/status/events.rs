@@ -1,8 +1,8 @@
-//! What has happened lately, for who looks only now: changes of state, rebuilds of the producer, warnings and errors. States are
-//! told by the relay, the rest is taken from the log as it is written: so nobody has to tell a thing twice.
+//! Recent events for the status: state changes, producer rebuilds, warnings and errors. The relay reports its states; the rest
+//! is taken from the log as it is written, so that nothing has to be reported twice.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
@@ -21,26 +21,26 @@ const EVENTS_MAX: usize = 20;
 /// A line may quote an error of any length.
 const TEXT_BYTES_MAX: usize = 1000;
 
-/// The module whose mere information counts: it makes the producer anew.
-const TOLD: &str = "walpost::kafka::sink::healing";
+/// The module whose info lines are events too: it rebuilds the producer.
+const PRODUCER_REBUILDS: &str = "walpost::kafka::sink::healing";
 
 /// The last events, shared by those who fill it and the status that shows it. A layer of the log: it sees the lines that `log.level`
 /// lets through.
 #[derive(Clone, Default)]
 pub struct Events {
-    kept: Arc<Mutex<Kept>>,
+    log: Arc<Mutex<EventLog>>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct EventLog {
     /// The newest last.
-    events: VecDeque<Kind>,
+    events: VecDeque<EventGroup>,
     /// Errors that name a topic, by its name.
     failed: BTreeMap<String, u64>,
 }
 
 /// All events that one line of the code has logged, or one change of state.
-struct Kind {
+struct EventGroup {
     /// None: a state.
     callsite: Option<Identifier>,
     at: SystemTime,
@@ -57,7 +57,7 @@ impl Events {
 
     /// The newest first.
     pub(super) fn newest(&self) -> Vec<EventStatus> {
-        let status = |kind: &Kind| EventStatus::new(kind.at, kind.level, kind.text.clone(), kind.times);
+        let status = |group: &EventGroup| EventStatus::new(group.at, group.level, group.text.clone(), group.times);
         self.lock().events.iter().rev().map(status).collect()
     }
 
@@ -66,47 +66,47 @@ impl Events {
         self.lock().failed.clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, EventLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// librdkafka's own lines are left out: what they come to, the state says.
-fn is_told(metadata: &Metadata<'_>) -> bool {
-    let is_worth_it = *metadata.level() <= Level::WARN || metadata.target() == TOLD;
-    is_worth_it && metadata.target().starts_with("walpost")
+/// librdkafka's own lines are left out: the state sums them up.
+fn is_event(metadata: &Metadata<'_>) -> bool {
+    let is_notable = *metadata.level() <= Level::WARN || metadata.target() == PRODUCER_REBUILDS;
+    is_notable && metadata.target().starts_with("walpost")
 }
 
 impl<S: Subscriber> Layer<S> for Events {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        if !is_told(event.metadata()) {
+        if !is_event(event.metadata()) {
             return;
         }
-        let mut line = Line::default();
+        let mut line = LogFields::default();
         event.record(&mut line);
         if line.is_state {
             return;
         }
         let level = *event.metadata().level();
-        let mut kept = self.lock();
+        let mut log = self.lock();
         if let Some(topic) = line.topic.as_deref().filter(|_| level == Level::ERROR) {
-            kept.fail(topic);
+            log.fail(topic);
         }
-        kept.add(Some(event.metadata().callsite()), level, line.text());
+        log.add(Some(event.metadata().callsite()), level, line.text());
     }
 }
 
-impl Kept {
-    /// What one line of the code says again takes the place of what it said before.
+impl EventLog {
+    /// An event replaces the previous one from the same call site.
     fn add(&mut self, callsite: Option<Identifier>, level: Level, text: String) {
-        let same = self.events.iter().position(|kind| callsite.is_some() && kind.callsite == callsite);
-        let times = 1 + same.and_then(|index| self.events.remove(index)).map_or(0, |kind| kind.times);
+        let same = self.events.iter().position(|group| callsite.is_some() && group.callsite == callsite);
+        let times = 1 + same.and_then(|index| self.events.remove(index)).map_or(0, |group| group.times);
         let level = match level {
             Level::ERROR => "error",
             Level::WARN => "warning",
             _ => "info",
         };
-        self.events.push_back(Kind { callsite, at: SystemTime::now(), level, text, times });
+        self.events.push_back(EventGroup { callsite, at: SystemTime::now(), level, text, times });
         while self.events.len() > EVENTS_MAX {
             self.events.pop_front();
         }
@@ -120,18 +120,17 @@ impl Kept {
 
 /// What is taken of a line: never a payload, which stands in fields of its own.
 #[derive(Default)]
-struct Line {
+struct LogFields {
     message: String,
     error: Option<String>,
     topic: Option<String>,
     is_state: bool,
 }
 
-impl Line {
+impl LogFields {
     fn text(mut self) -> String {
         if let Some(error) = self.error.filter(|error| !self.message.contains(error.as_str())) {
-            // Writing to a String cannot fail.
-            let _ = write!(self.message, ": {error}");
+            self.message += &format!(": {error}");
         }
         if self.message.len() > TEXT_BYTES_MAX {
             let end = (0..=TEXT_BYTES_MAX).rev().find(|&end| self.message.is_char_boundary(end));
@@ -142,7 +141,7 @@ impl Line {
     }
 }
 
-impl Visit for Line {
+impl Visit for LogFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => value.clone_into(&mut self.message),
@@ -154,10 +153,8 @@ impl Visit for Line {
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        match field.name() {
-            "message" => self.message = format!("{value:?}"),
-            "error" => self.error = Some(format!("{value:?}")),
-            _ => {}
+        if matches!(field.name(), "message" | "error") {
+            self.record_str(field, &format!("{value:?}"));
         }
     }
 }

@@ -1,8 +1,7 @@
-//! What the relay says of itself: its state, whether that counts as ready, and the status that the probe, the page and
+//! What the relay reports: its state, whether that counts as ready, and the status that the probe, the page and
 //! `walpost status` all show. The field names are a promise to scripts: fields may be added, never renamed or removed.
 //! A field that is not known is `null`, never left out.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,93 +15,47 @@ pub const TURN_WITHIN: Duration = Duration::from_secs(30);
 /// How long a start may take before its first turn. A restart by the orchestrator would only start it over.
 pub const FIRST_TURN_WITHIN: Duration = Duration::from_secs(60);
 
-/// What the relay is doing. Only these words appear in the status, in the metrics and in the logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum State {
-    /// Before the first session.
-    Starting,
-    /// Another relay holds the slot; this one takes over when it ends. Ready, or no rolling update would ever finish.
-    Standby,
-    /// Streaming, more than 10 s behind.
-    CatchingUp,
-    Streaming,
-    /// The oldest row has waited for Kafka for 10 s, or nothing comes from Postgres, although it should.
-    Stalled,
-    /// A topic refuses: unknown, not authorised, or refused by policy.
-    WaitingForTopic,
-    /// A poison message under `on_poison = "stop"`.
-    Stopped,
-    /// Told to stop; delivering what was read.
-    Draining,
-    /// The slot is gone or invalidated.
-    Lost,
-    /// The slot was moved or re-created: rows may be missing.
-    Gap,
-    /// The publication is not the one that the slot was read with.
-    PublicationChanged,
-    /// A recovery is at work; `run` refuses meanwhile.
-    Recovering,
-    /// No relay answers. Said only by `walpost status`.
-    NotRunning,
+label_enum! {
+    /// What the relay is doing. Only these words appear in the status, in the metrics and in the logs.
+    #[derive(Default)]
+    State {
+        /// Before the first session.
+        #[default]
+        Starting = "starting",
+        /// Another relay holds the slot; this one takes over when it ends. Ready, or no rolling update would ever finish.
+        Standby = "standby",
+        /// Streaming, more than 10 s behind.
+        CatchingUp = "catching_up",
+        Streaming = "streaming",
+        /// The oldest row has waited for Kafka for 10 s, or nothing comes from Postgres, although it should.
+        Stalled = "stalled",
+        /// A topic refuses: unknown, not authorised, or refused by policy.
+        WaitingForTopic = "waiting_for_topic",
+        /// A poison message under `on_poison = "stop"`.
+        Stopped = "stopped",
+        /// Told to stop; delivering what was read.
+        Draining = "draining",
+        /// The slot is gone or invalidated.
+        Lost = "lost",
+        /// The slot was moved or re-created: rows may be missing.
+        Gap = "gap",
+        /// The publication is not the one that the slot was read with.
+        PublicationChanged = "publication_changed",
+        /// A recovery is running; `run` refuses meanwhile.
+        Recovering = "recovering",
+        /// No relay answers. Said only by `walpost status`.
+        NotRunning = "not_running",
+    }
 }
 
 impl State {
-    /// All states, in the order of the documentation.
-    pub const ALL: [State; 13] = [
-        State::Starting,
-        State::Standby,
-        State::CatchingUp,
-        State::Streaming,
-        State::Stalled,
-        State::WaitingForTopic,
-        State::Stopped,
-        State::Draining,
-        State::Lost,
-        State::Gap,
-        State::PublicationChanged,
-        State::Recovering,
-        State::NotRunning,
-    ];
-
-    /// The word for it, the same in JSON, in labels and in logs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            State::Starting => "starting",
-            State::Standby => "standby",
-            State::CatchingUp => "catching_up",
-            State::Streaming => "streaming",
-            State::Stalled => "stalled",
-            State::WaitingForTopic => "waiting_for_topic",
-            State::Stopped => "stopped",
-            State::Draining => "draining",
-            State::Lost => "lost",
-            State::Gap => "gap",
-            State::PublicationChanged => "publication_changed",
-            State::Recovering => "recovering",
-            State::NotRunning => "not_running",
-        }
-    }
-
     /// Whether `/readyz` answers 200.
     pub fn is_ready(self) -> bool {
-        match self {
-            State::Standby | State::CatchingUp | State::Streaming => true,
-            State::Starting
-            | State::Stalled
-            | State::WaitingForTopic
-            | State::Stopped
-            | State::Draining
-            | State::Lost
-            | State::Gap
-            | State::PublicationChanged
-            | State::Recovering
-            | State::NotRunning => false,
-        }
+        matches!(self, State::Standby | State::CatchingUp | State::Streaming)
     }
 
-    /// Whether waiting does not help: a person has to decide.
-    pub fn needs_a_person(self) -> bool {
+    /// Whether waiting does not help: a manual decision is required.
+    pub fn needs_decision(self) -> bool {
         matches!(self, State::Stopped | State::Lost | State::Gap | State::PublicationChanged)
     }
 
@@ -126,14 +79,8 @@ impl State {
     }
 }
 
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 /// The JSON of `/status` and of `walpost status --json`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub state: State,
     /// One sentence: why it is in this state.
@@ -168,25 +115,10 @@ pub struct Status {
 impl Status {
     /// A status of which nothing is known but the state.
     pub fn of(state: State) -> Status {
-        Status {
-            state,
-            reason: None,
-            remedy: None,
-            slot: SlotStatus::default(),
-            lag_bytes: None,
-            oldest_unconfirmed_seconds: None,
-            in_flight: InFlightStatus::default(),
-            parked: ParkedStatus::default(),
-            published: None,
-            kafka: EndStatus::default(),
-            postgres: EndStatus::default(),
-            version: None,
-            recent: None,
-            shards: Vec::new(),
-        }
+        Status { state, ..Status::default() }
     }
 
-    /// What cannot wait, whatever the state is.
+    /// An urgent warning, in any state.
     pub fn alarm(&self) -> Option<&'static str> {
         (self.slot.wal_status == Some(WalStatus::Unreserved)).then_some(
             "the slot is being given up: the server's next checkpoint may remove log that it needs, and then it is lost; if the disk \
@@ -243,9 +175,7 @@ pub struct SlotStatus {
     /// Whether a connection streams from it now.
     pub active: Option<bool>,
     pub wal_status: Option<WalStatus>,
-    #[serde(with = "lsn_text")]
     pub restart_lsn: Option<Lsn>,
-    #[serde(with = "lsn_text")]
     pub confirmed_flush_lsn: Option<Lsn>,
     /// From `restart_lsn` to the end of the write-ahead log: what the server keeps for this slot.
     pub retained_wal_bytes: Option<u64>,
@@ -254,31 +184,20 @@ pub struct SlotStatus {
     pub safe_wal_bytes: Option<i64>,
 }
 
-/// `pg_replication_slots.wal_status`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum WalStatus {
-    Reserved,
-    Extended,
-    Unreserved,
-    Lost,
+label_enum! {
+    /// `pg_replication_slots.wal_status`.
+    WalStatus {
+        Reserved = "reserved",
+        Extended = "extended",
+        Unreserved = "unreserved",
+        Lost = "lost",
+    }
 }
 
 impl WalStatus {
-    pub const ALL: [WalStatus; 4] = [WalStatus::Reserved, WalStatus::Extended, WalStatus::Unreserved, WalStatus::Lost];
-
     /// As Postgres prints it; None for a word that this version does not know.
     pub fn from_postgres(text: &str) -> Option<WalStatus> {
         WalStatus::ALL.into_iter().find(|status| status.as_str() == text)
-    }
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            WalStatus::Reserved => "reserved",
-            WalStatus::Extended => "extended",
-            WalStatus::Unreserved => "unreserved",
-            WalStatus::Lost => "lost",
-        }
     }
 }
 
@@ -290,7 +209,7 @@ pub struct InFlightStatus {
     pub bytes: Option<u64>,
 }
 
-/// Set aside in `walpost.parked_messages`.
+/// Stored in `walpost.parked_messages`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ParkedStatus {
@@ -299,7 +218,7 @@ pub struct ParkedStatus {
     pub keys: Option<u64>,
 }
 
-/// One of the two ends.
+/// The connection to Postgres or to Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndStatus {
@@ -319,26 +238,11 @@ impl EndStatus {
 }
 
 /// Whether the process should be left alone: its loop turns, or it is young enough not to have begun. Depends on
-/// neither end: a restart mends neither a broker nor a database.
+/// neither server: a restart fixes neither a broker nor a database.
 pub fn is_live(since_start: Duration, since_turn: Option<Duration>) -> bool {
     match since_turn {
         Some(since_turn) => since_turn <= TURN_WITHIN,
         None => since_start <= FIRST_TURN_WITHIN,
-    }
-}
-
-/// An optional LSN as Postgres prints it.
-mod lsn_text {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-
-    use crate::units::Lsn;
-
-    pub fn serialize<S: Serializer>(lsn: &Option<Lsn>, serializer: S) -> Result<S::Ok, S::Error> {
-        lsn.map(|lsn| lsn.to_string()).serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Lsn>, D::Error> {
-        Option::<String>::deserialize(deserializer)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
     }
 }
 

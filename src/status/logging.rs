@@ -1,6 +1,6 @@
 //! Log lines: one event, one line on standard error, for people on a terminal and as JSON elsewhere.
 //!
-//! Whoever logs only puts a line into a queue that is bounded in bytes; a thread of its own writes. So neither a full
+//! Logging only puts a line into a queue that is bounded in bytes; a thread of its own writes. So neither a full
 //! disk, nor a closed standard error, nor a reader of it that has stopped can fail or hold up the relay. Lines that find
 //! the queue full are dropped, counted, and the count is logged when there is room again.
 //!
@@ -10,12 +10,11 @@
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tracing::Subscriber;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
@@ -48,7 +47,7 @@ pub enum LoggingError {
 }
 
 /// Of the process, once logging has started.
-static LINES: OnceLock<Queue> = OnceLock::new();
+static LINES: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
 /// Waits a moment until the lines that were logged are written.
 pub fn flush() {
@@ -65,7 +64,7 @@ pub fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
     let format = log.format.unwrap_or(if terminal { LogFormat::Pretty } else { LogFormat::Json });
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let colour = terminal && !set("NO_COLOR");
-    let queue = Queue::start(io::stderr()).map_err(LoggingError::Thread)?;
+    let queue = LogQueue::start(io::stderr()).map_err(LoggingError::Thread)?;
     let lines = subscriber(queue.clone(), filter, format, colour);
     lines.with(events).try_init().map_err(LoggingError::Twice)?;
     // Nobody else has set it: logging starts once.
@@ -91,7 +90,12 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     parsed.map_err(|source| LoggingError::Filter { level: level.to_owned(), source })
 }
 
-fn subscriber(queue: Queue, filter: EnvFilter, format: LogFormat, colour: bool) -> Box<dyn Subscriber + Send + Sync> {
+fn subscriber(
+    queue: Arc<LogQueue>,
+    filter: EnvFilter,
+    format: LogFormat,
+    colour: bool,
+) -> Box<dyn Subscriber + Send + Sync> {
     // Internal errors would be printed to standard error, which panics where that is what failed.
     let builder = tracing_subscriber::fmt()
         .with_writer(queue)
@@ -107,29 +111,25 @@ fn subscriber(queue: Queue, filter: EnvFilter, format: LogFormat, colour: bool) 
     }
 }
 
-/// The lines on their way from whoever logs to the thread that writes.
-#[derive(Clone)]
-struct Queue {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
-    waiting: Mutex<Waiting>,
+/// The lines on their way to the thread that writes.
+#[derive(Default)]
+struct LogQueue {
+    waiting: Mutex<PendingLines>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingLines {
     lines: VecDeque<Vec<u8>>,
     /// Of the lines here and of those being written.
     bytes: usize,
     dropped: u64,
 }
 
-impl Queue {
+impl LogQueue {
     /// Starts the thread; it lives as long as the process.
-    fn start(mut out: impl Write + Send + 'static) -> io::Result<Queue> {
-        let queue = Queue { shared: Arc::new(Shared { waiting: Mutex::default(), changed: Condvar::new() }) };
+    fn start(mut out: impl Write + Send + 'static) -> io::Result<Arc<LogQueue>> {
+        let queue = Arc::new(LogQueue::default());
         let reader = queue.clone();
         std::thread::Builder::new().name("walpost-log".to_owned()).spawn(move || {
             loop {
@@ -147,15 +147,15 @@ impl Queue {
         }
         waiting.bytes += line.len();
         waiting.lines.push_back(line.to_owned());
-        self.shared.changed.notify_all();
+        self.changed.notify_all();
     }
 
     /// Waits for lines and writes them without holding the lock. An error loses the line and nothing else: there is
     /// nobody left to tell.
     fn write_batch(&self, out: &mut impl Write) {
         let lines = {
-            let empty = |waiting: &mut Waiting| waiting.lines.is_empty();
-            let waiting = self.shared.changed.wait_while(self.lock(), empty);
+            let empty = |waiting: &mut PendingLines| waiting.lines.is_empty();
+            let waiting = self.changed.wait_while(self.lock(), empty);
             std::mem::take(&mut waiting.unwrap_or_else(PoisonError::into_inner).lines)
         };
         for line in &lines {
@@ -165,7 +165,7 @@ impl Queue {
         let dropped = {
             let mut waiting = self.lock();
             waiting.bytes -= lines.iter().map(Vec::len).sum::<usize>();
-            self.shared.changed.notify_all();
+            self.changed.notify_all();
             std::mem::take(&mut waiting.dropped)
         };
         if dropped > 0 {
@@ -174,33 +174,16 @@ impl Queue {
     }
 
     fn flush(&self, within: Duration) {
-        let deadline = Instant::now() + within;
-        let mut waiting = self.lock();
-        while waiting.bytes > 0 {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return;
-            }
-            let woken = self.shared.changed.wait_timeout(waiting, left);
-            waiting = woken.unwrap_or_else(PoisonError::into_inner).0;
-        }
+        drop(self.changed.wait_timeout_while(self.lock(), within, |waiting| waiting.bytes > 0));
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl<'a> MakeWriter<'a> for Queue {
-    type Writer = &'a Queue;
-
-    fn make_writer(&'a self) -> &'a Queue {
-        self
+    fn lock(&self) -> MutexGuard<'_, PendingLines> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// One call is one whole line: the formatter hands over its buffer at once.
-impl Write for &Queue {
+impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
         Ok(line.len())
@@ -250,10 +233,10 @@ mod tests {
         }
     }
 
-    fn gated() -> (Queue, mpsc::Sender<()>, mpsc::Receiver<Vec<u8>>) {
+    fn gated() -> (Arc<LogQueue>, mpsc::Sender<()>, mpsc::Receiver<Vec<u8>>) {
         let (opener, open) = mpsc::channel();
         let (written, lines) = mpsc::channel();
-        (Queue::start(Gate { open, written }).unwrap(), opener, lines)
+        (LogQueue::start(Gate { open, written }).unwrap(), opener, lines)
     }
 
     /// What `log` logs, line by line.
@@ -310,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_stops_neither_the_relay_nor_later_lines() {
-        let queue = Queue::start(Full).unwrap();
+        let queue = LogQueue::start(Full).unwrap();
         for _ in 0..3 {
             queue.push(b"line\n");
             queue.flush(SOON);

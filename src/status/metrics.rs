@@ -9,7 +9,6 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use prometheus::core::Collector;
-use prometheus::proto::MetricFamily;
 use prometheus::{
     Counter, CounterVec, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry,
@@ -17,6 +16,7 @@ use prometheus::{
 
 use super::fine::FineLatencies;
 use super::health::{State, Status, WalStatus};
+use crate::message::outbox::PoisonReason;
 
 /// Distinct values of the label `topic`; what comes after them is counted under [`OTHER`]. A template over columns can
 /// make any number of topics, and each costs some twenty series.
@@ -47,54 +47,33 @@ const POSTGRES_RETRIES: [&str; 14] = [
     "other",
 ];
 
-/// The two ends of the relay, as the label `target`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Target {
-    Postgres,
-    Kafka,
-}
-
-impl Target {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Target::Postgres => "postgres",
-            Target::Kafka => "kafka",
-        }
+label_enum! {
+    /// The two servers, as the label `target`.
+    Target {
+        Postgres = "postgres",
+        Kafka = "kafka",
     }
 }
 
-/// What the relay's loop does with its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Activity {
-    /// Reading, routing, feeding, acknowledging.
-    Work,
-    /// There is nothing to read.
-    WaitingForPostgres,
-    /// Nothing more may be read: the window is full, or a record cannot be fed.
-    WaitingForKafka,
-    /// Nothing is to be read: the relay has stopped, is ending, has just taken over, or parks.
-    Paused,
-}
-
-impl Activity {
-    pub const ALL: [Activity; 4] =
-        [Activity::Work, Activity::WaitingForPostgres, Activity::WaitingForKafka, Activity::Paused];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Activity::Work => "work",
-            Activity::WaitingForPostgres => "waiting_for_postgres",
-            Activity::WaitingForKafka => "waiting_for_kafka",
-            Activity::Paused => "paused",
-        }
+label_enum! {
+    /// What the relay's loop does with its time.
+    Activity {
+        /// Reading, routing, feeding, acknowledging.
+        Work = "work",
+        /// There is nothing to read.
+        WaitingForPostgres = "waiting_for_postgres",
+        /// Nothing more may be read: the window is full, or a record cannot be fed.
+        WaitingForKafka = "waiting_for_kafka",
+        /// Nothing is to be read: the relay has stopped, is ending, has just taken over, or parks.
+        Paused = "paused",
     }
 }
 
-/// The relay's metrics. Public fields are set by whoever knows their value; the rest has methods.
+/// The relay's metrics. Public fields are set directly; the rest has methods.
 pub struct Metrics {
-    registry: Registry,
+    pub(super) registry: Registry,
     /// What is the same for every relay of the process.
-    process: Registry,
+    pub(super) process: Registry,
     topics: Mutex<HashMap<String, TopicMetrics>>,
     end_to_end_latency: HistogramVec,
     /// From handing a record to the producer to the broker's confirmation.
@@ -184,11 +163,7 @@ impl Metrics {
         let counters = |name, help, labels: &[&str]| add(&registry, IntCounterVec::new(Opts::new(name, help), labels));
         let gauge = |name, help| add(&registry, IntGauge::new(name, help));
         let gauges = |name, help, label| add(&registry, IntGaugeVec::new(Opts::new(name, help), &[label]));
-        let unknown = |name, help| {
-            let gauge = add(&registry, Gauge::new(name, help));
-            gauge.set(f64::NAN);
-            gauge
-        };
+        let unknown = |name, help| unknown_gauge(&registry, name, help);
         let latency = |name: &str, help: &str| HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS.to_vec());
 
         let metrics = Metrics {
@@ -257,16 +232,13 @@ impl Metrics {
                     "What the relay's loop spent its time with: work, waiting for Postgres or for Kafka, or a pause of its own.",
                 );
                 let seconds = add(&registry, CounterVec::new(opts, &["doing"]));
-                Activity::ALL.map(|doing| seconds.with_label_values(&[doing.as_str()]))
+                Activity::ALL.map(|activity| seconds.with_label_values(&[activity.as_str()]))
             },
             in_flight_messages: gauge("walpost_in_flight_messages", "Rows read and not yet acknowledged."),
             in_flight_bytes: gauge("walpost_in_flight_bytes", "Bytes of the rows read and not yet acknowledged."),
-            oldest_unconfirmed_age: add(
-                &registry,
-                Gauge::new(
-                    "walpost_oldest_unconfirmed_age_seconds",
-                    "Age of the oldest row that was read and is not yet acknowledged; 0 when there is none.",
-                ),
+            oldest_unconfirmed_age: unknown(
+                "walpost_oldest_unconfirmed_age_seconds",
+                "Age of the oldest row that was read and is not yet acknowledged; 0 when there is none.",
             ),
             confirmed_flush_age: unknown(
                 "walpost_confirmed_flush_age_seconds",
@@ -295,26 +267,19 @@ impl Metrics {
             registry,
             process,
         };
-        metrics.name_what_is_known();
+        metrics.initialize_labels();
         metrics
     }
 
     /// A counter that is absent until its first event hides that event from a rate: known labels start at 0.
-    fn name_what_is_known(&self) {
+    fn initialize_labels(&self) {
         self.topic(OTHER);
-        self.expect_failures(
-            crate::message::outbox::PoisonReason::ALL.map(crate::message::outbox::PoisonReason::as_str),
-        );
+        for reason in PoisonReason::ALL {
+            self.messages_failed.with_label_values(&[reason.as_str()]);
+        }
         self.expect_retries(Target::Postgres, POSTGRES_RETRIES);
         for kind in ["update", "delete", "truncate", "message", "message_not_transactional", "stream_abort"] {
             self.changes_ignored.with_label_values(&[kind]);
-        }
-    }
-
-    /// Shows these reasons as 0 from the start.
-    pub fn expect_failures(&self, reasons: impl IntoIterator<Item = &'static str>) {
-        for reason in reasons {
-            self.messages_failed.with_label_values(&[reason]);
         }
     }
 
@@ -379,13 +344,13 @@ impl Metrics {
     }
 
     /// The loop did this for so long.
-    pub fn spent(&self, doing: Activity, time: Duration) {
-        self.loop_seconds[doing as usize].inc_by(time.as_secs_f64());
+    pub fn spent(&self, activity: Activity, time: Duration) {
+        self.loop_seconds[activity as usize].inc_by(time.as_secs_f64());
     }
 
     /// Seconds that the loop has done this.
-    pub fn seconds(&self, doing: Activity) -> f64 {
-        self.loop_seconds[doing as usize].get()
+    pub fn seconds(&self, activity: Activity) -> f64 {
+        self.loop_seconds[activity as usize].get()
     }
 
     /// An attempt failed and is made again.
@@ -424,14 +389,6 @@ impl Metrics {
             connected.set((end.connected == Some(true)).into());
         }
     }
-
-    pub(super) fn of_the_relay(&self) -> Vec<MetricFamily> {
-        self.registry.gather()
-    }
-
-    pub(super) fn of_the_process(&self) -> Vec<MetricFamily> {
-        self.process.gather()
-    }
 }
 
 /// A histogram has no way to observe a value many times, but a local one only adds until it is flushed.
@@ -459,4 +416,11 @@ pub(super) fn add<M: Collector + Clone + 'static>(registry: &Registry, metric: p
     let metric = metric.expect("a well-formed metric");
     registry.register(Box::new(metric.clone())).expect("a metric of its own name");
     metric
+}
+
+/// Registers a gauge that is NaN until its value is known.
+pub(super) fn unknown_gauge(registry: &Registry, name: &str, help: &str) -> Gauge {
+    let gauge = add(registry, Gauge::new(name, help));
+    gauge.set(f64::NAN);
+    gauge
 }

@@ -1,5 +1,5 @@
-//! What the outside sees of the relay: logs, metrics, probes and the status page. Whoever knows a fact tells it here
-//! once; where it shows up is decided here alone. Telling never waits for a reader and never fails.
+//! What the outside sees of the relay: logs, metrics, probes and the status page. A fact is reported here once, and only this
+//! module decides where it appears. Reporting never waits for a reader and never fails.
 //!
 //! ```text
 //!  loop ── set_state, update, in_flight, turned ──▶ Telemetry ──▶ server: /livez /readyz /status /metrics /
@@ -14,6 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::Level;
 
+#[macro_use]
+mod label_enum;
 mod process_status;
 pub mod certificates;
 pub mod client;
@@ -32,7 +34,7 @@ mod swept;
 mod traces;
 
 pub use crate::units::{human_bytes, human_count, human_seconds, utc};
-pub use describe::facts;
+pub use describe::{facts, or_unknown};
 pub use events::Events;
 pub use fine::FineLatencies;
 pub use health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
@@ -41,12 +43,12 @@ pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, History, Recent, TopicStatus};
-pub use summary::{Severity, Summary, consequence, glance, in_words, mood};
+pub use summary::{Severity, Summary, readiness, severity, state_title, summaries};
 pub use swept::CleanupMetrics;
 pub use traces::{Traces, TracesError};
 
 /// A state that is not ready is logged again after so long.
-const SAY_AGAIN_EVERY: Duration = Duration::from_secs(60);
+const LOG_AGAIN_EVERY: Duration = Duration::from_secs(60);
 
 /// The relay's status and metrics, shared by the loop that writes them and the server that shows them.
 pub struct Telemetry {
@@ -54,18 +56,18 @@ pub struct Telemetry {
     started: Instant,
     /// Milliseconds from `started` to the loop's last turn, plus one; 0 before the first.
     turned: AtomicU64,
-    inner: Mutex<Inner>,
+    inner: Mutex<ReportedState>,
     traces: OnceLock<Arc<Traces>>,
     is_shard: bool,
-    /// Hears of changes of state, once somebody shows them.
+    /// Receives state changes, once a `ProcessStatus` shows this relay.
     events: OnceLock<Events>,
 }
 
-struct Inner {
+struct ReportedState {
     status: Status,
     /// When the state was last logged.
-    state_said_at: Option<Instant>,
-    /// The outer None: nobody has said yet.
+    state_logged_at: Option<Instant>,
+    /// The outer None: not reported yet.
     oldest_unconfirmed: Option<Option<Instant>>,
     confirmed_at: Option<Instant>,
 }
@@ -83,7 +85,12 @@ impl Telemetry {
             metrics: Metrics::new(version, details, shard),
             started: Instant::now(),
             turned: AtomicU64::new(0),
-            inner: Mutex::new(Inner { status, state_said_at: None, oldest_unconfirmed: None, confirmed_at: None }),
+            inner: Mutex::new(ReportedState {
+                status,
+                state_logged_at: None,
+                oldest_unconfirmed: None,
+                confirmed_at: None,
+            }),
             traces: OnceLock::new(),
             is_shard: shard.is_some(),
             events: OnceLock::new(),
@@ -104,39 +111,32 @@ impl Telemetry {
     pub fn set_state(&self, state: State, reason: impl Into<String>, remedy: impl Into<String>) {
         let some = |text: String| (!text.is_empty()).then_some(text);
         let (reason, remedy) = (some(reason.into()), some(remedy.into()));
-        let (previous, changed, slot) = {
-            let mut inner = self.lock();
-            let now = Instant::now();
-            // Who looks at the log only later must still find why nothing goes on.
-            let silent = inner.state_said_at.is_some_and(|at| now.saturating_duration_since(at) >= SAY_AGAIN_EVERY);
-            let status = &mut inner.status;
-            let changed = status.state != state || status.reason != reason;
-            let previous = (changed || silent && !state.is_ready()).then_some(status.state);
-            status.state = state;
-            if changed {
-                status.reason.clone_from(&reason);
-            }
-            if status.remedy != remedy {
-                status.remedy.clone_from(&remedy);
-            }
-            if previous.is_some() {
-                inner.state_said_at = Some(now);
-            }
-            (previous, changed, inner.status.slot.name.clone().filter(|_| self.is_shard))
-        };
-        // Outside the lock: a probe must not wait for a log line.
-        let Some(previous) = previous else { return };
+        let mut inner = self.lock();
+        let previous = inner.status.state;
+        let changed = previous != state || inner.status.reason != reason;
+        inner.status.state = state;
+        inner.status.reason.clone_from(&reason);
+        inner.status.remedy.clone_from(&remedy);
+        // Anyone who opens the log later must still find why nothing is published.
+        let repeat = !state.is_ready() && inner.state_logged_at.is_some_and(|at| at.elapsed() >= LOG_AGAIN_EVERY);
+        if !changed && !repeat {
+            return;
+        }
+        inner.state_logged_at = Some(Instant::now());
+        let slot = inner.status.slot.name.clone().filter(|_| self.is_shard);
+        // A probe must not wait for a log line.
+        drop(inner);
         let reason = reason.as_deref().unwrap_or_else(|| state.meaning());
         log_state(previous, state, reason, remedy.as_deref());
         if let Some(events) = self.events.get().filter(|_| changed) {
             let slot = slot.map(|slot| format!("{slot}: ")).unwrap_or_default();
-            events.state(loudness(state, remedy.as_deref()), format!("{slot}{state}: {reason}"));
+            events.state(log_level(state, remedy.as_deref()), format!("{slot}{state}: {reason}"));
         }
     }
 
-    /// Changes of state are told to `events` from now on.
-    fn tell(&self, events: &Events) {
-        // Who was shown before goes on as it was.
+    /// Changes of state are sent to `events` from now on.
+    fn report_to(&self, events: &Events) {
+        // Already set if the relay was shown before.
         let _ = self.events.set(events.clone());
     }
 
@@ -171,7 +171,7 @@ impl Telemetry {
         self.lock().oldest_unconfirmed = Some(read_at);
     }
 
-    /// What is set aside now.
+    /// What is parked now.
     pub fn parked(&self, messages: u64, keys: u64) {
         self.update(|status| status.parked = ParkedStatus { messages: Some(messages), keys: Some(keys) });
     }
@@ -181,7 +181,7 @@ impl Telemetry {
         self.lock().confirmed_at = Some(at);
     }
 
-    /// Whether an end is connected, and if not, with which error.
+    /// Whether a server is connected, and if not, with which error.
     pub fn connected(&self, target: Target, end: EndStatus) {
         self.update(|status| match target {
             Target::Postgres => status.postgres = end,
@@ -222,11 +222,11 @@ impl Telemetry {
         self.metrics.oldest_unconfirmed_age.set(status.oldest_unconfirmed_seconds.unwrap_or(0.0));
         let confirmed_at = self.lock().confirmed_at;
         self.metrics.confirmed_flush_age.set(confirmed_at.map_or(f64::NAN, |at| age_seconds(Some(at))));
-        self.metrics.of_the_relay()
+        self.metrics.registry.gather()
     }
 
     /// No code that holds the lock can leave the status half-written, so a panic elsewhere does not matter here.
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, ReportedState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -236,9 +236,9 @@ fn age_seconds(since: Option<Instant>) -> f64 {
     since.map_or(0.0, |since| since.elapsed().as_millis() as f64 / 1000.0)
 }
 
-/// An error where a person must act, a warning where rows wait, else information.
-fn loudness(state: State, remedy: Option<&str>) -> Level {
-    if state.needs_a_person() {
+/// An error where a manual decision is required, a warning where rows wait, else information.
+fn log_level(state: State, remedy: Option<&str>) -> Level {
+    if state.needs_decision() {
         Level::ERROR
     } else if state.is_ready() || remedy.is_none() || state == State::Draining {
         Level::INFO
@@ -250,7 +250,7 @@ fn loudness(state: State, remedy: Option<&str>) -> Level {
 /// One line for a change.
 fn log_state(previous: State, state: State, reason: &str, remedy: Option<&str>) {
     let (now, was) = (state.as_str(), previous.as_str());
-    match loudness(state, remedy) {
+    match log_level(state, remedy) {
         Level::ERROR => tracing::error!(state = now, previous = was, remedy, "{now}: {reason}"),
         Level::WARN => tracing::warn!(state = now, previous = was, remedy, "{now}: {reason}"),
         _ => tracing::info!(state = now, previous = was, remedy, "{now}: {reason}"),

@@ -2,15 +2,14 @@
 //! them it renews itself by asking `/status` for its main part. What it shows may come from a server's error text, so everything
 //! is escaped.
 
-use std::fmt::Write as _;
 use std::sync::LazyLock;
 
 use openssl::{base64, sha::sha256};
 
-use super::describe::facts;
-use super::health::Status;
-use super::recent::{EventStatus, Recent};
-use super::summary::{Severity, consequence, glance, in_words, mood};
+use super::describe::{facts, or_unknown};
+use super::health::{ShardStatus, SlotStatus, Status};
+use super::recent::{EventStatus, Recent, TopicStatus};
+use super::summary::{Severity, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 mod chart;
@@ -36,14 +35,13 @@ pub static POLICY: LazyLock<String> = LazyLock::new(|| {
 
 /// The whole document.
 pub fn render(status: &Status) -> String {
-    // Last what others may have a say in: it is not looked through for further places.
+    // Foreign text goes in last, so that it is not searched for placeholders.
     let document = DOCUMENT.replace("{{style}}", STYLE).replace("{{script}}", SCRIPT);
     document.replace("{{title}}", &title(status)).replacen("{{main}}", &main(status), 1)
 }
 
 fn title(status: &Status) -> String {
-    let name = status.slot.name.as_deref().unwrap_or("no slot yet");
-    escaped(&format!("{} · walpost ({name})", status.state))
+    format!("{} · walpost ({})", status.state, slot_name(&status.slot))
 }
 
 /// The part that changes.
@@ -64,36 +62,30 @@ pub fn main(status: &Status) -> String {
 }
 
 fn state(page: &mut String, status: &Status) {
-    let (class, sign) = match mood(status.state) {
+    let (class, sign) = match severity(status.state) {
         Severity::Good => ("good", "✓"),
         Severity::Busy => ("busy", "…"),
         Severity::Bad => ("bad", "✕"),
     };
-    let name = escaped(status.slot.name.as_deref().unwrap_or("no slot yet"));
-    let (words, consequence) = (in_words(status.state), consequence(status.state));
+    let name = slot_name(&status.slot);
+    let (words, readiness) = (state_title(status.state), readiness(status.state));
     let reason = with_code(&escaped(status.reason()));
-    push(
-        page,
-        format_args!(
-            "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, slot {name}</p>\n\
-             <h1><span><span aria-hidden=\"true\">{sign}</span> {words}</span> <small>{consequence}</small></h1>\n<p>{reason}</p>\n"
-        ),
+    *page += &format!(
+        "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, slot {name}</p>\n\
+         <h1><span><span aria-hidden=\"true\">{sign}</span> {words}</span> <small>{readiness}</small></h1>\n<p>{reason}</p>\n"
     );
     if let Some(remedy) = &status.remedy {
-        push(page, format_args!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy))));
+        *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
     }
     *page += "</section>\n";
 }
 
 fn numbers(page: &mut String, status: &Status) {
     *page += "<dl class=\"glance\" aria-label=\"Now\">\n";
-    for answer in glance(status) {
+    for answer in summaries(status) {
         let alarming = if answer.alarming { " class=\"alarming\"" } else { "" };
         let (value, detail) = (escaped(&answer.value), with_code(&escaped(&answer.detail)));
-        push(
-            page,
-            format_args!("<div{alarming}><dt>{}</dt><dd>{value} <small>{detail}</small></dd></div>\n", answer.label),
-        );
+        *page += &format!("<div{alarming}><dt>{}</dt><dd>{value} <small>{detail}</small></dd></div>\n", answer.label);
     }
     *page += "</dl>\n";
 }
@@ -117,66 +109,59 @@ fn chart(page: &mut String, name: &str, values: &[Option<f64>], least: f64, text
     let most = most.map_or_else(|| "nothing is known yet".to_owned(), |most| format!("at most {}", text(most)));
     let label = format!("{name}, last {MINUTES} min: {most}");
     let drawing = chart::svg(values, width, least, &label);
-    push(
-        page,
-        format_args!(
-            "<figure><figcaption><span><b>{name}</b>, last {MINUTES} min</span> <span>{most}</span></figcaption>{drawing}</figure>\n"
-        ),
+    *page += &format!(
+        "<figure><figcaption><span><b>{name}</b>, last {MINUTES} min</span> <span>{most}</span></figcaption>{drawing}</figure>\n"
     );
 }
 
 fn shards(page: &mut String, status: &Status) {
-    if status.shards.is_empty() {
-        return;
-    }
-    *page += "<section class=\"wide\">\n<h2>Shards</h2>\n<table>\n<thead><tr><th scope=\"col\">Slot</th><th scope=\"col\">State</th>\
-              <th scope=\"col\" class=\"number\">Lag</th><th scope=\"col\" class=\"number\">Published</th></tr></thead>\n<tbody>\n";
-    for shard in &status.shards {
-        let number = |value: Option<String>| value.unwrap_or_else(|| "unknown".to_owned());
-        let is_bad = mood(shard.state) == Severity::Bad;
-        push(
-            page,
-            format_args!(
-                "<tr><th scope=\"row\">{}</th><td{}>{}{}</td><td class=\"number\">{}</td><td class=\"number\">{}</td></tr>\n",
-                escaped(shard.slot.name.as_deref().unwrap_or("no slot yet")),
-                if is_bad { " class=\"failed\"" } else { "" },
-                in_words(shard.state),
-                shard.reason.as_deref().filter(|_| is_bad).map(|why| format!(": {}", escaped(why))).unwrap_or_default(),
-                number(shard.lag_bytes.map(human_bytes)),
-                number(shard.published.map(human_count)),
-            ),
-        );
-    }
-    *page += "</tbody>\n</table>\n</section>\n";
+    let row = |shard: &ShardStatus| {
+        let is_bad = severity(shard.state) == Severity::Bad;
+        let reason = shard.reason.as_deref().filter(|_| is_bad).map(|reason| format!(": {}", escaped(reason)));
+        let cells = [
+            (if is_bad { "failed" } else { "" }, state_title(shard.state) + &reason.unwrap_or_default()),
+            ("number", or_unknown(shard.lag_bytes.map(human_bytes))),
+            ("number", or_unknown(shard.published.map(human_count))),
+        ];
+        table_row(&slot_name(&shard.slot), cells)
+    };
+    let columns = [("", "Slot"), ("", "State"), ("number", "Lag"), ("number", "Published")];
+    table(page, "Shards", "", columns, status.shards.iter().map(row).collect());
 }
 
 fn topics(page: &mut String, recent: &Recent) {
-    if recent.topics.is_empty() {
-        return;
+    let row = |topic: &TopicStatus| {
+        let cells = [
+            ("number", or_unknown(topic.published_per_second.map(human_rate))),
+            ("number", human_count(topic.published)),
+            (if topic.failed > 0 { "number failed" } else { "number" }, human_count(topic.failed)),
+        ];
+        // Long names may break where they have a dot.
+        table_row(&escaped(&topic.name).replace('.', ".<wbr>"), cells)
+    };
+    let (shown, all) = (recent.topics.len(), recent.topic_count);
+    let caption = format!("<caption>{shown} of {all}: those with failures, then the busiest</caption>\n");
+    let columns = [("", "Topic"), ("number", "Now"), ("number", "Published"), ("number", "Failed")];
+    table(page, "Topics", if all > shown { &caption } else { "" }, columns, recent.topics.iter().map(row).collect());
+}
+
+/// Left out if it has no rows. `columns`: CSS class and heading.
+fn table(page: &mut String, title: &str, caption: &str, columns: [(&str, &str); 4], rows: String) {
+    let head = columns.map(|(class, name)| format!("<th scope=\"col\" class=\"{class}\">{name}</th>")).concat();
+    if !rows.is_empty() {
+        *page += &format!("<section class=\"wide\">\n<h2>{title}</h2>\n<table>\n{caption}");
+        *page += &format!("<thead><tr>{head}</tr></thead>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n");
     }
-    *page += "<section class=\"wide\">\n<h2>Topics</h2>\n<table>\n";
-    if recent.topic_count > recent.topics.len() {
-        let (shown, all) = (recent.topics.len(), recent.topic_count);
-        push(page, format_args!("<caption>{shown} of {all}: those with failures, then the busiest</caption>\n"));
-    }
-    *page += "<thead><tr><th scope=\"col\">Topic</th><th scope=\"col\" class=\"number\">Now</th>\
-              <th scope=\"col\" class=\"number\">Published</th><th scope=\"col\" class=\"number\">Failed</th></tr></thead>\n<tbody>\n";
-    for topic in &recent.topics {
-        let failed = if topic.failed > 0 { " failed" } else { "" };
-        push(
-            page,
-            format_args!(
-                "<tr><th scope=\"row\">{}</th><td class=\"number\">{}</td><td class=\"number\">{}</td>\
-                 <td class=\"number{failed}\">{}</td></tr>\n",
-                // Long names may break where they have a dot.
-                escaped(&topic.name).replace('.', ".<wbr>"),
-                topic.published_per_second.map_or_else(|| "unknown".to_owned(), human_rate),
-                human_count(topic.published),
-                human_count(topic.failed),
-            ),
-        );
-    }
-    *page += "</tbody>\n</table>\n</section>\n";
+}
+
+/// `cells`: CSS class and escaped content.
+fn table_row<const N: usize>(heading: &str, cells: [(&str, String); N]) -> String {
+    let cells = cells.map(|(class, html)| format!("<td class=\"{class}\">{html}</td>")).concat();
+    format!("<tr><th scope=\"row\">{heading}</th>{cells}</tr>\n")
+}
+
+fn slot_name(slot: &SlotStatus) -> String {
+    escaped(slot.name.as_deref().unwrap_or("no slot yet"))
 }
 
 fn events(page: &mut String, events: &[EventStatus]) {
@@ -195,11 +180,8 @@ fn events(page: &mut String, events: &[EventStatus]) {
             String::new()
         };
         let (level, text, ago) = (escaped(&event.level), with_code(&escaped(&event.text)), ago(event.age_seconds));
-        push(
-            page,
-            format_args!(
-                "<li class=\"{level}\"><time datetime=\"{at}\">{day} {clock}, {ago}</time> <b>{level}</b> {text}{times}</li>\n"
-            ),
+        *page += &format!(
+            "<li class=\"{level}\"><time datetime=\"{at}\">{day} {clock}, {ago}</time> <b>{level}</b> {text}{times}</li>\n"
         );
     }
     *page += "</ol>\n</section>\n";
@@ -208,14 +190,9 @@ fn events(page: &mut String, events: &[EventStatus]) {
 fn all_numbers(page: &mut String, status: &Status) {
     *page += "<section><details>\n<summary>Positions and all numbers</summary>\n<table>\n";
     for (label, value) in facts(status) {
-        push(page, format_args!("<tr><th scope=\"row\">{}</th><td>{}</td></tr>\n", escaped(&label), escaped(&value)));
+        *page += &table_row(&escaped(&label), [("", escaped(&or_unknown(value)))]);
     }
     *page += "</table>\n</details></section>\n";
-}
-
-fn push(page: &mut String, part: std::fmt::Arguments<'_>) {
-    // Writing to a String cannot fail.
-    let _ = page.write_fmt(part);
 }
 
 /// What stands between backticks is a command.
@@ -225,18 +202,7 @@ fn with_code(escaped: &str) -> String {
 }
 
 fn escaped(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => safe.push_str("&amp;"),
-            '<' => safe.push_str("&lt;"),
-            '>' => safe.push_str("&gt;"),
-            '"' => safe.push_str("&quot;"),
-            '\'' => safe.push_str("&#39;"),
-            other => safe.push(other),
-        }
-    }
-    safe
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace('\'', "&#39;")
 }
 
 #[cfg(test)]

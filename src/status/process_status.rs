@@ -1,4 +1,4 @@
-//! The relays of this process as one, for whoever asks from outside: the only one as it is; those of a divided outbox together,
+//! The relays of this process as one: the only one as it is; those of a divided outbox together,
 //! as ready as the least ready of them, each also by itself.
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::events::Events;
-use super::health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
+use super::health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status};
 use super::metrics::add;
 use super::recent::Samples;
-use super::{CleanupMetrics, Telemetry, human_bytes};
+use super::{CleanupMetrics, Telemetry};
 
-/// See the module.
+/// What the admin server and systemd report.
 pub struct ProcessStatus {
     /// The slot in the settings.
     outbox: String,
@@ -36,7 +36,7 @@ impl ProcessStatus {
         ProcessStatus::with_events(relay, database, Events::default())
     }
 
-    /// The same, and what the log has had to say lately.
+    /// The same, and the recent events.
     pub fn with_events(relay: Arc<Telemetry>, database: &str, events: Events) -> Arc<ProcessStatus> {
         let outbox = relay.status().slot.name.unwrap_or_default();
         let info = Registry::new();
@@ -46,21 +46,21 @@ impl ProcessStatus {
         );
         let labels = labels.const_label("database", database).const_label("slot", &outbox);
         add(&info, IntGauge::with_opts(labels)).set(1);
-        relay.tell(&events);
+        relay.report_to(&events);
         let (relays, samples) = (RwLock::new(vec![relay]), Mutex::default());
         let (swept, certificates) = (CleanupMetrics::default(), Certificates::default());
         Arc::new(ProcessStatus { outbox, relays, swept, certificates, info, samples, events })
     }
 
-    /// Shows these from now on, in this order. None of them changes nothing.
+    /// Shows these from now on, in this order. An empty list is ignored.
     pub fn show(&self, relays: Vec<Arc<Telemetry>>) {
-        relays.iter().for_each(|relay| relay.tell(&self.events));
+        relays.iter().for_each(|relay| relay.report_to(&self.events));
         if !relays.is_empty() {
             *self.relays.write().unwrap_or_else(PoisonError::into_inner) = relays;
         }
     }
 
-    /// Shows a relay that has ended no longer, unless it is the only one.
+    /// Removes a relay that has ended, unless it is the only one.
     pub fn hide(&self, ended: &Arc<Telemetry>) {
         let mut relays = self.relays.write().unwrap_or_else(PoisonError::into_inner);
         if relays.len() > 1 {
@@ -72,14 +72,14 @@ impl ProcessStatus {
         self.relays.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The status of this moment with what led to it.
+    /// The status of this moment with its recent history.
     pub fn status(&self) -> Status {
         let mut recent = self.samples().recent(self.topics(), &self.events.failed());
         recent.events = self.events.newest();
         Status { recent: Some(recent), ..self.now() }
     }
 
-    /// Keeps what is now for whoever looks later. Wants to be called every [`super::recent::SAMPLE_EVERY`].
+    /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
         let (now, topics) = (self.now(), self.topics());
         self.samples().add(Instant::now(), &now, topics);
@@ -103,7 +103,7 @@ impl ProcessStatus {
         let mut each: Vec<Status> = self.relays().iter().map(|relay| relay.status()).collect();
         match each.as_slice() {
             [_] => each.remove(0),
-            _ => together(&self.outbox, each),
+            _ => aggregate(&self.outbox, each),
         }
     }
 
@@ -122,27 +122,20 @@ impl ProcessStatus {
         let relays = self.relays();
         let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
         // What is of the process is the same in each of them.
-        let common = relays.first().map(|relay| relay.metrics.of_the_process()).unwrap_or_default();
-        let common =
-            common.into_iter().chain(self.info.gather()).chain(self.swept.gather()).chain(self.certificates.gather());
+        let common = relays.first().map(|relay| relay.metrics.process.gather()).unwrap_or_default();
+        let common = [common, self.info.gather(), self.swept.registry.gather(), self.certificates.gather()]
+            .into_iter()
+            .flatten();
         for mut family in common.chain(relays.iter().flat_map(|relay| relay.families())) {
-            match families.get_mut(family.name()) {
-                Some(there) => {
-                    let mut metrics = there.take_metric();
-                    metrics.extend(family.take_metric());
-                    there.set_metric(metrics);
-                }
-                None => {
-                    families.insert(family.name().to_owned(), family);
-                }
-            }
+            let metrics = family.take_metric();
+            families.entry(family.name().to_owned()).or_insert(family).mut_metric().extend(metrics);
         }
         TextEncoder::new().encode_to_string(&families.into_values().collect::<Vec<_>>())
     }
 }
 
-/// The worst first: what a person must decide on, what stands still, what is behind.
-const BY_GRAVITY: [State; 13] = [
+/// The worst first: what needs a manual decision, what stands still, what is behind.
+const BY_SEVERITY: [State; 13] = [
     State::Lost,
     State::Gap,
     State::PublicationChanged,
@@ -159,10 +152,10 @@ const BY_GRAVITY: [State; 13] = [
 ];
 
 /// One status for the shards of an outbox. Each slot lags behind the same log, so positions and their distances are those of the
-/// hindmost; what is counted is added up.
-fn together(outbox: &str, shards: Vec<Status>) -> Status {
-    let gravity = |status: &Status| BY_GRAVITY.iter().position(|state| *state == status.state);
-    let Some(worst) = shards.iter().min_by_key(|status| gravity(status)).cloned() else {
+/// slowest; what is counted is added up.
+fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
+    let severity = |status: &Status| BY_SEVERITY.iter().position(|state| *state == status.state);
+    let Some(worst) = shards.iter().min_by_key(|status| severity(status)).cloned() else {
         return Status::of(State::Starting);
     };
     let name = worst.slot.name.as_deref().unwrap_or_default();
@@ -173,24 +166,19 @@ fn together(outbox: &str, shards: Vec<Status>) -> Status {
         let ends = || shards.iter().map(of);
         ends().find(|end| end.connected != Some(true)).or_else(|| ends().next()).cloned().unwrap_or_default()
     };
-    let wal_status =
-        |status: &Status| status.slot.wal_status.and_then(|found| WalStatus::ALL.iter().position(|s| *s == found));
+    let slots = || shards.iter().map(|status| &status.slot);
     Status {
         state: worst.state,
         reason: Some(format!("{name}: {}", worst.reason())),
         remedy: worst.remedy.clone(),
         slot: SlotStatus {
             name: Some(outbox.to_owned()),
-            active: shards
-                .iter()
-                .map(|status| status.slot.active)
-                .collect::<Option<Vec<_>>>()
-                .map(|all| !all.contains(&false)),
-            wal_status: shards.iter().max_by_key(|status| wal_status(status)).and_then(|status| status.slot.wal_status),
-            restart_lsn: shards.iter().filter_map(|status| status.slot.restart_lsn).min(),
-            confirmed_flush_lsn: shards.iter().filter_map(|status| status.slot.confirmed_flush_lsn).min(),
+            active: slots().try_fold(true, |all, slot| Some(slot.active? && all)),
+            wal_status: slots().filter_map(|slot| slot.wal_status).max(),
+            restart_lsn: slots().filter_map(|slot| slot.restart_lsn).min(),
+            confirmed_flush_lsn: slots().filter_map(|slot| slot.confirmed_flush_lsn).min(),
             retained_wal_bytes: most(|status| status.slot.retained_wal_bytes),
-            safe_wal_bytes: shards.iter().filter_map(|status| status.slot.safe_wal_bytes).min(),
+            safe_wal_bytes: slots().filter_map(|slot| slot.safe_wal_bytes).min(),
         },
         lag_bytes: most(|status| status.lag_bytes),
         oldest_unconfirmed_seconds: shards.iter().filter_map(|s| s.oldest_unconfirmed_seconds).reduce(f64::max),
@@ -203,13 +191,6 @@ fn together(outbox: &str, shards: Vec<Status>) -> Status {
         recent: None,
         shards: shards.into_iter().map(ShardStatus::of).collect(),
     }
-}
-
-/// One shard in a line.
-pub(super) fn shard_line(shard: &ShardStatus) -> String {
-    let lag = shard.lag_bytes.map(|bytes| format!(", {} behind", human_bytes(bytes))).unwrap_or_default();
-    let published = shard.published.map(|count| format!(", {count} published")).unwrap_or_default();
-    format!("{}{lag}{published}", shard.state)
 }
 
 #[cfg(test)]
@@ -232,34 +213,34 @@ mod tests {
     #[test]
     fn one_relay_is_shown_as_it_is() {
         let relay = shard(0, State::Streaming);
-        let board = ProcessStatus::of(relay.clone(), "db:5432/shop");
-        assert_eq!(board.now(), relay.status());
-        assert!(!serde_json::to_string(&board.status()).unwrap().contains("shards"));
+        let process = ProcessStatus::of(relay.clone(), "db:5432/shop");
+        assert_eq!(process.now(), relay.status());
+        assert!(!serde_json::to_string(&process.status()).unwrap().contains("shards"));
     }
 
     #[test]
     fn shards_are_as_ready_as_the_least_ready_and_add_up() {
-        let board = ProcessStatus::of(shard(7, State::Starting), "db:5432/shop");
-        board.show(vec![shard(0, State::Streaming), shard(1, State::Stalled), shard(2, State::CatchingUp)]);
-        let status = board.status();
+        let process = ProcessStatus::of(shard(7, State::Starting), "db:5432/shop");
+        process.show(vec![shard(0, State::Streaming), shard(1, State::Stalled), shard(2, State::CatchingUp)]);
+        let status = process.status();
         assert_eq!((status.state, status.reason()), (State::Stalled, "walpost_1_1: why 1"));
         assert_eq!((status.published, status.lag_bytes), (Some(6), Some(2000)));
         assert_eq!(status.slot.confirmed_flush_lsn, Some(Lsn(100)));
         assert_eq!(status.slot.name.as_deref(), Some("walpost_1_7"));
         let states: Vec<State> = status.shards.iter().map(|shard| shard.state).collect();
         assert_eq!(states, [State::Streaming, State::Stalled, State::CatchingUp]);
-        let mut gravity = BY_GRAVITY.map(State::as_str);
+        let mut severity = BY_SEVERITY.map(State::as_str);
         let mut all = State::ALL.map(State::as_str);
-        gravity.sort_unstable();
+        severity.sort_unstable();
         all.sort_unstable();
-        assert_eq!(gravity, all, "every state has its gravity");
+        assert_eq!(severity, all, "every state has its gravity");
     }
 
     #[test]
     fn metrics_of_shards_differ_by_a_label_and_those_of_the_process_come_once() {
-        let board = ProcessStatus::of(shard(0, State::Streaming), "db:5432/shop");
-        board.show(vec![shard(0, State::Streaming), shard(1, State::Streaming)]);
-        let text = board.metrics_text().unwrap();
+        let process = ProcessStatus::of(shard(0, State::Streaming), "db:5432/shop");
+        process.show(vec![shard(0, State::Streaming), shard(1, State::Streaming)]);
+        let text = process.metrics_text().unwrap();
         let published: Vec<&str> = text.lines().filter(|line| line.starts_with("walpost_messages_published")).collect();
         assert_eq!(
             published,

@@ -1,4 +1,4 @@
-//! What happened in the last minutes, kept here so that whoever looks only now sees it: how far the relay was behind, how much it
+//! What happened in the last minutes, kept here for the status: how far the relay was behind, how much it
 //! published, how fast the log grows that the server keeps. Pure: samples in, rates and series out.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -192,7 +192,7 @@ fn per_second(grown: f64, over: Duration) -> Option<f64> {
     (!over.is_zero()).then(|| (grown / over.as_secs_f64() * 10.0).round() / 10.0)
 }
 
-/// A relay that was taken off the board takes its messages with it.
+/// A relay that has ended takes its messages with it.
 fn at_least_zero(rate: f64) -> f64 {
     rate.max(0.0)
 }

@@ -27,8 +27,8 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::recent::SAMPLE_EVERY;
 use super::{ProcessStatus, json_text, page};
 use crate::config::Http;
-use connection::Bounded;
-use guard::Guard;
+use connection::BoundedListener;
+use guard::AccessGuard;
 use tls::{Tls, TlsFileError};
 
 mod connection;
@@ -95,7 +95,7 @@ impl Server {
 }
 
 /// Binds, so that a taken port is an error of the start, then serves from a task of its own. None where `http.listen` is off.
-pub async fn serve(http: &Http, board: Arc<ProcessStatus>) -> Result<Option<Server>, ServeError> {
+pub async fn serve(http: &Http, process: Arc<ProcessStatus>) -> Result<Option<Server>, ServeError> {
     let Some(listen) = http.listen else { return Ok(None) };
     let tls = Tls::of(http)?;
     let listener = TcpListener::bind(listen).await.map_err(|source| ServeError::bind(listen, source))?;
@@ -105,21 +105,21 @@ pub async fn serve(http: &Http, board: Arc<ProcessStatus>) -> Result<Option<Serv
     if !address.ip().is_loopback() && http.token.is_none() {
         tracing::warn!(
             %address,
-            "whoever reaches {address} can read the status, the names of topics and errors: set http.token \
+            "anyone who reaches {address} can read the status, the names of topics and errors: set http.token \
              (WALPOST_HTTP_TOKEN_FILE), or listen on 127.0.0.1"
         );
     }
-    let guard = Guard::new(http, address);
-    Ok(Some(start(Bounded::new(listener, tls, CONNECTION_WITHIN), address, guard, board)))
+    let guard = AccessGuard::new(http, address);
+    Ok(Some(start(BoundedListener::new(listener, tls, CONNECTION_WITHIN), address, guard, process)))
 }
 
-fn start(bounded: Bounded, address: SocketAddr, guard: Guard, board: Arc<ProcessStatus>) -> Server {
+fn start(bounded: BoundedListener, address: SocketAddr, guard: AccessGuard, process: Arc<ProcessStatus>) -> Server {
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(async move {
         let stopped = async {
             let _ = stopped.await;
         };
-        let sampled = board.clone();
+        let sampled = process.clone();
         let sampling = async move {
             let mut moments = interval(SAMPLE_EVERY);
             moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -130,103 +130,96 @@ fn start(bounded: Bounded, address: SocketAddr, guard: Guard, board: Arc<Process
         };
         tokio::select! {
             // Never an error: what fails is one connection, and accepting is tried again.
-            _ = axum::serve(bounded, router(board, guard)).with_graceful_shutdown(stopped) => {}
+            _ = axum::serve(bounded, router(process, guard)).with_graceful_shutdown(stopped) => {}
             () = sampling => {}
         }
     });
     Server { address, stop, task }
 }
 
-fn router(board: Arc<ProcessStatus>, guard: Guard) -> Router {
+fn router(process: Arc<ProcessStatus>, guard: AccessGuard) -> Router {
+    let read_only = "only GET and HEAD: this server changes nothing\n";
     Router::new()
         .route("/", get(root))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .route("/status", get(status))
-        .fallback(not_found)
-        .method_not_allowed_fallback(read_only)
-        .with_state(board)
+        .fallback(async || plain(StatusCode::NOT_FOUND, "there are /, /livez, /readyz, /metrics and /status\n"))
+        .method_not_allowed_fallback(move || async move { plain(StatusCode::METHOD_NOT_ALLOWED, read_only) })
+        .with_state(process)
         .layer(middleware::from_fn_with_state(Arc::new(guard), admit))
 }
 
-/// Answers a request only where it may be answered. Probes need no token: who restarts the process has none.
-async fn admit(Shared(guard): Shared<Arc<Guard>>, request: Request, next: Next) -> Response {
-    if !guard.is_meant(request.uri(), request.headers()) {
+/// Answers a request only where it may be answered. Probes need no token: the orchestrator has none.
+async fn admit(Shared(guard): Shared<Arc<AccessGuard>>, request: Request, next: Next) -> Response {
+    if !guard.accepts_host(request.uri(), request.headers()) {
         let text = "this server has another name than the request asks for (Host): on loopback localhost, 127.0.0.1 or [::1], and \
                     those that http.hosts lists\n";
-        return answer(StatusCode::FORBIDDEN, TEXT, text.to_owned());
+        return plain(StatusCode::FORBIDDEN, text);
     }
     if !matches!(request.uri().path(), "/livez" | "/readyz") {
-        match guard.is_known(request.headers()) {
+        match guard.accepts_token(request.headers()) {
             Ok(true) => {}
             Ok(false) => {
                 let text = "this needs the token of http.token: as `Authorization: Bearer TOKEN`, or as the password of any user\n";
-                let refused = answer(StatusCode::UNAUTHORIZED, TEXT, text.to_owned());
+                let refused = plain(StatusCode::UNAUTHORIZED, text);
                 return ([(header::WWW_AUTHENTICATE, "Basic realm=\"walpost\", charset=\"UTF-8\"")], refused)
                     .into_response();
             }
             Err(_) => {
                 let text = "the token of this server cannot be read; its log says why\n";
-                return answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text.to_owned());
+                return plain(StatusCode::SERVICE_UNAVAILABLE, text);
             }
         }
     }
     next.run(request).await
 }
 
-async fn root(Shared(board): Shared<Arc<ProcessStatus>>) -> Response {
-    let page = answer(StatusCode::OK, HTML, page::render(&board.status()));
+async fn root(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
+    let page = answer(StatusCode::OK, HTML, page::render(&process.status()));
     ([(header::CONTENT_SECURITY_POLICY, page::POLICY.as_str())], page).into_response()
 }
 
-async fn livez(Shared(board): Shared<Arc<ProcessStatus>>) -> Response {
-    match board.why_not_live() {
-        None => answer(StatusCode::OK, TEXT, "alive\n".to_owned()),
-        Some(why) => answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, why),
+async fn livez(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
+    match process.why_not_live() {
+        None => plain(StatusCode::OK, "alive\n"),
+        Some(why) => plain(StatusCode::SERVICE_UNAVAILABLE, why),
     }
 }
 
-async fn readyz(Shared(board): Shared<Arc<ProcessStatus>>) -> Response {
-    let status = board.now();
+async fn readyz(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
+    let status = process.now();
     let code = if status.state.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let mut text = format!("{}: {}\n", status.state, status.reason());
     for more in status.remedy.as_deref().into_iter().chain(status.alarm()) {
         text += more;
         text.push('\n');
     }
-    answer(code, TEXT, text)
+    plain(code, text)
 }
 
-async fn metrics(Shared(board): Shared<Arc<ProcessStatus>>) -> Response {
-    match board.metrics_text() {
+async fn metrics(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
+    match process.metrics_text() {
         Ok(text) => answer(StatusCode::OK, PROMETHEUS, text),
-        Err(error) => {
-            answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("the metrics cannot be written: {error}\n"))
-        }
+        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("the metrics cannot be written: {error}\n")),
     }
 }
 
-/// JSON. The page asks for HTML and nothing else, as no browser does for a person, and gets its main part.
-async fn status(Shared(board): Shared<Arc<ProcessStatus>>, headers: HeaderMap) -> Response {
-    let status = board.status();
+/// JSON. The page asks for HTML and nothing else, unlike a browser that navigates, and gets its main part.
+async fn status(Shared(process): Shared<Arc<ProcessStatus>>, headers: HeaderMap) -> Response {
+    let status = process.status();
     if headers.get(header::ACCEPT).is_some_and(|accepted| accepted == "text/html") {
         return answer(StatusCode::OK, HTML, page::main(&status));
     }
     match json_text(&status) {
         Ok(json) => answer(StatusCode::OK, JSON, json + "\n"),
-        Err(error) => {
-            answer(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("the status cannot be written: {error}\n"))
-        }
+        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("the status cannot be written: {error}\n")),
     }
 }
 
-async fn not_found() -> Response {
-    answer(StatusCode::NOT_FOUND, TEXT, "there are /, /livez, /readyz, /metrics and /status\n".to_owned())
-}
-
-async fn read_only() -> Response {
-    answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "only GET and HEAD: this server changes nothing\n".to_owned())
+fn plain(code: StatusCode, text: impl Into<String>) -> Response {
+    answer(code, TEXT, text.into())
 }
 
 fn answer(code: StatusCode, content_type: &'static str, body: String) -> Response {

@@ -1,33 +1,34 @@
-//! The status in a few short answers that a person takes in at a glance, for the page and for `walpost top`. Pure.
+//! The status in a few key figures, for the page and for `walpost top`. Pure.
 
+use super::describe::or_unknown;
 use super::health::{State, Status, WalStatus};
 use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
-/// With less time than this until the slot is given up, somebody should know.
+/// Less time than this until the slot is invalidated is alarming.
 const ROOM_SECONDS_MIN: f64 = 3600.0;
 
-/// One answer.
+/// One key figure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub label: &'static str,
     pub value: String,
     /// What stands behind the value, in a few words; may be empty.
     pub detail: String,
-    /// Whether it wants somebody's attention.
+    /// Whether it needs attention.
     pub alarming: bool,
 }
 
-/// How a state is to be taken.
+/// How serious a state is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     Good,
-    /// It passes by itself.
+    /// Temporary.
     Busy,
     Bad,
 }
 
 /// `Waiting for topic`.
-pub fn in_words(state: State) -> String {
+pub fn state_title(state: State) -> String {
     let mut words = state.as_str().replace('_', " ");
     if let Some(first) = words.get_mut(..1) {
         first.make_ascii_uppercase();
@@ -35,39 +36,29 @@ pub fn in_words(state: State) -> String {
     words
 }
 
-pub fn mood(state: State) -> Severity {
+pub fn severity(state: State) -> Severity {
     match state {
         State::Streaming | State::Standby => Severity::Good,
         State::Starting | State::CatchingUp | State::Draining | State::Recovering => Severity::Busy,
-        State::Stalled
-        | State::WaitingForTopic
-        | State::Stopped
-        | State::Lost
-        | State::Gap
-        | State::PublicationChanged
-        | State::NotRunning => Severity::Bad,
+        _ => Severity::Bad,
     }
 }
 
-/// What the state asks of who reads it.
-pub fn consequence(state: State) -> &'static str {
+/// Whether the state is ready, and whether it needs the operator.
+pub fn readiness(state: State) -> &'static str {
     match state {
-        state if state.needs_a_person() => "not ready: a person has to decide",
+        state if state.needs_decision() => "not ready: manual decision required",
         state if state.is_ready() => "ready",
         _ => "not ready",
     }
 }
 
-/// The answers, in the order in which a person asks.
-pub fn glance(status: &Status) -> Vec<Summary> {
-    vec![lag(status), published(status), in_flight(status), parked(status), room(status), ends(status)]
+/// The key figures, the most important first.
+pub fn summaries(status: &Status) -> Vec<Summary> {
+    vec![lag(status), published(status), in_flight(status), parked(status), room(status), connections(status)]
 }
 
-fn unknown() -> String {
-    "unknown".to_owned()
-}
-
-fn calm(label: &'static str, value: String, detail: String) -> Summary {
+fn normal(label: &'static str, value: String, detail: String) -> Summary {
     Summary { label, value, detail, alarming: false }
 }
 
@@ -78,24 +69,24 @@ fn lag(status: &Status) -> Summary {
         (_, Some(seconds)) => format!("of log; a row waits for {}", human_seconds(seconds)),
         _ => String::new(),
     };
-    calm("Lag", status.lag_bytes.map_or_else(unknown, human_bytes), detail)
+    normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), detail)
 }
 
 fn published(status: &Status) -> Summary {
     let rate = status.recent.as_ref().and_then(|recent| recent.published_per_second);
     let detail = status.published.map(|count| format!("{} since the start", human_count(count)));
-    calm("Published", rate.map_or_else(unknown, human_rate), detail.unwrap_or_default())
+    normal("Published", or_unknown(rate.map(human_rate)), detail.unwrap_or_default())
 }
 
 fn in_flight(status: &Status) -> Summary {
     let detail = status.in_flight.bytes.map(|bytes| format!("messages, {}", human_bytes(bytes)));
-    calm("In flight", status.in_flight.messages.map_or_else(unknown, human_count), detail.unwrap_or_default())
+    normal("In flight", or_unknown(status.in_flight.messages.map(human_count)), detail.unwrap_or_default())
 }
 
 fn parked(status: &Status) -> Summary {
     let count = status.parked.messages.unwrap_or_default();
     if count == 0 {
-        return calm("Parked", status.parked.messages.map_or_else(unknown, |_| "none".to_owned()), String::new());
+        return normal("Parked", or_unknown(status.parked.messages.map(|_| "none".to_owned())), String::new());
     }
     let messages = if count == 1 { "message" } else { "messages" };
     let keys = match status.parked.keys {
@@ -110,13 +101,10 @@ fn parked(status: &Status) -> Summary {
 fn room(status: &Status) -> Summary {
     const LABEL: &str = "Room for the log";
     let (slot, recent) = (&status.slot, status.recent.as_ref());
-    let alarm = |value: &str, detail: &str| {
-        let (value, detail) = (value.to_owned(), detail.to_owned());
-        Summary { label: LABEL, value, detail, alarming: true }
-    };
+    let exhausted = |detail: &str| Summary { alarming: true, ..normal(LABEL, "none".to_owned(), detail.to_owned()) };
     match (slot.safe_wal_bytes, slot.wal_status) {
-        (_, Some(WalStatus::Lost)) => alarm("none", "the slot is lost"),
-        (Some(..=0), _) => alarm("none", "the server may give the slot up any moment"),
+        (_, Some(WalStatus::Lost)) => exhausted("the slot is lost"),
+        (Some(..=0), _) => exhausted("the server may give the slot up any moment"),
         (Some(bytes), wal_status) => {
             let bytes = human_bytes(bytes.unsigned_abs());
             match recent.and_then(|recent| recent.safe_wal_seconds) {
@@ -126,32 +114,32 @@ fn room(status: &Status) -> Summary {
                     detail: format!("until {bytes} are used up, as it goes now"),
                     alarming: seconds < ROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
                 },
-                None => calm(LABEL, bytes, "and not getting less".to_owned()),
+                None => normal(LABEL, bytes, "and not getting less".to_owned()),
             }
         }
-        (None, None) => calm(LABEL, unknown(), String::new()),
+        (None, None) => normal(LABEL, "unknown".to_owned(), String::new()),
         (None, Some(_)) => {
             let kept = slot.retained_wal_bytes.map(|bytes| format!("{} kept", human_bytes(bytes)));
             let grows = recent.and_then(|recent| recent.retained_wal_bytes_per_second).filter(|rate| *rate >= 1.0);
             let grows = grows.map(|rate| format!("growing {}/s", human_bytes(rate as u64)));
             let facts: Vec<String> = kept.into_iter().chain(grows).collect();
-            calm(LABEL, "no limit".to_owned(), format!("but the disk; {}", facts.join(", ")))
+            normal(LABEL, "no limit".to_owned(), format!("but the disk; {}", facts.join(", ")))
         }
     }
 }
 
-fn ends(status: &Status) -> Summary {
+fn connections(status: &Status) -> Summary {
     const LABEL: &str = "Connections";
-    let away: Vec<&str> = [("Postgres", &status.postgres), ("Kafka", &status.kafka)]
+    let down: Vec<&str> = [("Postgres", &status.postgres), ("Kafka", &status.kafka)]
         .into_iter()
         .filter_map(|(name, end)| (end.connected == Some(false)).then_some(name))
         .collect();
-    if !away.is_empty() {
-        let value = format!("no {}", away.join(", no "));
+    if !down.is_empty() {
+        let value = format!("no {}", down.join(", no "));
         return Summary { label: LABEL, value, detail: "not connected".to_owned(), alarming: true };
     }
     let known = status.postgres.connected.is_some() && status.kafka.connected.is_some();
-    calm(LABEL, if known { "both up".to_owned() } else { unknown() }, "Postgres and Kafka".to_owned())
+    normal(LABEL, or_unknown(known.then_some("both up")), "Postgres and Kafka".to_owned())
 }
 
 #[cfg(test)]
@@ -161,14 +149,14 @@ mod tests {
     use crate::units::ago;
 
     fn answer(status: &Status, label: &str) -> (String, String, bool) {
-        let found = glance(status).into_iter().find(|answer| answer.label == label).unwrap();
+        let found = summaries(status).into_iter().find(|answer| answer.label == label).unwrap();
         (found.value, found.detail, found.alarming)
     }
 
     #[test]
     fn a_status_of_which_nothing_is_known_alarms_nobody() {
         let status = Status::of(State::NotRunning);
-        assert!(glance(&status).iter().all(|answer| !answer.alarming && answer.value == "unknown"));
+        assert!(summaries(&status).iter().all(|answer| !answer.alarming && answer.value == "unknown"));
     }
 
     #[test]
@@ -206,6 +194,6 @@ mod tests {
     fn numbers_are_as_long_as_they_matter() {
         assert_eq!([0.0, 0.4, 9.96, 1203.6].map(human_rate), ["0/s", "0.4/s", "10/s", "1,204/s"]);
         assert_eq!([3, 59, 61, 7_300, 200_000].map(ago), ["just now", "59 s ago", "1 min ago", "2 h ago", "2 d ago"]);
-        assert_eq!(in_words(State::WaitingForTopic), "Waiting for topic");
+        assert_eq!(state_title(State::WaitingForTopic), "Waiting for topic");
     }
 }

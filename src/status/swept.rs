@@ -1,17 +1,16 @@
-//! What became of rows in the table, or the tables, after they were published.
+//! Metrics of marking and deleting published rows.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, Registry};
 
-use super::metrics::add;
+use super::metrics::{add, unknown_gauge};
 
 /// The metrics of `after_publish` and of pruning.
 pub struct CleanupMetrics {
-    registry: Registry,
+    pub(super) registry: Registry,
     /// Rows whose `published_at` was set.
     pub marked: IntCounter,
     pub deleted: IntCounter,
@@ -27,31 +26,23 @@ impl Default for CleanupMetrics {
     fn default() -> CleanupMetrics {
         let registry = Registry::new();
         let counter = |name, help| add(&registry, IntCounter::new(name, help));
-        let swept = CleanupMetrics {
+        let gauge = |name, help| unknown_gauge(&registry, name, help);
+        CleanupMetrics {
             marked: counter("walpost_rows_marked_total", "Rows of the outbox whose published_at was set."),
             deleted: counter("walpost_rows_deleted_total", "Published rows that were deleted from the outbox."),
-            oldest_unmarked: add(
-                &registry,
-                Gauge::new(
-                    "walpost_oldest_unmarked_age_seconds",
-                    "Age of the oldest row whose published_at is not set yet, by its creation time; 0 when there is none.",
-                ),
+            oldest_unmarked: gauge(
+                "walpost_oldest_unmarked_age_seconds",
+                "Age of the oldest row whose published_at is not set yet, by its creation time; 0 when there is none.",
             ),
             each_oldest: Mutex::default(),
-            last_prune: add(
-                &registry,
-                Gauge::new(
-                    "walpost_last_prune_timestamp_seconds",
-                    "When the published rows that are due were last deleted, or none was due, in Unix time; until then the \
+            last_prune: gauge(
+                "walpost_last_prune_timestamp_seconds",
+                "When the published rows that are due were last deleted, or none was due, in Unix time; until then the \
                      start of the relay, and NaN where the settings delete nothing.",
-                ),
             ),
             each_last_prune: Mutex::default(),
             registry,
-        };
-        swept.oldest_unmarked.set(f64::NAN);
-        swept.last_prune.set(f64::NAN);
-        swept
+        }
     }
 }
 
@@ -70,9 +61,5 @@ impl CleanupMetrics {
         each.insert(table.to_owned(), now.as_secs_f64().floor());
         // Of the table that waits longest.
         self.last_prune.set(each.values().copied().fold(f64::INFINITY, f64::min));
-    }
-
-    pub(super) fn gather(&self) -> Vec<MetricFamily> {
-        self.registry.gather()
     }
 }

@@ -1,56 +1,68 @@
 //! The flags of settings, which may stand before or after the command. Their names, defaults and help come from the table in
 //! [`crate::config::settings`].
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
 use crate::config::{Secret, kafka, settings};
 
-/// The settings that have a flag. Addresses and properties may hold a password, so they are secrets here.
-#[derive(Clone, Debug, Default, Args)]
-#[command(next_help_heading = "Settings (before or after the command)")]
+/// The key of each setting that has a flag, and the name of its value in the help.
+const FLAGS: [(&str, &str); 12] = [
+    ("postgres.url", "URL"),
+    ("postgres.table", "TABLE"),
+    ("postgres.slot", "SLOT"),
+    ("postgres.publication", "NAME"),
+    ("kafka.brokers", "HOST:PORT,..."),
+    ("topics.create", "HOW"),
+    ("route.topic", "TEMPLATE"),
+    ("http.listen", "ADDRESS"),
+    ("name", "NAME"),
+    ("shard", "N"),
+    ("log.level", "LEVEL"),
+    ("log.format", "FORMAT"),
+];
+
+/// The flags that were given. Any value may hold a password, so all are secrets here.
+#[derive(Clone, Debug, Default)]
 pub struct SettingFlags {
-    #[arg(long, value_name = "URL", value_parser = secret, help = help("postgres.url"))]
-    pub database_url: Option<Secret>,
-    #[arg(long, value_name = "TABLE", help = help("postgres.table"))]
-    pub table: Option<String>,
-    #[arg(long, value_name = "SLOT", help = help("postgres.slot"))]
-    pub slot: Option<String>,
-    #[arg(long, value_name = "NAME", help = help("postgres.publication"))]
-    pub publication: Option<String>,
-    #[arg(long, value_name = "HOST:PORT,...", help = help("kafka.brokers"))]
-    pub brokers: Option<String>,
-    #[arg(
-        short = 'X',
-        long = "kafka",
-        value_name = "NAME=VALUE",
-        value_parser = property,
-        help = "A librdkafka property; may be given several times [env: WALPOST_KAFKA_<NAME>] [file: kafka.properties]"
-    )]
+    /// By the key of the setting.
+    pub values: BTreeMap<&'static str, Secret>,
     pub kafka: Vec<PropertyFlag>,
-    #[arg(long, value_name = "HOW", help = help("topics.create"))]
-    pub topics_create: Option<String>,
-    #[arg(long, value_name = "TEMPLATE", help = help("route.topic"))]
-    pub topic: Option<String>,
-    #[arg(long, value_name = "ADDRESS", help = help("http.listen"))]
-    pub http: Option<String>,
-    #[arg(long, value_name = "NAME", help = help("name"))]
-    pub name: Option<String>,
-    #[arg(long, value_name = "N", help = help("shard"))]
-    pub shard: Option<String>,
-    #[arg(
-        short,
-        long,
-        value_name = "FILE",
-        help = "The configuration file, TOML [env: WALPOST_CONFIG] [default: none]"
-    )]
     pub config: Option<PathBuf>,
-    #[arg(long, value_name = "LEVEL", help = help("log.level"))]
-    pub log_level: Option<String>,
-    #[arg(long, value_name = "FORMAT", help = help("log.format"))]
-    pub log_format: Option<String>,
+}
+
+impl SettingFlags {
+    /// Adds the flags to one level of the command line.
+    pub(super) fn add_to(command: clap::Command) -> clap::Command {
+        let settings = FLAGS.map(|(key, value_name)| {
+            let setting = settings::find(key).expect("a flag belongs to a setting");
+            Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret).help(help(setting))
+        });
+        let kafka = Arg::new("kafka").short('X').long("kafka").value_name("NAME=VALUE").value_parser(property);
+        let kafka = kafka.action(ArgAction::Append).help(
+            "A librdkafka property; may be given several times [env: WALPOST_KAFKA_<NAME>] [file: kafka.properties]",
+        );
+        let config =
+            Arg::new("config").short('c').long("config").value_name("FILE").value_parser(value_parser!(PathBuf));
+        let config = config.help("The configuration file, TOML [env: WALPOST_CONFIG] [default: none]");
+        command.next_help_heading("Settings (before or after the command)").args(settings).args([kafka, config])
+    }
+
+    /// Reads every level. A flag nearer to the end wins; properties add up.
+    pub(super) fn read(matches: &ArgMatches) -> SettingFlags {
+        let mut flags = SettingFlags::default();
+        for level in std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1)) {
+            flags
+                .values
+                .extend(FLAGS.iter().filter_map(|(key, _)| Some((*key, level.get_one::<Secret>(key)?.clone()))));
+            flags.kafka.extend(level.get_many("kafka").into_iter().flatten().cloned());
+            flags.config = level.get_one("config").cloned().or(flags.config);
+        }
+        flags
+    }
 }
 
 /// `-X name=value`.
@@ -60,69 +72,8 @@ pub struct PropertyFlag {
     pub value: Secret,
 }
 
-impl SettingFlags {
-    /// A flag nearer to the command's end wins; properties add up.
-    pub(super) fn merge(&mut self, later: SettingFlags) {
-        let SettingFlags {
-            database_url,
-            table,
-            slot,
-            publication,
-            brokers,
-            kafka,
-            topics_create,
-            topic,
-            http,
-            name,
-            shard,
-            config,
-            log_level,
-            log_format,
-        } = later;
-        fn replace<T>(earlier: &mut Option<T>, later: Option<T>) {
-            *earlier = later.or(earlier.take());
-        }
-        replace(&mut self.database_url, database_url);
-        replace(&mut self.table, table);
-        replace(&mut self.slot, slot);
-        replace(&mut self.publication, publication);
-        replace(&mut self.brokers, brokers);
-        self.kafka.extend(kafka);
-        replace(&mut self.topics_create, topics_create);
-        replace(&mut self.topic, topic);
-        replace(&mut self.http, http);
-        replace(&mut self.name, name);
-        replace(&mut self.shard, shard);
-        replace(&mut self.config, config);
-        replace(&mut self.log_level, log_level);
-        replace(&mut self.log_format, log_format);
-    }
-
-    /// Key and value of each flag that was given.
-    pub(super) fn values(&self) -> Vec<(&'static str, Secret)> {
-        let texts = [
-            ("postgres.table", &self.table),
-            ("postgres.slot", &self.slot),
-            ("postgres.publication", &self.publication),
-            ("kafka.brokers", &self.brokers),
-            ("topics.create", &self.topics_create),
-            ("route.topic", &self.topic),
-            ("http.listen", &self.http),
-            ("name", &self.name),
-            ("shard", &self.shard),
-            ("log.level", &self.log_level),
-            ("log.format", &self.log_format),
-        ];
-        let texts = texts.into_iter().filter_map(|(key, text)| Some((key, Secret::new(text.as_ref()?))));
-        self.database_url.iter().map(|url| ("postgres.url", url.clone())).chain(texts).collect()
-    }
-}
-
 /// The help of a flag, from the table.
-fn help(key: &str) -> String {
-    let Some(setting) = settings::find(key) else {
-        return String::new();
-    };
+fn help(setting: &settings::Setting) -> String {
     let mut variables = vec![setting.variable().into_owned()];
     if setting.is_secret() {
         variables.push(format!("{}_FILE", setting.variable()));

@@ -24,11 +24,17 @@ fn clap_finds_the_command_line_consistent() {
 fn flags_of_settings_stand_before_or_after_the_command() {
     for line in ["--slot a --config f run", "run --slot a --config f", "--slot a run -c f"] {
         let cli = parse(line).unwrap();
-        assert_eq!(cli.settings.slot.as_deref(), Some("a"), "{line}");
+        assert_eq!(cli.settings.values.get("postgres.slot").map(Secret::expose), Some("a"), "{line}");
         assert_eq!(cli.settings.config, Some(PathBuf::from("f")), "{line}");
     }
-    assert_eq!(parse("config --slot a check").unwrap().settings.slot.as_deref(), Some("a"));
-    assert_eq!(parse("--slot a run --slot b").unwrap().settings.slot.as_deref(), Some("b"));
+    assert_eq!(
+        parse("config --slot a check").unwrap().settings.values.get("postgres.slot").map(Secret::expose),
+        Some("a")
+    );
+    assert_eq!(
+        parse("--slot a run --slot b").unwrap().settings.values.get("postgres.slot").map(Secret::expose),
+        Some("b")
+    );
 }
 
 #[test]
@@ -63,7 +69,7 @@ fn a_flag_may_be_written_as_other_programs_write_theirs() {
         assert_eq!(shown(line), "kafka.properties.batch.size=\"7\" kafka.properties.linger.ms=\"5\"", "{line}");
     }
     let one_item = Cli::try_parse_from(["walpost", "run", "--database-url postgres://h/d"]).unwrap();
-    assert_eq!(one_item.settings.database_url.unwrap().expose(), "postgres://h/d");
+    assert_eq!(one_item.settings.values["postgres.url"].expose(), "postgres://h/d");
 }
 
 #[test]

@@ -6,68 +6,62 @@ use std::time::{Duration, Instant};
 
 /// An outbox row that the writer has written.
 #[derive(Clone, Debug)]
-pub struct Written {
+pub struct WrittenRow {
     /// `message_id`.
     pub id: String,
     /// `aggregate_id`: the record's key.
     pub key: String,
-    pub event: &'static str,
+    pub event: String,
     /// When its COMMIT, or its ROLLBACK, was sent.
     pub at: Instant,
 }
 
 /// What an arriving message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum ArrivalKind {
     /// It was committed, so long ago.
-    New { wait: Duration },
-    /// It was here before.
-    Again,
-    /// It should not be here.
-    Wrong(Wrong),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
-    /// A later one of its key was here first.
+    New {
+        wait: Duration,
+    },
+    /// It arrived before.
+    Duplicate,
+    /// A later message of its key arrived first.
     OutOfOrder,
     RolledBack,
-    /// Its `id` is none that was written, or it has none.
+    /// Its `id` was never written, or is missing.
     Unknown,
-    /// Its key is not that of the row.
-    Key,
+    WrongKey,
 }
 
 /// Among which messages a latency counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
-    Calm,
+pub enum LatencyClass {
+    Normal,
     /// A relay that was killed held it up.
-    HeldUp,
+    Delayed,
     /// Not at all: the first one waits for its topic to be made.
     First,
 }
 
-/// The books.
+/// Matches arrivals with what was written.
 #[derive(Default)]
-pub struct Ledger {
+pub struct DeliveryLedger {
     /// In commit order: there is one writer.
-    committed: Vec<Written>,
+    committed: Vec<WrittenRow>,
     /// Of `committed`, by id.
-    places: HashMap<String, usize>,
+    indices: HashMap<String, usize>,
     rolled_back: HashSet<String>,
     arrived: HashSet<usize>,
-    /// Of each key: the place of the latest that has arrived.
+    /// For each key, the index of the latest message that has arrived.
     newest: HashMap<String, usize>,
-    repeated: usize,
-    wrong: Vec<Wrong>,
-    calm: Vec<Duration>,
-    held_up: Vec<Duration>,
+    arrivals: Vec<ArrivalKind>,
+    normal: Vec<Duration>,
+    delayed: Vec<Duration>,
 }
 
 /// How it went.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct DeliveryReport {
     pub committed: usize,
     pub arrived: usize,
     pub lost: usize,
@@ -81,8 +75,8 @@ pub struct Verdict {
     /// Of the messages that were not held up by a kill.
     pub latency: Option<Latency>,
     /// How many were held up, and for how long at most.
-    pub held_up: usize,
-    pub held_up_max: Duration,
+    pub delayed: usize,
+    pub delay_max: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,15 +86,15 @@ pub struct Latency {
     pub p99: Duration,
 }
 
-impl Ledger {
+impl DeliveryLedger {
     /// A row whose COMMIT is about to be sent. Must be told before the row can arrive.
-    pub fn committed(&mut self, row: Written) {
-        self.places.insert(row.id.clone(), self.committed.len());
+    pub fn committed(&mut self, row: WrittenRow) {
+        self.indices.insert(row.id.clone(), self.committed.len());
         self.committed.push(row);
     }
 
     /// A row whose ROLLBACK is about to be sent.
-    pub fn rolled_back(&mut self, row: Written) {
+    pub fn rolled_back(&mut self, row: WrittenRow) {
         self.rolled_back.insert(row.id);
     }
 
@@ -110,44 +104,39 @@ impl Ledger {
         id: Option<&str>,
         key: Option<&[u8]>,
         at: Instant,
-        pace: impl FnOnce(Instant) -> Pace,
-    ) -> Seen {
-        let seen = self.judge(id, key, at);
-        match seen {
-            Seen::Again => self.repeated += 1,
-            Seen::Wrong(wrong) => self.wrong.push(wrong),
-            Seen::New { wait } => match at.checked_sub(wait).map(pace) {
-                Some(Pace::Calm) => self.calm.push(wait),
-                Some(Pace::HeldUp) => self.held_up.push(wait),
-                Some(Pace::First) | None => {}
-            },
+        pace: impl FnOnce(Instant) -> LatencyClass,
+    ) -> ArrivalKind {
+        let seen = self.classify(id, key, at);
+        self.arrivals.push(seen);
+        if let ArrivalKind::New { wait } = seen {
+            match at.checked_sub(wait).map(pace) {
+                Some(LatencyClass::Normal) => self.normal.push(wait),
+                Some(LatencyClass::Delayed) => self.delayed.push(wait),
+                Some(LatencyClass::First) | None => {}
+            }
         }
         seen
     }
 
-    fn judge(&mut self, id: Option<&str>, key: Option<&[u8]>, at: Instant) -> Seen {
-        let Some(id) = id else {
-            return Seen::Wrong(Wrong::Unknown);
-        };
+    fn classify(&mut self, id: Option<&str>, key: Option<&[u8]>, at: Instant) -> ArrivalKind {
+        let id = id.unwrap_or_default();
         if self.rolled_back.contains(id) {
-            return Seen::Wrong(Wrong::RolledBack);
+            return ArrivalKind::RolledBack;
         }
-        let Some((place, row)) = self.places.get(id).and_then(|place| Some((*place, self.committed.get(*place)?)))
-        else {
-            return Seen::Wrong(Wrong::Unknown);
-        };
-        if !self.arrived.insert(place) {
-            return Seen::Again;
+        let Some(&index) = self.indices.get(id) else { return ArrivalKind::Unknown };
+        let row = &self.committed[index];
+        if !self.arrived.insert(index) {
+            return ArrivalKind::Duplicate;
         }
         if key != Some(row.key.as_bytes()) {
-            return Seen::Wrong(Wrong::Key);
+            return ArrivalKind::WrongKey;
         }
-        match self.newest.insert(row.key.clone(), place) {
-            Some(newest) if newest > place => {
-                self.newest.insert(row.key.clone(), newest);
-                Seen::Wrong(Wrong::OutOfOrder)
-            }
-            _ => Seen::New { wait: at.saturating_duration_since(row.at) },
+        let newest = self.newest.entry(row.key.clone()).or_default();
+        *newest = index.max(*newest);
+        if *newest > index {
+            ArrivalKind::OutOfOrder
+        } else {
+            ArrivalKind::New { wait: at.saturating_duration_since(row.at) }
         }
     }
 
@@ -161,29 +150,29 @@ impl Ledger {
         self.committed.len() - self.arrived.len()
     }
 
-    pub fn verdict(&self) -> Verdict {
-        let count = |wrong| self.wrong.iter().filter(|seen| **seen == wrong).count();
-        let mut calm = self.calm.clone();
-        calm.sort_unstable();
-        let latency = Option::zip(percentile(&calm, 50), percentile(&calm, 99));
-        Verdict {
+    pub fn verdict(&self) -> DeliveryReport {
+        let count = |kind| self.arrivals.iter().filter(|seen| **seen == kind).count();
+        let mut normal = self.normal.clone();
+        normal.sort_unstable();
+        let latency = Option::zip(percentile(&normal, 50), percentile(&normal, 99));
+        DeliveryReport {
             committed: self.committed.len(),
             arrived: self.arrived.len(),
             lost: self.missing(),
-            out_of_order: count(Wrong::OutOfOrder),
+            out_of_order: count(ArrivalKind::OutOfOrder),
             rolled_back: self.rolled_back.len(),
-            rolled_back_arrived: count(Wrong::RolledBack),
-            unknown: count(Wrong::Unknown),
-            wrong_key: count(Wrong::Key),
-            repeated: self.repeated,
-            latency: latency.map(|(median, p99)| Latency { messages: calm.len(), median, p99 }),
-            held_up: self.held_up.len(),
-            held_up_max: self.held_up.iter().max().copied().unwrap_or_default(),
+            rolled_back_arrived: count(ArrivalKind::RolledBack),
+            unknown: count(ArrivalKind::Unknown),
+            wrong_key: count(ArrivalKind::WrongKey),
+            repeated: count(ArrivalKind::Duplicate),
+            latency: latency.map(|(median, p99)| Latency { messages: normal.len(), median, p99 }),
+            delayed: self.delayed.len(),
+            delay_max: self.delayed.iter().max().copied().unwrap_or_default(),
         }
     }
 }
 
-impl Verdict {
+impl DeliveryReport {
     /// What is not as promised; empty when all is.
     pub fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
@@ -214,27 +203,27 @@ mod tests {
     use super::*;
 
     struct Books {
-        ledger: Ledger,
+        ledger: DeliveryLedger,
         start: Instant,
     }
 
     impl Books {
         fn of(rows: &[(&str, &str)]) -> Books {
-            let mut books = Books { ledger: Ledger::default(), start: Instant::now() };
+            let mut books = Books { ledger: DeliveryLedger::default(), start: Instant::now() };
             for (id, key) in rows {
                 books.ledger.committed(row(id, key, books.start));
             }
             books
         }
 
-        fn arrives(&mut self, id: &str, key: &str, after_ms: u64) -> Seen {
+        fn arrives(&mut self, id: &str, key: &str, after_ms: u64) -> ArrivalKind {
             let at = self.start + Duration::from_millis(after_ms);
-            self.ledger.arrived(Some(id), Some(key.as_bytes()), at, |_| Pace::Calm)
+            self.ledger.arrived(Some(id), Some(key.as_bytes()), at, |_| LatencyClass::Normal)
         }
     }
 
-    fn row(id: &str, key: &str, at: Instant) -> Written {
-        Written { id: id.into(), key: key.into(), event: "order_placed", at }
+    fn row(id: &str, key: &str, at: Instant) -> WrittenRow {
+        WrittenRow { id: id.into(), key: key.into(), event: "order_placed".into(), at }
     }
 
     #[test]
@@ -243,7 +232,7 @@ mod tests {
         books.ledger.rolled_back(row("4", "a", books.start));
         // Keys may pass each other.
         for (id, key) in [("2", "b"), ("1", "a"), ("3", "a")] {
-            assert_eq!(books.arrives(id, key, 5), Seen::New { wait: Duration::from_millis(5) });
+            assert_eq!(books.arrives(id, key, 5), ArrivalKind::New { wait: Duration::from_millis(5) });
         }
         let verdict = books.ledger.verdict();
         assert_eq!((verdict.committed, verdict.arrived, verdict.rolled_back), (3, 3, 1));
@@ -255,11 +244,11 @@ mod tests {
         let mut books = Books::of(&[("1", "a"), ("2", "a"), ("3", "a"), ("4", "b")]);
         books.ledger.rolled_back(row("5", "a", books.start));
         books.arrives("2", "a", 1);
-        assert_eq!(books.arrives("1", "a", 2), Seen::Wrong(Wrong::OutOfOrder));
-        assert_eq!(books.arrives("4", "c", 2), Seen::Wrong(Wrong::Key));
-        assert_eq!(books.arrives("5", "a", 3), Seen::Wrong(Wrong::RolledBack));
-        assert_eq!(books.arrives("6", "a", 3), Seen::Wrong(Wrong::Unknown));
-        assert_eq!(books.ledger.arrived(None, None, books.start, |_| Pace::Calm), Seen::Wrong(Wrong::Unknown));
+        assert_eq!(books.arrives("1", "a", 2), ArrivalKind::OutOfOrder);
+        assert_eq!(books.arrives("4", "c", 2), ArrivalKind::WrongKey);
+        assert_eq!(books.arrives("5", "a", 3), ArrivalKind::RolledBack);
+        assert_eq!(books.arrives("6", "a", 3), ArrivalKind::Unknown);
+        assert_eq!(books.ledger.arrived(None, None, books.start, |_| LatencyClass::Normal), ArrivalKind::Unknown);
         let verdict = books.ledger.verdict();
         assert_eq!((verdict.lost, verdict.out_of_order, verdict.rolled_back_arrived), (1, 1, 1));
         assert_eq!((verdict.unknown, verdict.wrong_key), (2, 1));
@@ -271,8 +260,8 @@ mod tests {
         let mut books = Books::of(&[("1", "a"), ("2", "a")]);
         books.arrives("1", "a", 1);
         books.arrives("2", "a", 1);
-        assert_eq!(books.arrives("1", "a", 9), Seen::Again);
-        assert_eq!(books.arrives("2", "a", 9), Seen::Again);
+        assert_eq!(books.arrives("1", "a", 9), ArrivalKind::Duplicate);
+        assert_eq!(books.arrives("2", "a", 9), ArrivalKind::Duplicate);
         let verdict = books.ledger.verdict();
         assert_eq!((verdict.arrived, verdict.repeated), (2, 2));
         assert!(verdict.differences().is_empty());
@@ -282,8 +271,8 @@ mod tests {
     fn an_order_once_broken_stays_broken_for_the_ones_in_between() {
         let mut books = Books::of(&[("1", "a"), ("2", "a"), ("3", "a")]);
         books.arrives("3", "a", 1);
-        assert_eq!(books.arrives("1", "a", 2), Seen::Wrong(Wrong::OutOfOrder));
-        assert_eq!(books.arrives("2", "a", 2), Seen::Wrong(Wrong::OutOfOrder));
+        assert_eq!(books.arrives("1", "a", 2), ArrivalKind::OutOfOrder);
+        assert_eq!(books.arrives("2", "a", 2), ArrivalKind::OutOfOrder);
     }
 
     #[test]
@@ -291,16 +280,16 @@ mod tests {
         let mut books = Books::of(&[("1", "a"), ("2", "a")]);
         books.arrives("1", "a", 4);
         let late = books.start + Duration::from_secs(6);
-        books.ledger.arrived(Some("2"), Some(b"a"), late, |_| Pace::HeldUp);
+        books.ledger.arrived(Some("2"), Some(b"a"), late, |_| LatencyClass::Delayed);
         let verdict = books.ledger.verdict();
         assert_eq!(verdict.latency.map(|latency| (latency.messages, latency.median.as_millis())), Some((1, 4)));
-        assert_eq!((verdict.held_up, verdict.held_up_max), (1, Duration::from_secs(6)));
+        assert_eq!((verdict.delayed, verdict.delay_max), (1, Duration::from_secs(6)));
     }
 
     #[test]
     fn a_run_that_committed_nothing_shows_nothing() {
-        assert_eq!(Ledger::default().verdict().differences().len(), 1);
-        assert_eq!(Ledger::default().verdict().latency, None);
+        assert_eq!(DeliveryLedger::default().verdict().differences().len(), 1);
+        assert_eq!(DeliveryLedger::default().verdict().latency, None);
     }
 
     #[test]

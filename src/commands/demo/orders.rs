@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::postgres::Session;
+use crate::commands::CommandResult;
+use crate::postgres::{Session, SqlError};
 
-use super::judge::Written;
+use super::judge::WrittenRow;
 use super::screen::Screen;
 
 /// The statement that makes the table of the business.
@@ -36,59 +37,41 @@ const OPEN_MAX: usize = 5;
 
 /// Its transaction is about to end.
 #[derive(Debug)]
-pub enum Ending {
-    Commit(Written),
-    Rollback(Written),
-}
-
-/// A transaction that the demo needs has failed.
-#[derive(Debug, thiserror::Error)]
-#[error("the demo's own {what} failed in Postgres")]
-pub struct WriteError {
-    what: &'static str,
-    source: Box<dyn std::error::Error + Send + Sync>,
-}
-
-impl WriteError {
-    fn on<E: std::error::Error + Send + Sync + 'static>(what: &'static str) -> impl FnOnce(E) -> WriteError {
-        move |error| WriteError { what, source: Box::new(error) }
-    }
+pub enum TransactionEnd {
+    Commit(WrittenRow),
+    Rollback(WrittenRow),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Status {
+enum OrderStatus {
     Placed,
     Paid,
     Shipped,
 }
 
-impl Status {
+impl OrderStatus {
     fn as_str(self) -> &'static str {
         match self {
-            Status::Placed => "placed",
-            Status::Paid => "paid",
-            Status::Shipped => "shipped",
-        }
-    }
-
-    fn event(self) -> &'static str {
-        match self {
-            Status::Placed => "order_placed",
-            Status::Paid => "order_paid",
-            Status::Shipped => "order_shipped",
+            OrderStatus::Placed => "placed",
+            OrderStatus::Paid => "paid",
+            OrderStatus::Shipped => "shipped",
         }
     }
 }
 
 /// One step in the life of an order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Step {
+struct OrderChange {
     id: i64,
     cents: i64,
-    status: Status,
+    status: OrderStatus,
 }
 
-impl Step {
+impl OrderChange {
+    fn event(&self) -> String {
+        format!("order_{}", self.status.as_str())
+    }
+
     fn key(&self) -> String {
         self.id.to_string()
     }
@@ -103,45 +86,45 @@ impl Step {
 }
 
 /// The shop.
-pub struct Shop {
+pub struct OrderWriter {
     next_id: i64,
-    open: VecDeque<Step>,
+    open: VecDeque<OrderChange>,
 }
 
-impl Shop {
-    pub fn new() -> Shop {
-        Shop { next_id: 1001, open: VecDeque::new() }
+impl OrderWriter {
+    pub fn new() -> OrderWriter {
+        OrderWriter { next_id: 1001, open: VecDeque::new() }
     }
 
     /// What happens next.
-    fn next(&self) -> Step {
+    fn next(&self) -> OrderChange {
         match self.open.front() {
             Some(order) if self.open.len() >= OPEN_MAX => {
-                let status = if order.status == Status::Placed { Status::Paid } else { Status::Shipped };
-                Step { status, ..order.clone() }
+                let status = if order.status == OrderStatus::Placed { OrderStatus::Paid } else { OrderStatus::Shipped };
+                OrderChange { status, ..order.clone() }
             }
             // Any amount will do, as long as the orders differ.
-            _ => Step { id: self.next_id, cents: 1_990 + self.next_id * 7_919 % 20_000, status: Status::Placed },
+            _ => OrderChange {
+                id: self.next_id,
+                cents: 1_990 + self.next_id * 7_919 % 20_000,
+                status: OrderStatus::Placed,
+            },
         }
     }
 
     /// It has happened.
-    fn done(&mut self, step: Step) {
+    fn done(&mut self, step: OrderChange) {
         match step.status {
-            Status::Placed => self.next_id += 1,
-            Status::Paid | Status::Shipped => drop(self.open.pop_front()),
+            OrderStatus::Placed => self.next_id += 1,
+            OrderStatus::Paid | OrderStatus::Shipped => drop(self.open.pop_front()),
         }
-        if step.status != Status::Shipped {
+        if step.status != OrderStatus::Shipped {
             self.open.push_back(step);
         }
     }
 
-    /// Runs one transaction as a person would type it, and shows it. `before_commit` is told first, as in [`Shop::trade`].
-    pub async fn example(
-        &mut self,
-        session: &Session,
-        screen: &Screen,
-    ) -> Result<(Written, std::io::Result<()>), WriteError> {
+    /// Runs one transaction as a user would type it, and shows it.
+    pub async fn example(&mut self, session: &Session, screen: &Screen) -> CommandResult<WrittenRow> {
         let step = self.next();
         let sql = format!(
             "BEGIN;\n\
@@ -152,50 +135,45 @@ impl Shop {
             id = step.id,
             total = step.total(),
             status = step.status.as_str(),
-            event = step.status.event(),
+            event = step.event(),
             payload = step.payload(),
         );
-        let shown = screen.code(&sql);
+        screen.code(&sql)?;
         let at = Instant::now();
-        session.batch_execute(&sql).await.map_err(WriteError::on("first transaction"))?;
+        session.batch_execute(&sql).await?;
         let find = "SELECT message_id::text FROM outbox_messages WHERE aggregate_id = $1";
-        let row = session.query_one(find, &[&step.key()]).await.map_err(WriteError::on("look at the outbox"))?;
-        let id = row.try_get(0).map_err(WriteError::on("look at the outbox"))?;
-        let written = Written { id, key: step.key(), event: step.status.event(), at };
+        let row = session.query_one(find, &[&step.key()]).await?;
+        let id = row.try_get(0)?;
+        let written = WrittenRow { id, key: step.key(), event: step.event(), at };
         self.done(step);
-        Ok((written, shown))
+        Ok(written)
     }
 
     /// Runs so many transactions, one after the other at a steady pace. Each is announced before its end is sent, so that
-    /// who listens knows a message before it can arrive. The last one commits.
-    pub async fn trade(
+    /// the receiver knows a message before it can arrive. The last one commits.
+    pub async fn write_orders(
         &mut self,
         session: &Session,
         transactions: usize,
-        endings: mpsc::Sender<Ending>,
-    ) -> Result<(), WriteError> {
-        let place = session.prepare(PLACE).await.map_err(WriteError::on("statement on orders"))?;
-        let change = session.prepare(CHANGE).await.map_err(WriteError::on("statement on orders"))?;
-        let event = session.prepare(EVENT).await.map_err(WriteError::on("statement on the outbox"))?;
+        endings: mpsc::Sender<TransactionEnd>,
+    ) -> Result<(), SqlError> {
         let mut pace = tokio::time::interval(BETWEEN);
         for n in 1..=transactions {
             pace.tick().await;
             let step = self.next();
-            let statement = if step.status == Status::Placed { &place } else { &change };
-            session.batch_execute("BEGIN").await.map_err(WriteError::on("BEGIN"))?;
-            let changed = session.execute(statement, &[&step.id, &step.total(), &step.status.as_str()]).await;
-            changed.map_err(WriteError::on("change of an order"))?;
-            let row = session.query_one(&event, &[&step.key(), &step.status.event(), &step.payload()]).await;
-            let row = row.map_err(WriteError::on("insert into the outbox"))?;
-            let id = row.try_get(0).map_err(WriteError::on("insert into the outbox"))?;
-            let written = Written { id, key: step.key(), event: step.status.event(), at: Instant::now() };
-            // Who does not listen any more will not ask for the result either.
+            let statement = if step.status == OrderStatus::Placed { PLACE } else { CHANGE };
+            session.batch_execute("BEGIN").await?;
+            session.execute(statement, &[&step.id, &step.total(), &step.status.as_str()]).await?;
+            let row = session.query_one(EVENT, &[&step.key(), &step.event(), &step.payload()]).await?;
+            let id = row.try_get(0)?;
+            let written = WrittenRow { id, key: step.key(), event: step.event(), at: Instant::now() };
+            // A receiver that is gone does not await the result either.
             if n % ROLLED_BACK_EVERY == 0 && n < transactions {
-                let _ = endings.send(Ending::Rollback(written)).await;
-                session.batch_execute("ROLLBACK").await.map_err(WriteError::on("ROLLBACK"))?;
+                let _ = endings.send(TransactionEnd::Rollback(written)).await;
+                session.batch_execute("ROLLBACK").await?;
             } else {
-                let _ = endings.send(Ending::Commit(written)).await;
-                session.batch_execute("COMMIT").await.map_err(WriteError::on("COMMIT"))?;
+                let _ = endings.send(TransactionEnd::Commit(written)).await;
+                session.batch_execute("COMMIT").await?;
                 self.done(step);
             }
         }
@@ -209,32 +187,32 @@ mod tests {
 
     #[test]
     fn orders_are_placed_paid_and_shipped_in_this_order_with_several_open() {
-        let mut shop = Shop::new();
+        let mut orders = OrderWriter::new();
         let mut steps = Vec::new();
         for _ in 0..60 {
-            let step = shop.next();
+            let step = orders.next();
             steps.push(step.clone());
-            shop.done(step);
+            orders.done(step);
         }
         let of = |id| steps.iter().filter(|step| step.id == id).map(|step| step.status).collect::<Vec<_>>();
-        assert_eq!(of(1001), [Status::Placed, Status::Paid, Status::Shipped]);
-        assert_eq!(of(1007), [Status::Placed, Status::Paid, Status::Shipped]);
+        assert_eq!(of(1001), [OrderStatus::Placed, OrderStatus::Paid, OrderStatus::Shipped]);
+        assert_eq!(of(1007), [OrderStatus::Placed, OrderStatus::Paid, OrderStatus::Shipped]);
         assert!(steps.iter().take(10).map(|step| step.id).collect::<std::collections::HashSet<_>>().len() >= OPEN_MAX);
     }
 
     #[test]
     fn a_step_that_was_rolled_back_comes_again() {
-        let mut shop = Shop::new();
+        let mut orders = OrderWriter::new();
         for _ in 0..8 {
-            let step = shop.next();
-            assert_eq!(shop.next(), step);
-            shop.done(step);
+            let step = orders.next();
+            assert_eq!(orders.next(), step);
+            orders.done(step);
         }
     }
 
     #[test]
     fn a_payload_is_json() {
-        let step = Step { id: 7, cents: 1_205, status: Status::Paid };
+        let step = OrderChange { id: 7, cents: 1_205, status: OrderStatus::Paid };
         let payload: serde_json::Value = serde_json::from_str(&step.payload()).unwrap();
         assert_eq!(payload, serde_json::json!({"order": 7, "total": 12.05, "status": "paid"}));
     }

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::servers::ServerError;
+use crate::commands::{CommandError, CommandResult, exit};
 
 /// The oldest Postgres that walpost relays from.
 const POSTGRES_MIN: u32 = 14;
@@ -32,27 +32,32 @@ pub struct KafkaPrograms {
 }
 
 impl PostgresPrograms {
-    pub fn find() -> Result<PostgresPrograms, ServerError> {
-        let bindir = match set("PG_BINDIR") {
+    pub fn find() -> CommandResult<PostgresPrograms> {
+        let unusable = |reason: String| {
+            let remedy = "run `make demo` in walpost's repository, which finds or fetches a Postgres and a Kafka, or install Postgres 14 \
+                          or newer (Debian, Ubuntu: apt-get install postgresql) and set PG_BINDIR to the folder with its programs";
+            CommandError::new(exit::UNREACHABLE, reason, remedy)
+        };
+        let not_found = "no Postgres was found on the PATH or in /usr/lib/postgresql/*/bin, and PG_BINDIR is not set";
+        let bindir = match env_value("PG_BINDIR").map(PathBuf::from) {
+            Some(named) if has_postgres(&named) => named,
             Some(named) => {
-                let named = PathBuf::from(named);
-                if !has_postgres(&named) {
-                    return Err(ServerError::WrongFolder { folder: named });
-                }
-                named
+                return Err(unusable(format!("PG_BINDIR is {}, which lacks `postgres` or `initdb`", named.display())));
             }
             None => on_path("postgres")
                 // A link in a folder of links says little; the programs lie beside each other where it points to.
                 .and_then(|postgres| Some(fs::canonicalize(postgres).ok()?.parent()?.to_owned()))
                 .filter(|folder| has_postgres(folder))
                 .or_else(packaged)
-                .ok_or(ServerError::NoPostgres)?,
+                .ok_or(unusable(not_found.to_owned()))?,
         };
         let output = Command::new(bindir.join("postgres")).arg("--version").output();
-        let output = output.map_err(|source| ServerError::Spawn { program: "postgres", source })?;
+        let output = output.map_err(|error| unusable(format!("cannot start postgres: {error}")))?;
         let version = postgres_version(&String::from_utf8_lossy(&output.stdout)).unwrap_or_else(|| "?".to_owned());
         match leading_number(&version) {
-            Some(major) if major < POSTGRES_MIN => Err(ServerError::OldPostgres { folder: bindir, version }),
+            Some(major) if major < POSTGRES_MIN => {
+                Err(unusable(format!("the Postgres in {} is too old: {version}", bindir.display())))
+            }
             _ => Ok(PostgresPrograms { bindir, version }),
         }
     }
@@ -61,9 +66,10 @@ impl PostgresPrograms {
 impl KafkaPrograms {
     /// Finds them, or says why there are none.
     pub fn find() -> Result<KafkaPrograms, String> {
-        let classpath = set("KAFKA_CLASSPATH")
+        let classpath = env_value("KAFKA_CLASSPATH")
             .ok_or("KAFKA_CLASSPATH does not name the jars of a broker (`make demo` fetches them)")?;
-        let java = set("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java")).filter(|java| java.is_file());
+        let java =
+            env_value("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java")).filter(|java| java.is_file());
         let java = java.or_else(|| on_path("java")).ok_or("there is no Java on the PATH (`make deps` installs it)")?;
         let output = Command::new(&java).arg("-version").output();
         let output = output.map_err(|error| format!("{} does not run: {error}", java.display()))?;
@@ -79,7 +85,7 @@ impl KafkaPrograms {
     }
 }
 
-fn set(variable: &str) -> Option<OsString> {
+fn env_value(variable: &str) -> Option<OsString> {
     env::var_os(variable).filter(|value| !value.is_empty())
 }
 

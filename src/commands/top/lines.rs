@@ -1,11 +1,11 @@
 //! What `walpost top` shows, as lines for a terminal of any size. Pure.
 
-use crate::status::client::{Answer, Silence};
-use crate::status::{Recent, Severity, Status, consequence, glance, in_words, mood};
+use crate::status::client::{RequestError, StatusResponse};
+use crate::status::{Recent, Severity, Status, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
-/// What came of asking.
-pub type Heard = Result<Answer, Silence>;
+/// The result of one status request.
+pub type StatusResult = Result<StatusResponse, RequestError>;
 
 /// Where the lines go.
 #[derive(Clone, Copy)]
@@ -17,7 +17,7 @@ pub struct Terminal {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Look {
+pub enum LineStyle {
     Plain,
     Heading,
     Good,
@@ -27,29 +27,29 @@ pub enum Look {
 
 pub struct Line {
     pub text: String,
-    pub look: Look,
+    pub style: LineStyle,
 }
 
-/// Of the glances and tables.
+/// Of the summary and the charts.
 const LABEL_WIDTH: usize = 18;
 const VALUE_WIDTH: usize = 15;
 const CHART_WIDTH: usize = 60;
 
-/// As many lines as there is room for, the most important first. None: nobody has been asked yet.
-pub fn of(heard: Option<&Heard>, terminal: Terminal) -> Vec<Line> {
+/// As many lines as there is room for, the most important first. None: no request has ended yet.
+pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<Line> {
     let mut page = Page { terminal, lines: Vec::new() };
-    match heard {
-        None => page.add(Look::Heading, "walpost: asking the relay"),
+    match latest {
+        None => page.add(LineStyle::Heading, "walpost: asking the relay"),
         Some(Ok(answer)) => page.relay(&answer.status, &answer.from),
         Some(Err(silence)) => {
-            page.add(Look::Bad, "No relay answers");
+            page.add(LineStyle::Bad, "No relay answers");
             page.wrapped(&silence.to_string());
-            page.add(Look::Plain, "");
+            page.add(LineStyle::Plain, "");
             page.wrapped("It is asked again each second. `walpost status` says what Postgres knows of the slot.");
         }
     }
     page.lines.truncate(terminal.height.saturating_sub(1));
-    page.add(Look::Plain, "q ends this");
+    page.add(LineStyle::Plain, "q ends this");
     page.lines.truncate(terminal.height.max(1));
     page.lines
 }
@@ -60,15 +60,20 @@ struct Page {
 }
 
 impl Page {
-    /// One line, cut at the edge. What comes from elsewhere may not steer the terminal.
-    fn add(&mut self, look: Look, text: &str) {
+    /// One line, cut at the edge. Control characters in foreign text are removed.
+    fn add(&mut self, style: LineStyle, text: &str) {
         let is_unicode = self.terminal.is_unicode;
         let shown = |character: char| match character {
             character if character.is_control() => ' ',
             character if !is_unicode && !character.is_ascii() => '?',
             character => character,
         };
-        self.lines.push(Line { text: text.chars().take(self.terminal.width).map(shown).collect(), look });
+        self.lines.push(Line { text: text.chars().take(self.terminal.width).map(shown).collect(), style });
+    }
+
+    fn heading(&mut self, text: &str) {
+        self.add(LineStyle::Plain, "");
+        self.add(LineStyle::Heading, text);
     }
 
     /// As many lines as it takes.
@@ -76,34 +81,34 @@ impl Page {
         let mut line = String::new();
         for word in text.split_whitespace() {
             if !line.is_empty() && line.chars().count() + 1 + word.chars().count() > self.terminal.width {
-                self.add(Look::Plain, &std::mem::take(&mut line));
+                self.add(LineStyle::Plain, &std::mem::take(&mut line));
             }
             if !line.is_empty() {
                 line.push(' ');
             }
             line.push_str(word);
         }
-        self.add(Look::Plain, &line);
+        self.add(LineStyle::Plain, &line);
     }
 
     fn relay(&mut self, status: &Status, from: &str) {
-        let look = match mood(status.state) {
-            Severity::Good => Look::Good,
-            Severity::Busy => Look::Busy,
-            Severity::Bad => Look::Bad,
+        let style = match severity(status.state) {
+            Severity::Good => LineStyle::Good,
+            Severity::Busy => LineStyle::Busy,
+            Severity::Bad => LineStyle::Bad,
         };
         let slot = status.slot.name.as_deref().unwrap_or("no slot yet");
-        self.add(Look::Plain, &format!("walpost, slot {slot}, at {from}"));
-        self.add(look, &format!("{} ({})", in_words(status.state), consequence(status.state)));
+        self.add(LineStyle::Plain, &format!("walpost, slot {slot}, at {from}"));
+        self.add(style, &format!("{} ({})", state_title(status.state), readiness(status.state)));
         self.wrapped(status.reason());
         if let Some(remedy) = &status.remedy {
             self.wrapped(&format!("What to do: {remedy}"));
         }
-        self.add(Look::Plain, "");
-        for answer in glance(status) {
-            let look = if answer.alarming { Look::Bad } else { Look::Plain };
+        self.add(LineStyle::Plain, "");
+        for answer in summaries(status) {
+            let style = if answer.alarming { LineStyle::Bad } else { LineStyle::Plain };
             let (mark, detail) = (if answer.alarming { "! " } else { "  " }, answer.detail.replace('`', ""));
-            self.add(look, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} {detail}", answer.label, answer.value));
+            self.add(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} {detail}", answer.label, answer.value));
         }
         if let Some(recent) = &status.recent {
             self.charts(recent);
@@ -121,8 +126,7 @@ impl Page {
         let history = &recent.history;
         let lag: Vec<Option<f64>> = history.lag_bytes.iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect();
         let minutes = (lag.len() as u64 * history.interval_seconds).div_ceil(60);
-        self.add(Look::Plain, "");
-        self.add(Look::Heading, &format!("Last {minutes} min"));
+        self.heading(&format!("Last {minutes} min"));
         for (name, values, text) in [
             ("Lag", &lag, (|bytes| human_bytes(bytes as u64)) as fn(f64) -> String),
             ("Published", &history.published_per_second, human_rate),
@@ -130,7 +134,7 @@ impl Page {
             let most = values.iter().flatten().copied().fold(0.0, f64::max);
             let most_text = format!("max {}", text(most));
             self.add(
-                Look::Plain,
+                LineStyle::Plain,
                 &format!("  {name:LABEL_WIDTH$}{most_text:VALUE_WIDTH$} {}", bars(values, width, most)),
             );
         }
@@ -140,13 +144,12 @@ impl Page {
         if status.shards.is_empty() {
             return;
         }
-        self.add(Look::Plain, "");
-        self.add(Look::Heading, "Shards");
+        self.heading("Shards");
         for shard in &status.shards {
-            let look = if mood(shard.state) == Severity::Bad { Look::Bad } else { Look::Plain };
+            let style = if severity(shard.state) == Severity::Bad { LineStyle::Bad } else { LineStyle::Plain };
             let lag = shard.lag_bytes.map(|bytes| format!("{} behind", human_bytes(bytes))).unwrap_or_default();
             let slot = shard.slot.name.as_deref().unwrap_or_default();
-            self.add(look, &format!("  {slot:24} {:20} {lag}", in_words(shard.state)));
+            self.add(style, &format!("  {slot:24} {:20} {lag}", state_title(shard.state)));
         }
     }
 
@@ -154,23 +157,21 @@ impl Page {
         if recent.topics.is_empty() {
             return;
         }
-        self.add(Look::Plain, "");
-        self.add(Look::Heading, &format!("{:>12} {:>14} {:>8}  Topic", "Now", "Published", "Failed"));
+        self.heading(&format!("{:>12} {:>14} {:>8}  Topic", "Now", "Published", "Failed"));
         for topic in &recent.topics {
-            let look = if topic.failed > 0 { Look::Bad } else { Look::Plain };
+            let style = if topic.failed > 0 { LineStyle::Bad } else { LineStyle::Plain };
             let rate = topic.published_per_second.map(human_rate).unwrap_or_default();
             let (published, failed) = (human_count(topic.published), human_count(topic.failed));
-            self.add(look, &format!("{rate:>12} {published:>14} {failed:>8}  {}", topic.name));
+            self.add(style, &format!("{rate:>12} {published:>14} {failed:>8}  {}", topic.name));
         }
     }
 
     fn events(&mut self, recent: &Recent) {
-        self.add(Look::Plain, "");
-        self.add(Look::Heading, "Lately");
+        self.heading("Lately");
         for event in &recent.events {
             let times = if event.times > 1 { format!("({} times) ", event.times) } else { String::new() };
             self.add(
-                Look::Plain,
+                LineStyle::Plain,
                 &format!("  {:>10}  {:7}  {times}{}", ago(event.age_seconds), event.level, event.text),
             );
         }
@@ -194,7 +195,7 @@ mod tests {
     use super::*;
     use crate::status::{EventStatus, History, State, TopicStatus};
 
-    fn answer() -> Heard {
+    fn answer() -> StatusResult {
         let mut status = Status::of(State::Stalled);
         status.reason = Some("no broker answers ".repeat(10) + "\u{1b}[2J");
         status.remedy = Some("start a broker".into());
@@ -207,11 +208,11 @@ mod tests {
             events: vec![EventStatus { text: "stalled: why".into(), times: 7, ..EventStatus::default() }],
             ..Recent::default()
         });
-        Ok(Answer { from: "http://127.0.0.1:9464".into(), document: serde_json::Value::Null, status })
+        Ok(StatusResponse { from: "http://127.0.0.1:9464".into(), document: serde_json::Value::Null, status })
     }
 
-    fn shown(heard: Option<&Heard>, width: usize, height: usize, is_unicode: bool) -> Vec<String> {
-        of(heard, Terminal { width, height, is_unicode }).into_iter().map(|line| line.text).collect()
+    fn shown(latest: Option<&StatusResult>, width: usize, height: usize, is_unicode: bool) -> Vec<String> {
+        of(latest, Terminal { width, height, is_unicode }).into_iter().map(|line| line.text).collect()
     }
 
     #[test]
@@ -233,8 +234,8 @@ mod tests {
     #[test]
     fn fits_every_terminal_and_the_state_comes_first() {
         for (width, height) in [(0, 0), (1, 1), (20, 3), (40, 10), (300, 100)] {
-            for heard in [None, Some(answer()), Some(Err(Silence::Off))] {
-                let lines = shown(heard.as_ref(), width, height, false);
+            for latest in [None, Some(answer()), Some(Err(RequestError::Off))] {
+                let lines = shown(latest.as_ref(), width, height, false);
                 assert!(lines.len() <= height.max(1), "{width}x{height}: {lines:?}");
                 assert!(lines.iter().all(|line| line.chars().count() <= width && line.is_ascii()), "{lines:?}");
             }
@@ -244,7 +245,7 @@ mod tests {
 
     #[test]
     fn says_plainly_that_no_relay_answers() {
-        let text = shown(Some(&Err(Silence::Off)), 80, 24, true).join("\n");
+        let text = shown(Some(&Err(RequestError::Off)), 80, 24, true).join("\n");
         assert!(text.starts_with("No relay answers\nno relay can be asked") && text.ends_with("q ends this"), "{text}");
     }
 }

@@ -1,46 +1,31 @@
 //! A line over the last minutes as SVG: the newest value at the right edge, holes where nothing was known.
 
-use std::fmt::Write as _;
-
 /// Units of the drawing, which is stretched to its place.
 const HEIGHT: f64 = 40.0;
 
 /// `width`: how many values there are once there is history enough. The top is the largest value, or `least` where all are smaller,
-/// so that a trifle looks like one. `label` says for who cannot see it what there is to see.
+/// so that small values look small. `label` is for screen readers.
 pub(super) fn svg(values: &[Option<f64>], width: usize, least: f64, label: &str) -> String {
     let most = values.iter().flatten().copied().fold(least, f64::max);
-    let begin = width.saturating_sub(values.len());
+    let mut begin = width.saturating_sub(values.len());
     let (mut line, mut area) = (String::new(), String::new());
-    let mut from = None;
-    for (index, value) in values.iter().enumerate() {
-        let x = begin + index;
-        let Some(value) = value else {
-            end(&mut area, from.take(), x);
-            continue;
-        };
-        // A line of a width stays inside.
-        let y = HEIGHT - 1.0 - value / most * (HEIGHT - 2.0);
-        // Writing to a String cannot fail.
-        let _ = match from {
-            Some(_) => write!(line, "L{x} {y:.1}").and_then(|()| write!(area, "L{x} {y:.1}")),
-            // Also one value alone is seen.
-            None => write!(line, "M{x} {y:.1}h.01").and_then(|()| write!(area, "M{x} {HEIGHT}L{x} {y:.1}")),
-        };
-        from.get_or_insert(x);
+    // The margin keeps the stroke inside.
+    let point = |(x, value): (usize, &f64)| format!("{x} {:.1}", HEIGHT - 1.0 - value / most * (HEIGHT - 2.0));
+    for run in values.split(Option::is_none) {
+        let mut points: Vec<String> = (begin..).zip(run.iter().flatten()).map(point).collect();
+        if !points.is_empty() {
+            area += &format!("M{begin} {HEIGHT}L{}L{} {HEIGHT}Z", points.join("L"), begin + run.len() - 1);
+            // Makes a single value visible.
+            points[0] += "h.01";
+            line += &format!("M{}", points.join("L"));
+        }
+        begin += run.len() + 1;
     }
-    end(&mut area, from, begin + values.len());
     let right = width.saturating_sub(1).max(1);
     format!(
         "<svg viewBox=\"0 0 {right} {HEIGHT}\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"{label}\">\
          <path class=\"area\" d=\"{area}\"/><path class=\"line\" d=\"{line}\"/></svg>"
     )
-}
-
-/// Closes an area that began somewhere, after its last value.
-fn end(area: &mut String, from: Option<usize>, after: usize) {
-    if from.is_some() {
-        let _ = write!(area, "L{} {HEIGHT}Z", after.saturating_sub(1));
-    }
 }
 
 #[cfg(test)]

@@ -18,30 +18,30 @@ use super::tls::Tls;
 pub(super) const CONNECTIONS_MAX: usize = 64;
 
 /// A listener that waits with the next connection until there is a place for it.
-pub(super) struct Bounded {
+pub(super) struct BoundedListener {
     listener: TcpListener,
     /// None: plain HTTP.
     tls: Option<Tls>,
     /// How long a connection may last.
     within: Duration,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Bounded {
-    pub(super) fn new(listener: TcpListener, tls: Option<Tls>, within: Duration) -> Bounded {
-        Bounded { listener, tls, within, places: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
+impl BoundedListener {
+    pub(super) fn new(listener: TcpListener, tls: Option<Tls>, within: Duration) -> BoundedListener {
+        BoundedListener { listener, tls, within, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
     }
 }
 
-impl axum::serve::Listener for Bounded {
+impl axum::serve::Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let Ok(place) = self.places.clone().acquire_owned().await else { std::future::pending().await };
+        let Ok(permit) = self.permits.clone().acquire_owned().await else { std::future::pending().await };
         loop {
             let (stream, peer) = axum::serve::Listener::accept(&mut self.listener).await;
-            let stream: Box<dyn Duplex> = match &self.tls {
+            let stream: Box<dyn Duplex> = match &mut self.tls {
                 None => Box::new(stream),
                 Some(tls) => match tls.accept(stream) {
                     Ok(stream) => Box::new(stream),
@@ -52,7 +52,7 @@ impl axum::serve::Listener for Bounded {
                 },
             };
             let deadline = Box::pin(tokio::time::sleep_until(Instant::now() + self.within));
-            return (Connection { stream, deadline, _place: place }, peer);
+            return (Connection { stream, deadline, _permit: permit }, peer);
         }
     }
 
@@ -66,11 +66,11 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// A connection that fails at its deadline, whoever it waits for.
+/// A connection that fails at its deadline, whatever it waits for.
 pub(super) struct Connection {
     stream: Box<dyn Duplex>,
     deadline: Pin<Box<Sleep>>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Connection {

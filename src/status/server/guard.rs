@@ -1,4 +1,4 @@
-//! Whom the admin server answers: who calls it by a name of its own, and knows the token where one is set.
+//! Which requests the admin server answers: those with one of its host names, and with the token if one is set.
 //!
 //! The name matters in a browser: a stranger's page can have its own name point to this machine (DNS rebinding) and then read
 //! what is served here. Such a request carries that name. It never carries an address, which is why those are taken.
@@ -13,28 +13,28 @@ use crate::config::{Http, SecretFileError, SecretSource};
 use crate::diagnosis::ErrorText as _;
 
 /// What a request must bring.
-pub(super) struct Guard {
+pub(super) struct AccessGuard {
     /// Whether the server can be reached from this machine alone.
     is_loopback: bool,
     names: Vec<String>,
     token: Option<SecretSource>,
-    /// Whether it was said that the token cannot be read.
-    said: AtomicBool,
+    /// Whether it was logged that the token cannot be read.
+    warned: AtomicBool,
 }
 
-impl Guard {
-    pub(super) fn new(http: &Http, address: SocketAddr) -> Guard {
+impl AccessGuard {
+    pub(super) fn new(http: &Http, address: SocketAddr) -> AccessGuard {
         let names = http.hosts.iter().map(|name| without_port(name).to_ascii_lowercase()).collect();
-        Guard {
+        AccessGuard {
             is_loopback: address.ip().is_loopback(),
             names,
             token: http.token.clone(),
-            said: AtomicBool::new(false),
+            warned: AtomicBool::new(false),
         }
     }
 
     /// Whether the request names this server. One that names nobody comes from no browser.
-    pub(super) fn is_meant(&self, uri: &Uri, headers: &HeaderMap) -> bool {
+    pub(super) fn accepts_host(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or_default());
         hosts.chain(uri.authority().map(|authority| authority.as_str())).all(|host| self.is_ours(host))
     }
@@ -50,14 +50,14 @@ impl Guard {
         }
     }
 
-    /// Whether the request brings the token, if one is set. It is read anew each time: a file may be changed.
-    pub(super) fn is_known(&self, headers: &HeaderMap) -> Result<bool, SecretFileError> {
+    /// Whether the request brings the token, if one is set. It is read again each time: a file may be changed.
+    pub(super) fn accepts_token(&self, headers: &HeaderMap) -> Result<bool, SecretFileError> {
         let Some(token) = &self.token else { return Ok(true) };
         let token = token.read();
         match &token {
-            Ok(_) => self.said.store(false, Ordering::Relaxed),
-            Err(error) if !self.said.swap(true, Ordering::Relaxed) => tracing::warn!(
-                "the admin server answers probes alone, because its token (http.token) cannot be had: {}",
+            Ok(_) => self.warned.store(false, Ordering::Relaxed),
+            Err(error) if !self.warned.swap(true, Ordering::Relaxed) => tracing::warn!(
+                "the admin server answers probes alone, because its token (http.token) cannot be read: {}",
                 error.text()
             ),
             Err(_) => {}
@@ -103,9 +103,9 @@ mod tests {
     use super::*;
     use crate::config::Secret;
 
-    fn guard(listen: &str, hosts: &[&str]) -> Guard {
+    fn guard(listen: &str, hosts: &[&str]) -> AccessGuard {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-        Guard::new(&Http { hosts, ..Http::default() }, listen.parse().unwrap())
+        AccessGuard::new(&Http { hosts, ..Http::default() }, listen.parse().unwrap())
     }
 
     #[test]
@@ -138,7 +138,7 @@ mod tests {
     fn every_name_in_a_request_counts() {
         let guard = guard("127.0.0.1:9464", &[]);
         let mut headers = HeaderMap::new();
-        let meant = |uri: &str, headers: &HeaderMap| guard.is_meant(&uri.parse().unwrap(), headers);
+        let meant = |uri: &str, headers: &HeaderMap| guard.accepts_host(&uri.parse().unwrap(), headers);
         assert!(meant("/status", &headers));
         headers.append(header::HOST, "localhost:9464".parse().unwrap());
         assert!(meant("/status", &headers) && !meant("http://evil.example/status", &headers));
@@ -149,10 +149,10 @@ mod tests {
     #[test]
     fn the_token_is_known_as_such_and_as_a_password() {
         let token = Some(SecretSource::Value(Secret::new("tok:en")));
-        let guard = Guard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
+        let guard = AccessGuard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
         let known = |value: &str| {
             let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
-            guard.is_known(&headers).unwrap()
+            guard.accepts_token(&headers).unwrap()
         };
         let basic = |pair: &str| format!("Basic {}", base64::encode_block(pair.as_bytes()));
         for right in ["Bearer tok:en", "bearer  tok:en", &basic("me:tok:en"), &basic(":tok:en")] {
@@ -163,13 +163,13 @@ mod tests {
         {
             assert!(!known(wrong), "{wrong}");
         }
-        assert!(!guard.is_known(&HeaderMap::new()).unwrap());
+        assert!(!guard.accepts_token(&HeaderMap::new()).unwrap());
     }
 
     #[test]
     fn a_token_in_a_file_that_is_gone_lets_nobody_in() {
         let token = Some(SecretSource::File("/nonexistent/token".into()));
-        let guard = Guard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
-        assert!(guard.is_known(&HeaderMap::new()).is_err());
+        let guard = AccessGuard::new(&Http { token, ..Http::default() }, "127.0.0.1:1".parse().unwrap());
+        assert!(guard.accepts_token(&HeaderMap::new()).is_err());
     }
 }

@@ -9,9 +9,9 @@ use tokio::net::TcpStream;
 use super::*;
 use crate::config::{Secret, SecretSource};
 use crate::status::Telemetry;
-use crate::status::client::{Silence, ask};
+use crate::status::client::{RequestError, request_status};
 
-fn board() -> Arc<ProcessStatus> {
+fn process() -> Arc<ProcessStatus> {
     ProcessStatus::of(Telemetry::new("1.2.3", &[]), "")
 }
 
@@ -20,7 +20,7 @@ fn loopback() -> Http {
 }
 
 async fn served(http: &Http) -> Server {
-    serve(http, board()).await.unwrap().unwrap()
+    serve(http, process()).await.unwrap().unwrap()
 }
 
 /// The whole answer to a GET with these further lines in its head.
@@ -36,8 +36,8 @@ async fn get(address: SocketAddr, path: &str, lines: &str) -> String {
 async fn clients_that_hang_do_not_keep_the_probe_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let bounded = Bounded::new(listener, None, Duration::from_millis(100));
-    let server = start(bounded, address, Guard::new(&Http::default(), address), board());
+    let bounded = BoundedListener::new(listener, None, Duration::from_millis(100));
+    let server = start(bounded, address, AccessGuard::new(&Http::default(), address), process());
     let mut hanging = Vec::new();
     for _ in 0..connection::CONNECTIONS_MAX + 6 {
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -106,24 +106,24 @@ async fn a_renewed_certificate_needs_no_restart_and_status_asks_as_it_must() {
     let server = served(&http).await;
     let http = Http { listen: Some(server.address()), ..http };
     let within = Duration::from_secs(10);
-    assert!(ask(&http, within).await.unwrap().from.starts_with("https://"));
+    assert!(request_status(&http, within).await.unwrap().from.starts_with("https://"));
 
     // What it had goes on while the new one cannot be used.
     let before = std::fs::read(&certificate).unwrap();
     std::fs::write(&certificate, "half a file").unwrap();
     let old = folder.path().join("old.pem");
     std::fs::write(&old, &before).unwrap();
-    ask(&Http { tls_certificate: Some(old.clone()), ..http.clone() }, within).await.unwrap();
+    request_status(&Http { tls_certificate: Some(old.clone()), ..http.clone() }, within).await.unwrap();
     renew(&certificate);
-    ask(&http, within).await.unwrap();
+    request_status(&http, within).await.unwrap();
 
-    let silence = |http: Http| async move { ask(&http, within).await.err().unwrap() };
+    let silence = |http: Http| async move { request_status(&http, within).await.err().unwrap() };
     let wrong = silence(Http { tls_certificate: Some(old), ..http.clone() }).await;
-    assert!(matches!(&wrong, Silence::Certificate { .. }), "{wrong}");
+    assert!(matches!(&wrong, RequestError::Certificate { .. }), "{wrong}");
     let wrong = silence(Http { tls_certificate: None, ..http.clone() }).await;
-    assert!(matches!(&wrong, Silence::HangsUp(_)), "{wrong}");
+    assert!(matches!(&wrong, RequestError::Closed(_)), "{wrong}");
     let wrong = silence(Http { token: None, ..http }).await;
-    assert!(matches!(&wrong, Silence::Refused(_)), "{wrong}");
+    assert!(matches!(&wrong, RequestError::Unauthorized(_)), "{wrong}");
     server.stop().await;
 }
 
@@ -141,7 +141,7 @@ async fn files_that_cannot_be_used_are_named() {
         (None, Some(&one), "http.tls_certificate is not"),
     ] {
         let http = Http { tls_certificate: tls_certificate.cloned(), tls_key: tls_key.cloned(), ..loopback() };
-        let error = serve(&http, board()).await.err().unwrap().to_string();
+        let error = serve(&http, process()).await.err().unwrap().to_string();
         assert!(error.contains(says), "{says}: {error}");
     }
 }

@@ -1,10 +1,9 @@
 //! TLS of the admin server. Certificate and key are read again when their files change, so that a renewed certificate needs no
-//! restart; while they cannot be used, those before go on.
+//! restart; while they cannot be used, the previous ones stay.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use openssl::error::ErrorStack;
 use openssl::pkey::PKey;
@@ -26,23 +25,19 @@ pub enum TlsFileError {
     Setup(#[from] ErrorStack),
 }
 
-/// What the server shows and proves itself with.
+/// The server's certificate and key.
 pub(super) struct Tls {
     certificate: PathBuf,
     key: PathBuf,
-    current: Mutex<Current>,
-}
-
-struct Current {
     context: SslContext,
-    /// The files as they were when they were last tried.
-    tried: [Stamp; 2],
+    /// The files as they were when they were last loaded.
+    tried: [FileVersion; 2],
 }
 
 /// Changes whenever a file is replaced or written.
-type Stamp = Option<(u64, u64, i64, i64)>;
+type FileVersion = Option<(u64, u64, i64, i64)>;
 
-fn stamp(path: &Path) -> Stamp {
+fn file_version(path: &Path) -> FileVersion {
     let file = std::fs::metadata(path).ok()?;
     Some((file.ino(), file.size(), file.mtime(), file.mtime_nsec()))
 }
@@ -56,33 +51,31 @@ impl Tls {
             (None, None) => return Ok(None),
         };
         let key = http.tls_key.clone().unwrap_or_else(|| certificate.clone());
-        let tried = [stamp(&certificate), stamp(&key)];
-        let current = Mutex::new(Current { context: context(&certificate, &key)?, tried });
-        Ok(Some(Tls { certificate, key, current }))
+        let tried = [file_version(&certificate), file_version(&key)];
+        Ok(Some(Tls { context: context(&certificate, &key)?, certificate, key, tried }))
     }
 
-    /// The handshake is made by the first read, so that who hangs in it holds up nobody else.
-    pub(super) fn accept(&self, stream: TcpStream) -> io::Result<SslStream<TcpStream>> {
-        let mut ssl = Ssl::new(&self.context())?;
+    /// The handshake is made by the first read, so that a client that hangs in it delays no other.
+    pub(super) fn accept(&mut self, stream: TcpStream) -> io::Result<SslStream<TcpStream>> {
+        self.reload_if_changed();
+        let mut ssl = Ssl::new(&self.context)?;
         ssl.set_accept_state();
         Ok(SslStream::new(ssl, stream)?)
     }
 
-    fn context(&self) -> SslContext {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = [stamp(&self.certificate), stamp(&self.key)];
-        if now != current.tried {
-            // The one may be there before the other: then it is tried again with the next change.
-            current.tried = now;
+    fn reload_if_changed(&mut self) {
+        let now = [file_version(&self.certificate), file_version(&self.key)];
+        if now != self.tried {
+            // One file may change before the other: then it is tried again with the next change.
+            self.tried = now;
             match context(&self.certificate, &self.key) {
                 Ok(context) => {
-                    tracing::info!("the admin server goes on with the certificate that is in its file now");
-                    current.context = context;
+                    tracing::info!("the admin server has reloaded its certificate");
+                    self.context = context;
                 }
                 Err(error) => tracing::warn!("the admin server keeps the certificate that it had: {error}"),
             }
         }
-        current.context.clone()
     }
 }
 

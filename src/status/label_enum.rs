@@ -1,0 +1,26 @@
+//! Enums whose variants are released words: the same in JSON, in metric labels and in logs.
+
+/// Defines an enum from `Variant = "word"` lines, with `ALL`, `as_str`, `Display` and serde. Ordered as listed.
+macro_rules! label_enum {
+    ($(#[$meta:meta])* $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $word:literal,)* }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+        pub enum $name {
+            $($(#[$variant_meta])* #[serde(rename = $word)] $variant,)*
+        }
+
+        impl $name {
+            pub const ALL: [$name; [$($word),*].len()] = [$($name::$variant),*];
+
+            pub fn as_str(self) -> &'static str {
+                [$($word),*][self as usize]
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.as_str())
+            }
+        }
+    };
+}
