@@ -122,6 +122,9 @@ fn print_text(status: &Status, note: Option<String>, out: &mut dyn Write) -> io:
     if let Some(remedy) = &status.remedy {
         line("remedy", remedy)?;
     }
+    if let Some(runbook) = status.state.runbook() {
+        line("see", &runbook)?;
+    }
     for (label, value) in facts(status) {
         // Without a relay most is unknown, and a screen of that word helps nobody.
         if status.state != State::NotRunning || value.is_some() {
@@ -205,6 +208,7 @@ mod tests {
         for part in ["stalled (not ready)", "no broker answers", "start a broker", "16/B374D848", "3.0 MiB", "9.9.9"] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
+        assert!(text.contains("docs/alerts.md#state-stalled"), "{text}");
         assert!(text.lines().count() < 24 && !text.contains("note"), "{text}");
         server.stop().await;
     }

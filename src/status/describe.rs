@@ -9,12 +9,14 @@ const USUAL_RETENTION_BYTES: u64 = 64 << 20;
 
 /// The status as labels and values. None: unknown.
 pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
+    let stale = status.staleness().map(|caveat| format!(" ({caveat})")).unwrap_or_default();
+    let of_slot = |value: Option<String>| Some(value? + &stale);
     let facts = [
-        ("slot", slot(&status.slot)),
-        ("position", position(&status.slot)),
-        ("lag", status.lag_bytes.map(|bytes| format!("{} of WAL not yet confirmed", human_bytes(bytes)))),
-        ("WAL kept", retained(status)),
-        ("room left", room(&status.slot)),
+        ("slot", of_slot(slot(&status.slot))),
+        ("position", of_slot(position(&status.slot))),
+        ("lag", of_slot(status.lag_bytes.map(|bytes| format!("{} of WAL not yet confirmed", human_bytes(bytes))))),
+        ("WAL kept", of_slot(retained(status))),
+        ("room left", of_slot(room(&status.slot))),
         ("oldest row", oldest(status)),
         ("in flight", in_flight(status)),
         ("parked", parked(status)),
@@ -80,7 +82,7 @@ fn in_flight(status: &Status) -> Option<String> {
 fn parked(status: &Status) -> Option<String> {
     let (count, keys) = (status.parked.messages?, counted(status.parked.keys?, "key"));
     let text = format!("{}, which {} {keys}", counted(count, "message"), if count == 1 { "holds" } else { "hold" });
-    Some(if count == 0 { "none".to_owned() } else { text })
+    Some(if count == 0 { "none".to_owned() } else { text + "; see `walpost parked list`" })
 }
 
 fn connection(status: &EndStatus) -> Option<String> {
@@ -117,6 +119,22 @@ mod tests {
         assert_eq!(fact(&status, "WAL kept"), "90.0 MiB");
         status.lag_bytes = Some(1 << 20);
         assert!(fact(&status, "WAL kept").contains("not held by the relay"));
+    }
+
+    #[test]
+    fn the_figures_of_the_slot_are_marked_stale_while_postgres_is_down() {
+        let mut status = Status { lag_bytes: Some(0), postgres: EndStatus::connected(), ..Status::of(State::Stalled) };
+        assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed");
+        status.postgres = EndStatus::failed("refused");
+        assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed (stale: Postgres is not connected)");
+        assert_eq!(fact(&status, "WAL kept"), "unknown");
+    }
+
+    #[test]
+    fn parked_messages_come_with_the_command_that_lists_them() {
+        let mut status = Status::of(State::Streaming);
+        (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
+        assert_eq!(fact(&status, "parked"), "2 messages, which hold 1 key; see `walpost parked list`");
     }
 
     #[test]

@@ -59,6 +59,11 @@ impl State {
         matches!(self, State::Stopped | State::Lost | State::Gap | State::PublicationChanged)
     }
 
+    /// The section of the runbook, for a state that is not ready.
+    pub fn runbook(self) -> Option<String> {
+        (!self.is_ready()).then(|| format!("docs/alerts.md#state-{self}"))
+    }
+
     /// What is true of the state in general, for when no reason was given.
     pub fn meaning(self) -> &'static str {
         match self {
@@ -124,6 +129,11 @@ impl Status {
             "the slot is being given up: the server's next checkpoint may remove log that it needs, and then it is lost; if the disk \
              has room, raise max_slot_wal_keep_size at once",
         )
+    }
+
+    /// A caveat for the slot's figures while they cannot be refreshed.
+    pub fn staleness(&self) -> Option<&'static str> {
+        (self.postgres.connected == Some(false)).then_some("stale: Postgres is not connected")
     }
 
     /// The reason, or what the state means in general.

@@ -27,6 +27,22 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// How long the end of the process waits for its last lines to be written.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
+/// Module paths of earlier releases that a filter may name, and where their lines come from now. A more specific path comes first.
+const MOVED_MODULES: &[(&str, &str)] = &[
+    ("ack", "relay::ack"),
+    ("cli", "commands::cli"),
+    ("outbox", "message::outbox"),
+    ("parking", "store::parking"),
+    ("postgres::control", "relay::control"),
+    ("relay::republish", "relay::table_publisher"),
+    ("router", "message::router"),
+    ("sink::desk", "kafka::admin_client"),
+    ("sink::kafka", "kafka::sink"),
+    ("sink", "kafka"),
+    ("source", "postgres::replication"),
+    ("telemetry", "status"),
+];
+
 /// Logging could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
@@ -85,9 +101,17 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     let builder = EnvFilter::builder();
     let builder = if level.trim().is_empty() { builder.with_default_directive(default) } else { builder };
     // The parser takes no spaces after a comma.
-    let directives: Vec<&str> = level.split(',').map(str::trim).collect();
+    let directives: Vec<String> = level.split(',').map(str::trim).map(with_current_path).collect();
     let parsed = builder.parse(directives.join(","));
     parsed.map_err(|source| LoggingError::Filter { level: level.to_owned(), source })
+}
+
+fn with_current_path(directive: &str) -> String {
+    let moved = MOVED_MODULES.iter().find_map(|(old, new)| {
+        let rest = directive.strip_prefix("walpost::")?.strip_prefix(old)?;
+        Some(format!("walpost::{new}{rest}"))
+    });
+    moved.unwrap_or_else(|| directive.to_owned())
 }
 
 fn subscriber(
@@ -298,6 +322,32 @@ mod tests {
             queue.push(b"line\n");
             queue.flush(SOON);
             assert_eq!(queue.lock().bytes, 0);
+        }
+    }
+
+    #[test]
+    fn a_released_module_path_selects_the_module_that_it_became() {
+        let enabled = |level| {
+            let subscriber = tracing_subscriber::registry().with(parse_filter(level).unwrap());
+            tracing::subscriber::with_default(subscriber, || {
+                [
+                    tracing::enabled!(target: "walpost::kafka::producer", tracing::Level::DEBUG),
+                    tracing::enabled!(target: "walpost::postgres::replication::stream", tracing::Level::DEBUG),
+                    tracing::enabled!(tracing::Level::DEBUG),
+                ]
+            })
+        };
+        assert_eq!(enabled("info, walpost::sink=debug"), [true, false, false]);
+        assert_eq!(enabled("walpost::source::stream"), [false, true, false]);
+        assert_eq!(enabled("debug,walpost::telemetry=off"), [true, true, false]);
+        assert_eq!(enabled("walpost::kafka=debug"), [true, false, false]);
+    }
+
+    #[test]
+    fn every_moved_module_exists() {
+        for (_, module) in MOVED_MODULES {
+            let path = std::path::Path::new("src").join(module.replace("::", "/"));
+            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{module}");
         }
     }
 

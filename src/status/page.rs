@@ -77,6 +77,9 @@ fn state(page: &mut String, status: &Status) {
     if let Some(remedy) = &status.remedy {
         *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
     }
+    if let Some(runbook) = status.state.runbook() {
+        *page += &format!("<p>See <code>{runbook}</code></p>\n");
+    }
     *page += "</section>\n";
 }
 

@@ -69,7 +69,7 @@ fn lag(status: &Status) -> Summary {
         (_, Some(seconds)) => format!("of log; a row waits for {}", human_seconds(seconds)),
         _ => String::new(),
     };
-    normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), detail)
+    normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), status.staleness().map_or(detail, str::to_owned))
 }
 
 fn published(status: &Status) -> Summary {

@@ -12,6 +12,8 @@ fn shows_state_reason_remedy_and_numbers() {
     for part in ["Stalled", "not ready", "no broker answers", "start a broker", "orders", "3.0 MiB"] {
         assert!(page.contains(part), "{part} in {page}");
     }
+    assert!(page.contains("docs/alerts.md#state-stalled"), "{page}");
+    assert!(!render(&Status::of(State::Streaming)).contains("alerts.md"));
     assert!(!page.contains("{{"), "{page}");
 }
 
