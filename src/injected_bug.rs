@@ -3,9 +3,21 @@
 
 use std::cell::Cell;
 
-/// What a relay could get wrong. Each name says what it does wrongly.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// What a relay could get wrong.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Bug {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Bug {
+            pub const ALL: &[Bug] = &[$(Bug::$name,)*];
+        }
+    };
+}
+
+bugs! {
     /// The end of a transaction counts as soon as its last row is acknowledged, whatever lies before it.
     ConfirmsTheHighest,
     /// A keepalive's position counts while rows are in flight.
@@ -13,7 +25,7 @@ pub enum Bug {
     /// A transaction without a row of ours counts while rows before it are in flight.
     ConfirmsAnEmptyTransaction,
     /// A position goes to Postgres before it is recorded.
-    ConfirmsBeforeTheRecord,
+    ConfirmsBeforeTheCheckpoint,
     /// A session asks for what it has read, not for what it has confirmed.
     StartsAhead,
     /// What was delivered on another history of the log is passed over on this one.
@@ -40,7 +52,7 @@ pub enum Bug {
     StopsInATransaction,
     /// What was delivered before a reconnect, and not confirmed since, is left to the next process to repeat.
     StopsBeforeWhatItRemembers,
-    /// The slot's next holder is told not to wait, although requests are under way.
+    /// The slot's next holder is told not to wait, although requests are in flight.
     SignsOffEarly,
     /// A relay that takes the slot over does not wait for the requests of its last holder.
     TakesOverAtOnce,
@@ -48,11 +60,11 @@ pub enum Bug {
     ReadsNothingBack,
     /// Where a topic holds something, the next row counts as there.
     TakesAnythingForTheRow,
-    /// A key's later rows flow as soon as somebody asks for its parked message.
+    /// A key's later rows flow as soon as its parked message is retried.
     OpensAKeyEarly,
     /// A row that was parked without a topic holds nothing, although the settings give it one now.
     LeavesParkedRowsNowhere,
-    /// A message counts as settled when it is ordered to be parked.
+    /// A message counts as settled before its parking is committed.
     ConfirmsBeforeItIsParked,
     /// The window does not close.
     ReadsWithoutBound,
@@ -60,46 +72,15 @@ pub enum Bug {
     NeverSaysStalled,
 }
 
-impl Bug {
-    pub const ALL: &[Bug] = &[
-        Bug::ConfirmsTheHighest,
-        Bug::ConfirmsAKeepalive,
-        Bug::ConfirmsAnEmptyTransaction,
-        Bug::ConfirmsBeforeTheRecord,
-        Bug::StartsAhead,
-        Bug::RemembersAnotherHistory,
-        Bug::RemembersNothing,
-        Bug::FeedsPastAFailure,
-        Bug::LosesTheRestOfADrain,
-        Bug::ForgetsTheFirstRecord,
-        Bug::OvertakesItsTopic,
-        Bug::TrustsNoOffset,
-        Bug::CountsThePossiblyStored,
-        Bug::BlamesTheBatch,
-        Bug::CountsWhatIsLetGo,
-        Bug::StopsInATransaction,
-        Bug::StopsBeforeWhatItRemembers,
-        Bug::SignsOffEarly,
-        Bug::TakesOverAtOnce,
-        Bug::ReadsNothingBack,
-        Bug::TakesAnythingForTheRow,
-        Bug::OpensAKeyEarly,
-        Bug::LeavesParkedRowsNowhere,
-        Bug::ConfirmsBeforeItIsParked,
-        Bug::ReadsWithoutBound,
-        Bug::NeverSaysStalled,
-    ];
-}
-
 thread_local! {
-    static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
 /// From here on this thread's relays have the bug; None: no bug.
-pub fn plant(bug: Option<Bug>) {
-    PLANTED.set(bug);
+pub fn inject(bug: Option<Bug>) {
+    INJECTED.set(bug);
 }
 
 pub fn is_injected(bug: Bug) -> bool {
-    PLANTED.get() == Some(bug)
+    INJECTED.get() == Some(bug)
 }

@@ -35,7 +35,6 @@ mod remedy;
 pub mod replication;
 mod settings;
 pub(crate) mod socket;
-pub(crate) mod statement;
 pub mod tls;
 
 pub use address::AddressError;

@@ -7,7 +7,7 @@
 //! never confirmed while something before it is open or in flight.
 //!
 //! Pure: no clock, no I/O. A tracker lives as long as a session; what was delivered above the watermark when the session
-//! ends is handed to the next one as [`Remembered`].
+//! ends is handed to the next one as [`DeliveredRows`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
@@ -18,7 +18,7 @@ use crate::units::Lsn;
 
 mod remembered;
 
-pub use remembered::Remembered;
+pub use remembered::DeliveredRows;
 
 /// What a row in the window costs beside its bytes, in bytes, rounded up: librdkafka's message, a header list with its
 /// strings, a share of a batch and of a report, and what the relay remembers of it. Counted so, a full window of small rows
@@ -26,7 +26,7 @@ pub use remembered::Remembered;
 pub const ROW_OVERHEAD: usize = 640;
 
 /// Follows the rows of one session from being read to being acknowledged. See the module.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AckTracker {
     /// The ticket of `rows[0]`: the oldest undelivered one, or the next one where nothing is in flight.
     oldest: usize,
@@ -61,16 +61,7 @@ struct Transaction {
 impl AckTracker {
     /// `start`: what is confirmed already.
     pub fn new(start: Lsn) -> Self {
-        AckTracker {
-            oldest: 0,
-            rows: VecDeque::new(),
-            transactions: VecDeque::new(),
-            open: false,
-            watermark: start,
-            window_bytes: 0,
-            undelivered: 0,
-            undelivered_bytes: 0,
-        }
+        AckTracker { watermark: start, ..AckTracker::default() }
     }
 
     fn next(&self) -> usize {
@@ -160,7 +151,7 @@ impl AckTracker {
         }
     }
 
-    /// The broker has acknowledged the row, or it was set aside for good. Returns when its transaction committed; None
+    /// The broker has acknowledged the row, or it was parked or skipped. Returns when its transaction committed; None
     /// for a ticket that is unknown or settled already, which changes nothing.
     pub fn delivered(&mut self, ticket: Ticket) -> Option<SystemTime> {
         let index = ticket.0.checked_sub(self.oldest)?;
@@ -245,7 +236,7 @@ impl AckTracker {
     }
 
     /// What was delivered, for the next session on the same history: it begins at what was recorded, which is behind.
-    pub fn into_remembered(self) -> Remembered {
+    pub fn into_remembered(self) -> DeliveredRows {
         let mut transactions = BTreeMap::new();
         let mut rows = self.rows.into_iter().enumerate().map(|(index, row)| (self.oldest + index, row)).peekable();
         for transaction in self.transactions {
@@ -261,7 +252,7 @@ impl AckTracker {
                 transactions.insert(transaction.commit_lsn, (transaction.settled, delivered));
             }
         }
-        Remembered { watermark: self.watermark, transactions }
+        DeliveredRows { watermark: self.watermark, transactions }
     }
 }
 
@@ -396,7 +387,7 @@ mod tests {
             tracker.delivered(ticket);
         }
         transaction(&mut tracker, 200, 1);
-        let mut remembered = Remembered::default();
+        let mut remembered = DeliveredRows::default();
         remembered.merge(tracker.into_remembered());
         remembered.forget_below(Lsn(50));
         assert!(remembered.contains(Lsn(99), 0) && remembered.contains(Lsn(99), 1));
@@ -412,7 +403,7 @@ mod tests {
             tracker.delivered(*ticket);
         }
         let whole = tracker.into_remembered();
-        let count = |remembered: &Remembered| {
+        let count = |remembered: &DeliveredRows| {
             [(99, 10), (199, 5)].map(|(lsn, rows)| (0..rows).filter(|o| remembered.contains(Lsn(lsn), *o)).count())
         };
         for (most, left) in
@@ -435,7 +426,7 @@ mod tests {
             tracker.delivered(ticket);
         }
         let mut remembered = tracker.into_remembered();
-        let delivered = |r: &Remembered| {
+        let delivered = |r: &DeliveredRows| {
             [(99, 0), (99, 1), (99, 2), (199, 0), (299, 6), (299, 7), (299, 8)].map(|(lsn, o)| r.contains(Lsn(lsn), o))
         };
         assert_eq!(delivered(&remembered), [true, false, true, true, false, true, false]);

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::catalog::Identity;
 use crate::catalog::history::{self, Memory, Seen, Verdict};
-use crate::relay::ack::Remembered;
+use crate::relay::ack::DeliveredRows;
 use crate::relay::session::SessionResult;
 use crate::store::checkpoint::{Checkpoint, State as RecordState};
 use crate::units::Lsn;
@@ -16,27 +16,28 @@ use crate::units::Lsn;
 const QUIET: Duration = Duration::from_secs(5);
 
 /// See the module.
+#[derive(Default)]
 pub struct ResumeState {
-    /// Names this process in the record, so that it knows its own hand after a reconnect.
+    /// Names this process in the checkpoint, so that it recognises its own entry after a reconnect.
     holder: String,
     /// Of the history that the last session was on.
     memory: Option<Memory>,
-    remembered: Remembered,
+    remembered: DeliveredRows,
     epoch: Option<i64>,
     /// The epoch in which the server was seen not to be what it was: nobody may go on in it.
     changed_in: Option<i64>,
-    /// Another holder of the slot may have requests under way until then. Outlives a session that is cut meanwhile.
+    /// Another holder of the slot may have requests in flight until then. Outlives a session that is cut meanwhile.
     quiet_until: Option<Instant>,
     /// The last session ended to make room for what is to be parked.
     makes_room: bool,
 }
 
-/// What was found and judged when the slot was taken, the record not signed on yet.
-pub struct Taken<'a> {
+/// What was found and judged when the slot was taken, before signing on to the checkpoint.
+pub struct AcquiredSlot<'a> {
     pub identity: &'a Identity,
     /// None: there is none, or nowhere to keep one.
     pub record: Option<&'a Checkpoint>,
-    /// There is somewhere to keep the record.
+    /// There is somewhere to keep the checkpoint.
     pub kept: bool,
     /// The session goes on in the history of the one before.
     pub same_history: bool,
@@ -49,15 +50,7 @@ pub struct Taken<'a> {
 impl ResumeState {
     /// `holder`: no two processes have the same.
     pub fn new(holder: String) -> ResumeState {
-        ResumeState {
-            holder,
-            memory: None,
-            remembered: Remembered::default(),
-            epoch: None,
-            changed_in: None,
-            quiet_until: None,
-            makes_room: false,
-        }
+        ResumeState { holder, ..ResumeState::default() }
     }
 
     pub fn holder(&self) -> &str {
@@ -70,7 +63,7 @@ impl ResumeState {
 
     /// Judges what was seen, and what of it this process remembers better; `seen.memory` is filled in here.
     ///
-    /// What it remembers counts in its own epoch alone: who began another one, another relay or a command, knew better. And
+    /// What it remembers counts in its own epoch alone: a relay or command that began another one had newer facts. And
     /// what was seen once stays so: a server that has lost some of its log looks whole again when that has grown.
     pub fn judge(&mut self, seen: Seen<'_>) -> Verdict {
         let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
@@ -82,7 +75,7 @@ impl ResumeState {
         match verdict {
             Verdict::NewEpoch { .. } => self.changed_in = epoch,
             Verdict::Resume { .. } if older => {
-                let why = "the record is of an epoch before the last one: the server is on an older copy of its disk";
+                let why = "the checkpoint is from an earlier epoch: the server is on an older copy of its disk";
                 return Verdict::NewEpoch { why: why.to_owned() };
             }
             Verdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
@@ -101,11 +94,11 @@ impl ResumeState {
     }
 
     /// What the next session on the same history need not publish.
-    pub fn remembered(&self) -> &Remembered {
+    pub fn remembered(&self) -> &DeliveredRows {
         &self.remembered
     }
 
-    /// Where a session on the same history goes on: what was confirmed may be ahead of the record, where that could not be
+    /// Where a session on the same history goes on: what was confirmed may be ahead of the checkpoint, where that could not be
     /// written.
     pub fn confirmed(&self, recorded: Lsn) -> Lsn {
         self.memory.as_ref().map_or(recorded, |memory| memory.confirmed.max(recorded))
@@ -124,24 +117,24 @@ impl ResumeState {
         }
         match left.remembered {
             Some(remembered) if !injected_bug!(RemembersNothing) => self.remembered.merge(remembered),
-            _ => self.remembered = Remembered::default(),
+            _ => self.remembered = DeliveredRows::default(),
         }
         self.remembered.forget_below(left.confirmed);
         self.remembered.shorten(most);
     }
 
     /// The slot is ours, and a session is about to begin.
-    pub fn begin(&mut self, taken: &Taken<'_>) {
+    pub fn begin(&mut self, taken: &AcquiredSlot<'_>) {
         if self.epoch != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
-            self.remembered = Remembered::default();
+            self.remembered = DeliveredRows::default();
         }
         let quiet = match taken.record {
-            // A record that begins here has no holder before us. Where none can be kept, nobody can have signed off.
+            // A new checkpoint has no holder before us. Where none can be kept, nobody can have signed off.
             None => !taken.kept && self.memory.is_none(),
             Some(record) if record.state == RecordState::SignedOff => false,
             Some(record) => record.holder.as_deref() != Some(&self.holder),
         };
-        // Before we sign on: after that the record no longer tells that somebody else was here.
+        // Before we sign on: after that the checkpoint no longer names the previous holder.
         if quiet && !injected_bug!(TakesOverAtOnce) {
             self.quiet_until = Some(taken.now + QUIET);
         }
@@ -238,7 +231,7 @@ mod tests {
         let (identity, record) = (identity(0x900), record(7, 0x100));
         let (confirmed, now) = (Lsn(0x100), Instant::now());
         let (same_history, kept) = (true, true);
-        carried.begin(&Taken {
+        carried.begin(&AcquiredSlot {
             identity: &identity,
             record: Some(&record),
             kept,
@@ -248,7 +241,7 @@ mod tests {
             now,
         });
         let (confirmed, received, recorded) = (Lsn(0x500), Lsn(0x900), Lsn(0x100));
-        let remembered = Some(Remembered::default());
+        let remembered = Some(DeliveredRows::default());
         carried
             .keep(SessionResult { confirmed, received, recorded, remembered, progressed: true, makes_room: false }, 10);
         carried

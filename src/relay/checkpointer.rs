@@ -55,7 +55,7 @@ impl Checkpointer {
         if self.writing.is_some() || ahead == 0 || !urgent && now - self.requested_at < interval {
             return false;
         }
-        if injected_bug!(ConfirmsBeforeTheRecord) {
+        if injected_bug!(ConfirmsBeforeTheCheckpoint) {
             self.confirmed = confirmable;
         }
         self.writing = Some(confirmable);

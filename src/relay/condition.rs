@@ -11,14 +11,14 @@ use crate::units::counted;
 
 /// Rows wait and nothing was delivered for so long: not ready.
 pub const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// A topic may be created while its first record waits; only later it is worth a word.
+/// A topic may be created while its first record waits; only a longer wait is reported.
 pub const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 /// Further behind than this is not streaming.
 pub const BEHIND: Duration = Duration::from_secs(10);
 
 /// What the state depends on.
 pub struct SessionFacts<'a> {
-    /// Reason and remedy of a standstill that only a person ends.
+    /// A stop that only the user can end.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
     pub waiting: Option<Waiting>,
@@ -52,18 +52,18 @@ pub struct OldestRecord {
 /// Why nothing comes from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerStall {
-    /// It is asked for a sign of life and gives none.
+    /// It does not answer requests for a reply.
     NoAnswer,
     /// It holds the log back until a standby has it (`synchronized_standby_slots`).
     ForStandby,
-    /// Commits wait for a standby (`synchronous_standby_names`), the record's too.
+    /// Commits wait for a standby (`synchronous_standby_names`), the checkpoint's too.
     CommitsWait,
 }
 
 /// Reason and remedy where commits on the server wait for a standby.
 pub const COMMITS_WAIT: (&str, &str) = (
-    "commits on this server wait for a standby that synchronous_standby_names asks for, and so does the record of what is confirmed",
-    "bring the standby back, or name one that is there in synchronous_standby_names and SELECT pg_reload_conf(); walpost goes on by itself",
+    "commits on this server wait for a standby that synchronous_standby_names asks for, and so does walpost's checkpoint",
+    "bring the standby back, or name a connected one in synchronous_standby_names and SELECT pg_reload_conf(); walpost retries automatically",
 );
 
 /// State, reason and remedy.
@@ -91,15 +91,15 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if let Some(quiet) = facts.server {
         let (reason, remedy) = match quiet {
             ServerStall::NoAnswer => (
-                "Postgres has sent nothing for over 40 s, though walpost asks it for a sign of life: its walsender hangs, or \
+                "Postgres has sent nothing for over 40 s, though walpost asks it for a reply: its walsender hangs, or \
                  decodes a very large transaction",
-                "look at the walsender in pg_stat_activity; if it hangs, end it with pg_terminate_backend and walpost connects \
-                 again by itself",
+                "look at the walsender in pg_stat_activity; if it hangs, end it with pg_terminate_backend and walpost \
+                 reconnects automatically",
             ),
             ServerStall::ForStandby => (
                 "Postgres has log that it does not send: it waits for a standby of synchronized_standby_slots to confirm it",
                 "bring the standby back, or take its slot out of synchronized_standby_slots and SELECT pg_reload_conf(); \
-                 walpost goes on by itself",
+                 walpost retries automatically",
             ),
             ServerStall::CommitsWait => COMMITS_WAIT,
         };
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_for_a_person_comes_before_everything() {
+    fn a_stop_comes_before_everything() {
         let cause = Diagnosis::new("why", "what to do");
         let facts = SessionFacts { stopped: Some(&cause), draining: true, rows_wait: true, ..calm() };
         assert_eq!(of(&facts), (State::Stopped, cause.clone()));

@@ -1,12 +1,10 @@
 //! The control connection: an SQL session that stays open beside the stream, on a task of its own.
 //!
 //! It commits confirmed positions to `walpost.checkpoint`, watches the slot, and is the first to hear that the server
-//! shuts down. Its death never disturbs the stream: it connects again by itself. Orders go in and events come out
+//! shuts down. Losing it never disturbs the stream: it reconnects automatically. Requests go in and events come out
 //! through channels, so the relay's loop never waits for SQL.
 
 use std::collections::VecDeque;
-use std::error::Error;
-use std::future::Future;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -19,7 +17,7 @@ use crate::catalog::synchronous::{self, SynchronousStandbys};
 use crate::catalog::{self, history, slot};
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::postgres::error::ErrorKind;
-use crate::postgres::statement::{Trouble, kind_in, within};
+use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::store::checkpoint::{self, Recorded, Recorder};
 use crate::store::division;
@@ -33,28 +31,28 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// A connection that lasted for so long was a good one.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// The last words at a shutdown.
+/// A graceful stop waits no longer.
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 
-/// What the loop wants of the control connection.
+/// What the loop asks of the control connection.
 pub enum Request {
     /// Commit the position; a later one overtakes one that waits.
     Checkpoint(Lsn),
-    /// The stream has led so far: a server that has less is not the one that is streamed from.
+    /// The stream has reached this position: a server that has less is not the one that is streamed from.
     Received(Lsn),
-    /// Set these messages aside, in this order. Only where parking was agreed on at the start.
+    /// Park these messages, in this order.
     Park(Vec<ParkedMessage>),
-    /// Check whether what is published is still what is on record.
+    /// Check whether the publication still matches the checkpoint.
     CheckPublication,
-    /// Check for parked messages that may be worked on.
+    /// Check for parked messages to retry or discard.
     FindResolved,
     /// Write down what has become of parked messages.
     Settle(RetryOutcome),
-    /// Nothing is under way any more; then the task ends.
+    /// Nothing is in flight any more; then the task ends.
     SignOff,
 }
 
-/// What the control connection has to say.
+/// What the control connection reports.
 #[derive(Debug)]
 pub enum Event {
     /// This position is committed and may be confirmed.
@@ -63,7 +61,7 @@ pub enum Event {
     PublicationChanged(Diagnosis),
     /// The answer to [`Request::CheckPublication`] where nothing has changed.
     PublicationUnchanged,
-    /// The record is gone, or belongs to somebody else now.
+    /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
     /// The server is shutting down: it must not be made to wait.
     ServerStopping(String),
@@ -97,63 +95,63 @@ pub enum Event {
 /// How positions are kept.
 pub enum Checkpointing {
     /// In `walpost.checkpoint`.
-    Record(Recorder),
-    /// Nowhere, because there is no such table: only the publication is looked at.
-    Nowhere { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
+    Enabled(Recorder),
+    /// There is no such table: only the publication is checked.
+    Disabled { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
 }
 
 /// The loop's end of the task. The task ends when this is dropped.
 pub struct Control {
-    orders: mpsc::UnboundedSender<Request>,
+    requests: mpsc::UnboundedSender<Request>,
     events: mpsc::UnboundedReceiver<Event>,
     task: JoinHandle<()>,
 }
 
 impl Control {
-    /// Goes on with a session that is open already.
+    /// Takes over an open session.
     pub fn start(
         connector: Connector,
         session: Session,
         slot: String,
         server: Identity,
         table_oid: u32,
-        keeping: Checkpointing,
-        lot: Option<ParkedStore>,
+        checkpointing: Checkpointing,
+        store: Option<ParkedStore>,
     ) -> Control {
-        let (orders, inbox) = mpsc::unbounded_channel();
-        let (outbox, events) = mpsc::unbounded_channel();
-        let worker = Worker {
-            connector,
-            slot,
-            server,
-            told: Lsn::INVALID,
-            recorded: Lsn::INVALID,
-            table_oid,
-            keeping,
-            lot,
-            inbox,
-            outbox,
-            wanted: None,
-            todo: VecDeque::new(),
-            uncertain: false,
-        };
-        Control { orders, events, task: tokio::spawn(worker.run(session)) }
+        Control::over(|requests, events| {
+            let worker = ControlWorker {
+                connector,
+                slot,
+                server,
+                received: Lsn::INVALID,
+                recorded: Lsn::INVALID,
+                table_oid,
+                checkpointing,
+                store,
+                requests,
+                events,
+                wanted: None,
+                todo: VecDeque::new(),
+                uncertain: false,
+            };
+            worker.run(session)
+        })
     }
 
-    /// With another worker at the other end, for trying the loop without a server.
+    /// With any worker at the other end; the simulation has its own.
     pub fn over<F>(worker: impl FnOnce(mpsc::UnboundedReceiver<Request>, mpsc::UnboundedSender<Event>) -> F) -> Control
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (orders, inbox) = mpsc::unbounded_channel();
-        let (outbox, events) = mpsc::unbounded_channel();
-        Control { orders, events, task: tokio::spawn(worker(inbox, outbox)) }
+        let (requests, received) = mpsc::unbounded_channel();
+        let (sender, events) = mpsc::unbounded_channel();
+        Control { requests, events, task: tokio::spawn(worker(received, sender)) }
     }
 
-    /// Gives an order; an [`Event`] answers.
-    pub fn request(&self, order: Request) {
+    /// Sends a request; an [`Event`] answers.
+    pub fn request(&self, request: Request) {
         // Without a task there is no session either.
-        let _ = self.orders.send(order);
+        let _ = self.requests.send(request);
     }
 
     /// The next event. Cancel-safe. Waits for ever once the task is gone.
@@ -164,12 +162,12 @@ impl Control {
         }
     }
 
-    /// Says in the record that this relay has nothing under way any more, and ends.
+    /// Notes in the checkpoint that this relay has nothing in flight any more, and ends.
     pub async fn sign_off(&mut self) {
         self.request(Request::SignOff);
         if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {
             tracing::info!(
-                "the record was not signed off in time; the next relay waits a few seconds before it produces"
+                "the checkpoint was not signed off in time; the next relay waits a few seconds before it produces"
             );
         }
     }
@@ -181,31 +179,31 @@ impl Drop for Control {
     }
 }
 
-struct Worker {
+struct ControlWorker {
     connector: Connector,
     slot: String,
     /// Whose log is streamed.
     server: Identity,
     /// The furthest position that the stream has led to, and the last that was recorded.
-    told: Lsn,
+    received: Lsn,
     recorded: Lsn,
     table_oid: u32,
-    keeping: Checkpointing,
+    checkpointing: Checkpointing,
     /// None: nothing is parked.
-    lot: Option<ParkedStore>,
-    inbox: mpsc::UnboundedReceiver<Request>,
-    outbox: mpsc::UnboundedSender<Event>,
-    /// Ordered and not committed.
+    store: Option<ParkedStore>,
+    requests: mpsc::UnboundedReceiver<Request>,
+    events: mpsc::UnboundedSender<Event>,
+    /// Requested and not committed.
     wanted: Option<Lsn>,
-    /// The other orders, until they are carried out: they survive the connection.
+    /// The other requests, until they are carried out: they survive the connection.
     todo: VecDeque<Request>,
-    /// A change of the table was ordered, and its answer may have been lost.
+    /// A change of the table was requested, and its answer may have been lost.
     uncertain: bool,
 }
 
 /// Why a session is over.
-enum Over {
-    /// Nobody listens any more, or all is said.
+enum ConnectionEnd {
+    /// The task has nothing more to do.
     Finished,
     Lost {
         kind: ErrorKind,
@@ -213,227 +211,191 @@ enum Over {
     },
 }
 
-impl Worker {
-    async fn run(mut self, session: Session) {
-        let mut session = Some(session);
+impl From<QueryError> for ConnectionEnd {
+    fn from(error: QueryError) -> ConnectionEnd {
+        // If the connection ended during a statement, the statement received the server's error.
+        ConnectionEnd::Lost { kind: error.kind().unwrap_or(ErrorKind::Other), text: error.text() }
+    }
+}
+
+impl ControlWorker {
+    async fn run(mut self, mut session: Session) {
         let mut pause = RECONNECT.0;
-        // How the last connection ended, until the next one stands.
-        let mut ended: Option<ErrorKind> = None;
         loop {
-            let open = match session.take() {
-                Some(session) => session,
-                None => match self.connector.sql(APPLICATION_NAME).await {
-                    Ok(session) => {
-                        self.tell(Event::Connected);
-                        session
-                    }
-                    Err(error) => {
-                        // Of several hosts, the standbys still answer.
-                        let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
-                        let stopping = error.kind() == ErrorKind::ShuttingDown
-                            || ended == Some(ErrorKind::ShuttingDown) && no_primary;
-                        if stopping {
-                            self.tell(Event::ServerStopping(error.text()));
-                        } else {
-                            self.tell(Event::Disconnected(error.text()));
-                        }
-                        if self.outbox.is_closed() {
-                            return;
-                        }
-                        sleep(pause).await;
-                        pause = (pause * 2).min(RECONNECT.1);
-                        continue;
-                    }
-                },
-            };
             let began = Instant::now();
-            match self.serve(open).await {
-                Over::Finished => return,
-                // Connecting again at once tells a server that shuts down from one that only lost this session.
-                Over::Lost { kind, text } => {
-                    ended = Some(kind);
-                    if kind != ErrorKind::ShuttingDown {
-                        self.tell(Event::Disconnected(text));
-                    }
-                    if began.elapsed() > STEADY_AFTER {
-                        pause = RECONNECT.0;
-                    } else if kind == ErrorKind::Other {
-                        // A statement that fails will fail again.
-                        sleep(pause).await;
-                        pause = (pause * 2).min(RECONNECT.1);
-                    }
-                }
+            let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
+            let terminated = kind == ErrorKind::ShuttingDown;
+            if !terminated {
+                self.emit(Event::Disconnected(text));
             }
+            if began.elapsed() > STEADY_AFTER {
+                pause = RECONNECT.0;
+            } else if kind == ErrorKind::Other {
+                // A statement that fails will fail again.
+                back_off(&mut pause).await;
+            }
+            // Reconnecting at once distinguishes a server that shuts down from one that only ended this session.
+            session = loop {
+                let error = match self.connector.sql(APPLICATION_NAME).await {
+                    Ok(session) => break session,
+                    Err(error) => error,
+                };
+                // Of several hosts, the standbys still answer.
+                let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
+                let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
+                let event = if stopping { Event::ServerStopping } else { Event::Disconnected };
+                self.emit(event(error.text()));
+                back_off(&mut pause).await;
+            };
+            self.emit(Event::Connected);
         }
     }
 
-    fn tell(&self, event: Event) {
-        let _ = self.outbox.send(event);
+    fn emit(&self, event: Event) {
+        let _ = self.events.send(event);
     }
 
-    async fn serve(&mut self, mut session: Session) -> Over {
+    async fn serve(&mut self, mut session: Session) -> Result<(), ConnectionEnd> {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let Checkpointing::Record(_) = &self.keeping
-            && let Err(trouble) = within(checkpoint::make_durable(&session)).await
-        {
-            return lost(trouble);
+        if let Checkpointing::Enabled(_) = &self.checkpointing {
+            within(checkpoint::make_durable(&session)).await?;
         }
-        while let Ok(order) = self.inbox.try_recv() {
-            self.take(order);
-        }
-        if let Err(over) = self.is_same_server(&session).await {
-            return over;
-        }
-        if let Err(over) = self.run_pending(&session).await {
-            return over;
-        }
+        self.enqueue(None);
+        self.is_same_server(&session).await?;
+        self.run_pending(&session).await?;
         loop {
             let outcome = tokio::select! {
                 biased;
-                closed = session.closed() => Err(Over::Lost { kind: closed.kind(), text: closed.to_string() }),
-                order = self.inbox.recv() => self.obey(&session, order).await,
-                _ = watch.tick() => self.look(&session).await,
+                closed = session.closed() => Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() }),
+                request = self.requests.recv() => {
+                    self.enqueue(Some(request.ok_or(ConnectionEnd::Finished)?));
+                    self.run_pending(&session).await
+                }
+                _ = watch.tick() => self.poll(&session).await,
             };
-            if let Err(over) = outcome {
-                // A statement may fail because the connection did; then its own end says why.
-                return match (over, timeout(Duration::from_millis(100), session.closed()).await) {
-                    (Over::Lost { kind, .. }, Ok(closed)) if kind != ErrorKind::ShuttingDown => {
-                        Over::Lost { kind: closed.kind(), text: closed.to_string() }
-                    }
-                    (over, _) => over,
-                };
+            // A statement may fail because the connection did; then the connection's error says why.
+            if matches!(outcome, Err(ConnectionEnd::Lost { kind, .. }) if kind != ErrorKind::ShuttingDown)
+                && let Ok(closed) = timeout(Duration::from_millis(100), session.closed()).await
+            {
+                return Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() });
             }
+            outcome?;
         }
     }
 
     /// See [`history::is_streamed_log`].
-    async fn is_same_server(&self, session: &Session) -> Result<(), Over> {
-        let now = within(catalog::identity(session)).await.map_err(lost)?;
-        let record = match self.keeping {
-            Checkpointing::Record(_) => within(checkpoint::read(session, &self.slot)).await.map_err(lost)?,
-            Checkpointing::Nowhere { .. } => None,
+    async fn is_same_server(&self, session: &Session) -> Result<(), ConnectionEnd> {
+        let now = within(catalog::identity(session)).await?;
+        let record = match self.checkpointing {
+            Checkpointing::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
+            Checkpointing::Disabled { .. } => None,
         };
         let found = record.map(|record| record.confirmed_lsn);
-        if history::is_streamed_log(&self.server, &now, self.told, self.recorded, found) {
+        if history::is_streamed_log(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
-        self.tell(Event::CheckpointLost(
+        self.emit(Event::CheckpointLost(
             "the address leads to another server than the one that is streamed from, or to one that has lost some of its log"
                 .to_owned(),
         ));
-        Err(Over::Finished)
+        Err(ConnectionEnd::Finished)
     }
 
-    async fn obey(&mut self, session: &Session, order: Option<Request>) -> Result<(), Over> {
-        let Some(order) = order else { return Err(Over::Finished) };
-        self.take(order);
-        while let Ok(order) = self.inbox.try_recv() {
-            self.take(order);
-        }
-        self.run_pending(session).await
-    }
-
-    fn take(&mut self, order: Request) {
-        match order {
-            // The newest position stands for all before it.
-            Request::Checkpoint(lsn) => self.wanted = Some(lsn),
-            Request::Received(lsn) => self.told = self.told.max(lsn),
-            order => self.todo.push_back(order),
+    /// Takes `first` and all requests that wait in the channel.
+    fn enqueue(&mut self, mut first: Option<Request>) {
+        while let Some(request) = first.take().or_else(|| self.requests.try_recv().ok()) {
+            match request {
+                // The newest position covers all earlier ones.
+                Request::Checkpoint(lsn) => self.wanted = Some(lsn),
+                Request::Received(lsn) => self.received = self.received.max(lsn),
+                request => self.todo.push_back(request),
+            }
         }
     }
 
     /// Before anything is committed: where the relay counts as a standby, the commit would wait for a confirmation that waits for it.
-    async fn look_at_standbys(&self, session: &Session) -> Result<(), Over> {
-        self.tell(Event::Synchronous(within(synchronous::standbys(session)).await.map_err(lost)?));
+    async fn poll_standbys(&self, session: &Session) -> Result<(), ConnectionEnd> {
+        self.emit(Event::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
     }
 
-    async fn run_pending(&mut self, session: &Session) -> Result<(), Over> {
-        self.look_at_standbys(session).await?;
+    async fn run_pending(&mut self, session: &Session) -> Result<(), ConnectionEnd> {
+        self.poll_standbys(session).await?;
         if let Some(lsn) = self.wanted {
-            self.record(session, lsn).await?;
+            self.write_checkpoint(session, lsn).await?;
         }
-        while let Some(order) = self.todo.front() {
-            let event = match (order, &self.lot) {
+        while let Some(request) = self.todo.front() {
+            let event = match (request, &self.store) {
                 (Request::SignOff, _) => {
-                    if let Checkpointing::Record(recorder) = &self.keeping
+                    if let Checkpointing::Enabled(recorder) = &self.checkpointing
                         && let Err(error) = within(recorder.sign_off(session)).await
                     {
-                        tracing::info!(error = error.text(), "the record could not be signed off");
+                        tracing::info!(error = error.text(), "the checkpoint could not be signed off");
                     }
-                    return Err(Over::Finished);
+                    return Err(ConnectionEnd::Finished);
                 }
-                (Request::Park(asides), Some(lot)) => {
+                (Request::Park(messages), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
-                    let (added, flushed) = match within(lot.park(session, asides)).await {
-                        Err(Trouble::Failed(error @ QueryError::Superseded(_))) => {
-                            self.tell(Event::CheckpointLost(error.text()));
-                            return Err(Over::Finished);
+                    let (added, flushed) = match within(store.park(session, messages)).await {
+                        Err(error @ QueryError::Superseded(_)) => {
+                            self.emit(Event::CheckpointLost(error.text()));
+                            return Err(ConnectionEnd::Finished);
                         }
-                        parked => parked.map_err(lost)?,
+                        parked => parked?,
                     };
                     self.uncertain = before;
                     Event::Parked { added, flushed }
                 }
                 (Request::CheckPublication, _) => self.changed(session).await?.unwrap_or(Event::PublicationUnchanged),
-                (Request::FindResolved, Some(lot)) => {
-                    Event::Resolved(within(lot.resolved(session)).await.map_err(lost)?)
-                }
-                (Request::Settle(outcome), Some(lot)) => {
+                (Request::FindResolved, Some(store)) => Event::Resolved(within(store.resolved(session)).await?),
+                (Request::Settle(outcome), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
-                    let (gone, empty) = within(lot.settle(session, outcome)).await.map_err(lost)?;
+                    let (gone, empty) = within(store.settle(session, outcome)).await?;
                     self.uncertain = before;
                     Event::Settled { gone, empty }
                 }
-                (
-                    Request::Checkpoint(_)
-                    | Request::Received(_)
-                    | Request::Park(_)
-                    | Request::FindResolved
-                    | Request::Settle(_),
-                    _,
-                ) => {
+                // Without a store, nothing about parking is requested.
+                _ => {
                     self.todo.pop_front();
                     continue;
                 }
             };
             self.todo.pop_front();
-            self.tell(event);
+            self.emit(event);
         }
-        // Also where the orders are all carried out, and the connection was lost before this.
-        if let (true, Some(lot)) = (self.uncertain, &self.lot) {
-            let size = within(parked::size(session, &lot.slot)).await.map_err(lost)?;
+        // Also where the requests are all carried out, and the connection was lost before this.
+        if let (true, Some(store)) = (self.uncertain, &self.store) {
+            let size = within(parked::size(session, &store.slot)).await?;
             self.uncertain = false;
-            self.tell(Event::ParkedSize(size));
+            self.emit(Event::ParkedSize(size));
         }
         Ok(())
     }
 
-    async fn record(&mut self, session: &Session, lsn: Lsn) -> Result<(), Over> {
-        self.wanted = Some(lsn);
-        let event = match &self.keeping {
-            Checkpointing::Record(recorder) => {
-                let answer = within(recorder.record(session, lsn)).await.map_err(lost)?;
+    async fn write_checkpoint(&mut self, session: &Session, lsn: Lsn) -> Result<(), ConnectionEnd> {
+        let event = match &self.checkpointing {
+            Checkpointing::Enabled(recorder) => {
+                let answer = within(recorder.record(session, lsn)).await?;
                 if matches!(answer, Recorded::Done) {
                     self.recorded = lsn;
                 }
-                self.recorded(session, answer, lsn).await
+                self.event_for(session, answer, lsn).await
             }
-            Checkpointing::Nowhere { .. } => self.changed(session).await?.unwrap_or(Event::Checkpointed(lsn)),
+            Checkpointing::Disabled { .. } => self.changed(session).await?.unwrap_or(Event::Checkpointed(lsn)),
         };
         self.wanted = None;
-        self.tell(event);
+        self.emit(event);
         Ok(())
     }
 
     /// What an answer means to the loop.
-    async fn recorded(&self, session: &Session, answer: Recorded, lsn: Lsn) -> Event {
+    async fn event_for(&self, session: &Session, answer: Recorded, lsn: Lsn) -> Event {
         match answer {
             Recorded::Done => Event::Checkpointed(lsn),
             Recorded::FingerprintChanged { recorded, now } => {
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
-                    tracing::warn!(error = error.text(), "that the publication was changed could not be noted");
+                    tracing::warn!(error = error.text(), "could not save that the publication was changed");
                 }
                 publication_changed(&recorded, &now)
             }
@@ -441,44 +403,48 @@ impl Worker {
                 Event::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
             }
             Recorded::Superseded { epoch, state } => {
-                Event::CheckpointLost(format!("it is of epoch {epoch} and {state:?} now"))
+                Event::CheckpointLost(format!("it has epoch {epoch} and state {state:?} now"))
             }
-            Recorded::Gone => Event::CheckpointLost("there is no record of this slot".to_owned()),
+            Recorded::Gone => Event::CheckpointLost("this slot has no checkpoint".to_owned()),
         }
     }
 
-    /// Whether the record is another's now, or what is published is not what it says. None: neither.
-    async fn changed(&self, session: &Session) -> Result<Option<Event>, Over> {
-        match &self.keeping {
-            Checkpointing::Record(recorder) => match within(recorder.look(session)).await.map_err(lost)? {
+    /// Whether the checkpoint belongs to another process now, or the publication no longer matches it. None: neither.
+    async fn changed(&self, session: &Session) -> Result<Option<Event>, ConnectionEnd> {
+        match &self.checkpointing {
+            Checkpointing::Enabled(recorder) => match within(recorder.look(session)).await? {
                 Recorded::Done => Ok(None),
-                answer => Ok(Some(self.recorded(session, answer, self.recorded).await)),
+                answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
             },
-            Checkpointing::Nowhere { publication, schema, table, fingerprint, version } => {
-                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await;
-                let now = now.map_err(lost)?;
+            Checkpointing::Disabled { publication, schema, table, fingerprint, version } => {
+                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
                 Ok((now != *fingerprint).then(|| publication_changed(fingerprint, &now)))
             }
         }
     }
 
-    async fn look(&self, session: &Session) -> Result<(), Over> {
-        self.look_at_standbys(session).await?;
-        // An idle relay records nothing for a minute, and who changes the publication or heals the slot waits for it.
+    async fn poll(&self, session: &Session) -> Result<(), ConnectionEnd> {
+        self.poll_standbys(session).await?;
+        // An idle relay writes no checkpoint for a minute, too long for a command that waits for it to notice a change.
         if let Some(event) = self.changed(session).await? {
-            self.tell(event);
+            self.emit(event);
         }
-        let facts = within(slot::facts(session, &self.slot)).await.map_err(lost)?;
+        let facts = within(slot::facts(session, &self.slot)).await?;
         if facts.as_ref().is_some_and(|slot| slot.divisions)
-            && let Some(at) = within(division::closes_at(session, &self.slot)).await.map_err(lost)?
+            && let Some(at) = within(division::closes_at(session, &self.slot)).await?
         {
-            self.tell(Event::Closes(at));
+            self.emit(Event::Closes(at));
         }
-        self.tell(Event::Slot(facts.map(Box::new)));
-        let rows = within(catalog::estimated_rows(session, self.table_oid)).await.map_err(lost)?;
-        self.tell(Event::Rows(rows));
-        if self.outbox.is_closed() { Err(Over::Finished) } else { Ok(()) }
+        self.emit(Event::Slot(facts.map(Box::new)));
+        let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
+        self.emit(Event::Rows(rows));
+        Ok(())
     }
+}
+
+async fn back_off(pause: &mut Duration) {
+    sleep(*pause).await;
+    *pause = (*pause * 2).min(RECONNECT.1);
 }
 
 fn publication_changed(recorded: &str, now: &str) -> Event {
@@ -489,15 +455,6 @@ fn publication_changed(recorded: &str, now: &str) -> Event {
 }
 
 /// What to do in the state `publication_changed`.
-pub const PUBLICATION_CHANGED_REMEDY: &str = "see with `walpost doctor` whether the publication carries the table as it should; rows committed while it did not \
+const PUBLICATION_CHANGED_REMEDY: &str = "see with `walpost doctor` whether the publication carries the table as it should; rows committed while it did not \
      are not in the stream; then `walpost recover` publishes them again from the table, or `walpost setup --accept-gap` \
-     prints what may be missing and goes on without them";
-
-fn lost<E: Error + 'static>(trouble: Trouble<E>) -> Over {
-    // Where the connection ended under a statement, the server's word went to the statement.
-    let kind = match &trouble {
-        Trouble::Failed(error) => kind_in(error),
-        Trouble::Slow => None,
-    };
-    Over::Lost { kind: kind.unwrap_or(ErrorKind::Other), text: trouble.text() }
-}
+     prints what may be missing and continues without them";

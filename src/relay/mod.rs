@@ -1,20 +1,19 @@
 //! The relay: the only place that sees both ends.
 //!
 //! ```text
-//!  run ──▶ Kafka answers ──▶ start: look, judge, take the slot ──▶ session: rows in, records out, LSNs back ─┐
-//!             ▲                        │ not now                          │ over                              │
-//!             └────── back off, or wait for a person ◀───────────────────┴───────────────────────────────────┘
+//!  Kafka answers ──▶ start: inspect, take the slot ──▶ session: rows in, records out, LSNs back
+//!                      ▲        │ blocked                 │ ended
+//!                      └─ wait ◀┴─────────────────────────┘
 //! ```
 //!
-//! A relay stays up whatever happens to the two ends, and says in its state what it waits for. Only one that was told to
-//! end when caught up gives up, with a [`GaveUp`] that says why.
+//! A relay stays up whatever happens to either end, and its state says what it waits for. Only one that is to end when caught
+//! up gives up, with a [`GaveUp`].
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorText};
@@ -28,7 +27,7 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{Prepare, StartBlocked, Starter};
 use crate::status::{EndStatus, State, Target, Telemetry, TopicMetrics};
 use crate::store::division::Division;
-use crate::units::Lsn;
+use crate::units::{Lsn, counted};
 
 pub mod ack;
 pub mod carried;
@@ -47,7 +46,7 @@ pub mod session;
 pub mod shutdown;
 pub mod start;
 
-/// How often a standby looks whether the slot is free, and a blocked relay whether somebody has helped.
+/// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
 const BLOCKED_EVERY: Duration = Duration::from_secs(5);
 /// Between attempts on Postgres. The first is short, for a session that was merely cut; a server that is shutting down
@@ -63,11 +62,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// What a run is asked for beyond the configuration.
 #[derive(Default)]
 pub struct RunOptions {
-    /// Makes what is missing in Postgres first.
+    /// Creates what is missing in Postgres first.
     pub prepare: Option<Box<dyn Prepare>>,
     /// End once everything that was committed before the start is confirmed.
     pub until_caught_up: bool,
-    /// The slot in the settings, where the relay reads that of a shard of its.
+    /// The slot in the settings, if the relay reads the slot of one of its shards.
     pub outbox: Option<String>,
     /// Relay only what committed before this position, and end when that is confirmed; with `until_caught_up`.
     pub ends_before: Option<Lsn>,
@@ -87,18 +86,18 @@ pub enum Outcome {
 /// Why a relay that was to end when caught up did not get there.
 #[derive(Debug, thiserror::Error)]
 pub enum GaveUp {
-    #[error("{text}\n{remedy}")]
-    Unreachable { text: String, remedy: String },
-    #[error("{text}\n{remedy}")]
-    NotPermitted { text: String, remedy: String },
-    #[error("{text}\n{remedy}")]
-    Temporary { text: String, remedy: String },
-    /// Something is not as it must be: a table, a publication, a slot is missing.
-    #[error("{text}\n{remedy}")]
-    Blocked { text: String, remedy: String },
-    /// A person must decide.
-    #[error("{text}\n{remedy}")]
-    Decision { text: String, remedy: String },
+    #[error("{}\n{}", .0.reason, .0.remedy)]
+    Unreachable(Diagnosis),
+    #[error("{}\n{}", .0.reason, .0.remedy)]
+    NotPermitted(Diagnosis),
+    #[error("{}\n{}", .0.reason, .0.remedy)]
+    Temporary(Diagnosis),
+    /// A table, publication or slot is missing or misconfigured.
+    #[error("{}\n{}", .0.reason, .0.remedy)]
+    Blocked(Diagnosis),
+    /// A manual decision is required.
+    #[error("{}\n{}", .0.reason, .0.remedy)]
+    Decision(Diagnosis),
 }
 
 /// See the module.
@@ -114,13 +113,14 @@ pub struct Relay {
     backoff: ExponentialBackoff,
     repeated: RepeatedFailure,
     unreadable: Option<Diagnosis>,
+    /// Since when the slot has been in use, or another shard has been awaited.
+    waiting_since: Option<Instant>,
 }
 
 fn backoff() -> ExponentialBackoff {
     ExponentialBuilder::default()
         .with_min_delay(RETRY.0)
         .with_max_delay(RETRY.1)
-        .with_factor(2.0)
         .with_jitter()
         .without_max_times()
         .build()
@@ -150,33 +150,32 @@ impl Relay {
             backoff: backoff(),
             repeated: RepeatedFailure::default(),
             unreadable: None,
+            waiting_since: None,
         }
     }
 
-    /// Streams until told to stop, until caught up, or until the outbox is divided anew.
+    /// Streams until told to stop, until caught up, or until the outbox is resharded.
     pub async fn run(mut self) -> Result<Outcome, GaveUp> {
-        if !self.meet_kafka().await? {
+        if !self.wait_for_kafka().await? {
             return Ok(Outcome::Done);
         }
-        let mut in_use_since = None;
         loop {
             let cluster =
                 self.sink.cluster().and_then(|cluster| cluster.as_ref().ok()).map(|cluster| cluster.id.clone());
-            let telemetry = self.telemetry.clone();
             let started = tokio::select! {
                 biased;
                 () = self.shutdown.asked() => return Ok(Outcome::Done),
-                started = alive(&telemetry, self.starter.start(cluster.as_deref())) => started,
+                started = alive(&self.telemetry, self.starter.start(cluster.as_deref())) => started,
             };
             if let Some(slot) = self.starter.take_seen_slot() {
                 session::show_slot(&self.telemetry, slot.as_ref());
             }
             let pause = match started {
                 Ok(start) => {
-                    in_use_since = None;
+                    self.waiting_since = None;
                     self.telemetry.metrics.leader.set(1);
                     self.telemetry.connected(Target::Postgres, EndStatus::connected());
-                    let lent = SessionContext {
+                    let context = SessionContext {
                         config: &self.config,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
@@ -185,13 +184,13 @@ impl Relay {
                         shutdown: &mut self.shutdown,
                         unreadable: self.unreadable.as_ref(),
                     };
-                    let (end, left) = Session::new(lent, start).run().await;
+                    let (end, result) = Session::new(context, start).run().await;
                     self.telemetry.metrics.leader.set(0);
-                    if left.progressed {
+                    if result.progressed {
                         self.backoff = backoff();
                     }
-                    self.judge_failure(&end, left.progressed, left.confirmed);
-                    self.starter.keep(left);
+                    self.detect_repeated_failure(&end, result.progressed, result.confirmed);
+                    self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
                         None => return Ok(Outcome::Done),
@@ -199,50 +198,24 @@ impl Relay {
                 }
                 Err(StartBlocked::Divided(division)) => return Ok(Outcome::Divided(division)),
                 Err(StartBlocked::Closed) => return Ok(Outcome::Closed),
-                Err(StartBlocked::Waits(Diagnosis { reason, remedy })) => {
-                    let since = *in_use_since.get_or_insert_with(tokio::time::Instant::now);
-                    if self.until_caught_up && since.elapsed() > PATIENCE {
-                        return Err(GaveUp::Temporary { text: reason, remedy });
-                    }
-                    self.telemetry.connected(Target::Postgres, EndStatus::connected());
-                    self.telemetry.set_state(State::Starting, reason, remedy);
+                Err(StartBlocked::Waits(why)) => {
+                    self.check_patience(why.clone())?;
+                    self.report(State::Starting, why);
                     STANDBY_EVERY
                 }
                 Err(StartBlocked::Standby { reason }) => {
-                    let since = *in_use_since.get_or_insert_with(tokio::time::Instant::now);
-                    if self.until_caught_up && since.elapsed() > PATIENCE {
-                        let remedy = "another relay streams already; stop it first".to_owned();
-                        return Err(GaveUp::Temporary { text: reason, remedy });
-                    }
-                    self.telemetry.connected(Target::Postgres, EndStatus::connected());
-                    self.telemetry.set_state(State::Standby, reason, "");
+                    self.check_patience(Diagnosis::new(&reason, "another relay is already streaming; stop it first"))?;
+                    self.report(State::Standby, Diagnosis::new(reason, ""));
                     STANDBY_EVERY
                 }
-                Err(StartBlocked::DecisionRequired(state, Diagnosis { reason, remedy })) => {
-                    self.telemetry.connected(Target::Postgres, EndStatus::connected());
-                    self.telemetry.set_state(state, reason.clone(), remedy.clone());
-                    if self.until_caught_up {
-                        return Err(GaveUp::Decision { text: reason, remedy });
-                    }
-                    BLOCKED_EVERY
-                }
-                Err(StartBlocked::Misconfigured(Diagnosis { reason, remedy })) => {
-                    self.telemetry.connected(Target::Postgres, EndStatus::connected());
-                    self.telemetry.set_state(State::Starting, reason.clone(), remedy.clone());
-                    if self.until_caught_up {
-                        return Err(GaveUp::Blocked { text: reason, remedy });
-                    }
-                    BLOCKED_EVERY
-                }
-                Err(StartBlocked::Transient(kind, Diagnosis { reason: text, remedy })) => {
-                    self.trouble(kind, &text, &remedy);
-                    if self.until_caught_up {
-                        return Err(gave_up(kind, text, remedy));
-                    }
-                    self.next_pause()
+                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, GaveUp::Decision)?,
+                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, GaveUp::Blocked)?,
+                Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => return Err(gave_up(kind, why)),
+                Err(StartBlocked::Transient(kind, why)) => {
+                    self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why)
                 }
             };
-            if !self.rest(pause).await {
+            if !self.pause(pause).await {
                 return Ok(Outcome::Done);
             }
         }
@@ -250,12 +223,11 @@ impl Relay {
 
     /// Waits until a broker answers: before that nothing is created in Postgres that would hold the log. False: told to
     /// stop meanwhile.
-    async fn meet_kafka(&mut self) -> Result<bool, GaveUp> {
-        let began = tokio::time::Instant::now();
-        let remedy =
-            "start the brokers, or mend kafka.brokers (--brokers) or what the error names; walpost goes on by itself";
+    async fn wait_for_kafka(&mut self) -> Result<bool, GaveUp> {
+        let began = Instant::now();
+        let remedy = "start the brokers, or fix kafka.brokers (--brokers) or what the error names; walpost retries automatically";
         loop {
-            self.sink.turn(tokio::time::Instant::now(), &mut Vec::new());
+            self.sink.turn(Instant::now(), &mut Vec::new());
             let (connected, error) = self.sink.connection();
             let error = error.map(str::to_owned);
             let end = EndStatus { connected: Some(connected), error: error.clone() };
@@ -267,12 +239,12 @@ impl Relay {
                 }
                 Some(Err(answer)) => {
                     let text = format!("no broker answers: {}", error.as_deref().unwrap_or(answer));
-                    self.telemetry.set_state(State::Starting, text.clone(), remedy);
                     if self.until_caught_up && began.elapsed() > PATIENCE {
-                        return Err(GaveUp::Unreachable { text, remedy: remedy.to_owned() });
+                        return Err(GaveUp::Unreachable(Diagnosis::new(text, remedy)));
                     }
+                    self.telemetry.set_state(State::Starting, text, remedy);
                     self.sink.ask_cluster();
-                    if !self.rest(KAFKA_RETRY).await {
+                    if !self.pause(KAFKA_RETRY).await {
                         return Ok(false);
                     }
                 }
@@ -292,79 +264,35 @@ impl Relay {
 
     /// What to do after a session. None: nothing, the relay is done.
     fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, GaveUp> {
+        let reconnects = |reason| Diagnosis::new(reason, "nothing: walpost reconnects automatically");
         Ok(Some(match end {
-            SessionEnd::Drained(Drained { stopped: true, .. }) => {
-                tracing::warn!(
-                    "stopped at a message that cannot be sent: it and what lies behind it stay in the log for the next start"
-                );
+            SessionEnd::Drained(drained) => {
+                log_stop(drained);
                 return Ok(None);
             }
-            SessionEnd::Drained(Drained { confirmed: true, .. }) => {
-                tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");
-                return Ok(None);
-            }
-            SessionEnd::Drained(Drained { undelivered: 0, .. }) => {
-                tracing::warn!(
-                    "stopped before all that was delivered could be confirmed to Postgres: what is not stays in the log, and \
-                     comes again with the next start"
-                );
-                return Ok(None);
-            }
-            SessionEnd::Drained(Drained { undelivered, .. }) => {
-                tracing::warn!(
-                    undelivered,
-                    "stopped with {undelivered} rows that Kafka did not confirm in time: they stay in the log for the next \
-                     start, which may repeat some that it did receive"
-                );
-                return Ok(None);
-            }
-            // The next look finds that all is done, and drops the slot.
+            // The next start finds that all is done, and drops the slot.
             SessionEnd::Closed => Duration::ZERO,
             SessionEnd::RoomAgain => {
-                let reason = "somebody has decided on parked messages: there may be room again".to_owned();
+                let reason = "parked messages were retried or discarded: there may be room again";
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY.0
             }
-            SessionEnd::Stopped => {
-                let status = self.telemetry.status();
-                let text = status.reason().to_owned();
-                return Err(GaveUp::Decision { text, remedy: status.remedy.unwrap_or_default() });
-            }
-            SessionEnd::Failed(failure) => {
-                let text = failure.text();
-                self.telemetry.metrics.retry(Target::Postgres, "session");
-                self.telemetry
-                    .connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(text.clone()) });
-                if let Some(Diagnosis { reason, remedy }) = self.unreadable.clone() {
-                    self.telemetry.set_state(State::Stalled, reason.clone(), remedy.clone());
-                    if self.until_caught_up {
-                        return Err(GaveUp::Decision { text: reason, remedy });
-                    }
-                    return Ok(Some(UNREADABLE_EVERY));
-                }
-                self.telemetry.set_state(State::Starting, text, "nothing: walpost connects again by itself");
-                self.next_pause()
-            }
+            SessionEnd::Stopped(why) => return Err(GaveUp::Decision(why)),
+            SessionEnd::Failed(error) => match self.unreadable.clone() {
+                Some(why) if self.until_caught_up => return Err(GaveUp::Decision(why)),
+                Some(why) => self.reconnect("session", error.text(), State::Stalled, why).max(UNREADABLE_EVERY),
+                None => self.reconnect("session", error.text(), State::Starting, reconnects(error.text())),
+            },
             SessionEnd::ServerStopping(text) => {
-                let reason =
-                    format!("Postgres is shutting down ({text}); the stream is closed so that it need not wait");
-                self.telemetry.metrics.retry(Target::Postgres, "shutting_down");
-                self.telemetry.connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(text) });
-                self.telemetry.set_state(State::Starting, reason, "nothing: walpost connects again by itself");
-                self.next_pause().max(SERVER_STOPPING)
+                let why = format!("Postgres is shutting down ({text}); the stream is closed so that it need not wait");
+                self.reconnect("shutting_down", text, State::Starting, reconnects(why)).max(SERVER_STOPPING)
             }
-            SessionEnd::PublicationChanged(Diagnosis { reason, remedy }) => {
-                self.telemetry.set_state(State::PublicationChanged, reason.clone(), remedy.clone());
-                if self.until_caught_up {
-                    return Err(GaveUp::Decision { text: reason, remedy });
-                }
-                BLOCKED_EVERY
-            }
+            SessionEnd::PublicationChanged(why) => self.blocked(State::PublicationChanged, why, GaveUp::Decision)?,
         }))
     }
 
     /// Whether a session ended as those before it did, at a place that the server cannot get past.
-    fn judge_failure(&mut self, end: &SessionEnd, progressed: bool, confirmed: Lsn) {
+    fn detect_repeated_failure(&mut self, end: &SessionEnd, progressed: bool, confirmed: Lsn) {
         let error = match end {
             SessionEnd::Failed(SessionError::Stream(StreamError::Server(error))) => error,
             _ if progressed => {
@@ -381,54 +309,84 @@ impl Relay {
         self.unreadable = self.repeated.failed(error, progressed, confirmed, slot, &version);
     }
 
-    fn trouble(&mut self, kind: ErrorKind, text: &str, remedy: &str) {
-        self.telemetry.metrics.retry(Target::Postgres, kind.as_str());
-        self.telemetry.connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(text.to_owned()) });
-        self.telemetry.set_state(State::Starting, text, remedy);
+    /// Postgres answers, but there is no stream.
+    fn report(&self, state: State, why: Diagnosis) {
+        self.telemetry.connected(Target::Postgres, EndStatus::connected());
+        self.telemetry.set_state(state, why.reason, why.remedy);
     }
 
-    fn next_pause(&mut self) -> Duration {
+    fn check_patience(&mut self, why: Diagnosis) -> Result<(), GaveUp> {
+        let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
+        if self.until_caught_up && waited > PATIENCE { Err(GaveUp::Temporary(why)) } else { Ok(()) }
+    }
+
+    /// The user must act. A relay that gives up logs nothing, because its caller prints the error.
+    fn blocked(&self, state: State, why: Diagnosis, give_up: fn(Diagnosis) -> GaveUp) -> Result<Duration, GaveUp> {
+        if self.until_caught_up {
+            return Err(give_up(why));
+        }
+        self.report(state, why);
+        Ok(BLOCKED_EVERY)
+    }
+
+    /// Reports a lost or failed connection. Returns the pause before the next attempt.
+    fn reconnect(&mut self, label: &'static str, error: String, state: State, why: Diagnosis) -> Duration {
+        self.telemetry.metrics.retry(Target::Postgres, label);
+        self.telemetry.connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(error) });
+        self.telemetry.set_state(state, why.reason, why.remedy);
         self.backoff.next().unwrap_or(RETRY.1)
     }
 
     /// False: told to stop meanwhile.
-    async fn rest(&mut self, pause: Duration) -> bool {
-        let telemetry = self.telemetry.clone();
+    async fn pause(&mut self, pause: Duration) -> bool {
         tokio::select! {
             biased;
             () = self.shutdown.asked() => false,
-            () = alive(&telemetry, sleep(pause)) => true,
+            () = alive(&self.telemetry, sleep(pause)) => true,
         }
     }
 }
 
-/// Turns the liveness clock while something else than the session's loop is waited for.
+/// Keeps the liveness probe passing during a wait outside a session.
 async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
     let mut wait = std::pin::pin!(wait);
-    let mut turn = interval(Duration::from_secs(1));
-    turn.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            biased;
-            done = &mut wait => return done,
-            _ = turn.tick() => telemetry.turned(),
+        telemetry.turned();
+        if let Ok(done) = timeout(Duration::from_secs(1), &mut wait).await {
+            return done;
         }
     }
 }
 
-fn gave_up(kind: ErrorKind, text: String, remedy: String) -> GaveUp {
-    match kind {
-        ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => {
-            GaveUp::Unreachable { text, remedy }
+fn log_stop(drained: Drained) {
+    match drained {
+        Drained { stopped: true, .. } => tracing::warn!(
+            "stopped at a message that cannot be sent: it and the rows after it stay in the log for the next start"
+        ),
+        Drained { confirmed: true, .. } => {
+            tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");
         }
-        ErrorKind::Auth | ErrorKind::NotPermitted => GaveUp::NotPermitted { text, remedy },
+        Drained { undelivered: 0, .. } => tracing::warn!(
+            "stopped before all that was delivered could be confirmed to Postgres: the rest comes again with the next start"
+        ),
+        Drained { undelivered, .. } => tracing::warn!(
+            undelivered,
+            "stopped with {} that Kafka did not confirm in time: unconfirmed rows stay in the log for the next start, which \
+             may repeat some that Kafka did receive",
+            counted(undelivered as u64, "row")
+        ),
+    }
+}
+
+fn gave_up(kind: ErrorKind, why: Diagnosis) -> GaveUp {
+    match kind {
+        ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => GaveUp::Unreachable(why),
+        ErrorKind::Auth | ErrorKind::NotPermitted => GaveUp::NotPermitted(why),
         ErrorKind::ShuttingDown
         | ErrorKind::TooManyConnections
         | ErrorKind::SlotInUse
         | ErrorKind::ReadOnly
-        | ErrorKind::Other => GaveUp::Temporary { text, remedy },
-        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => {
-            GaveUp::Blocked { text, remedy }
-        }
+        | ErrorKind::Other => GaveUp::Temporary(why),
+        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => GaveUp::Blocked(why),
     }
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use crate::kafka::Ticket;
 use crate::message::outbox::Shown;
 use crate::store::parked::ParkedSize;
-use crate::store::parking::{Limits, OrderingScope, ParkedMessage, Queues};
+use crate::store::parking::{OrderingScope, ParkedLimits, ParkedMessage, Queues};
 use crate::units::Lsn;
 
 /// What one statement writes at most; the first message always fits.
@@ -44,7 +44,7 @@ impl Parking {
         self.outgoing.len() + self.writing.len()
     }
 
-    pub(super) fn has_room(&self, limits: Limits, messages: usize, bytes: u64) -> bool {
+    pub(super) fn has_room(&self, limits: ParkedLimits, messages: usize, bytes: u64) -> bool {
         let bytes = bytes + self.outgoing_bytes + self.writing_bytes;
         self.enabled && self.queues.has_room(limits, (messages + self.uncommitted()) as u64, bytes)
     }
@@ -148,7 +148,7 @@ mod tests {
         let mut parking = with(&[4, 2, 3, 1]);
         assert_eq!(parking.next_batch(|ticket, _| ticket == Ticket(3)), Some(vec![message(1), message(2)]));
         assert_eq!(parking.next_batch(|_, _| false), None);
-        let room = |messages, bytes| parking.has_room(Limits { max_rows: 5, max_bytes: 25 }, messages, bytes);
+        let room = |messages, bytes| parking.has_room(ParkedLimits { max_rows: 5, max_bytes: 25 }, messages, bytes);
         assert!(room(1, 5) && !room(2, 0) && !room(1, 6));
     }
 

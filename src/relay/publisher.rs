@@ -17,7 +17,7 @@ use crate::message::router::{Origin, Record, Routed, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
 use crate::relay::parking::Parking;
-use crate::store::parking::reference::Lookup;
+use crate::store::parking::reference::ValueLocator;
 use crate::store::parking::{ParkedState, Position};
 use crate::units::Lsn;
 
@@ -77,7 +77,7 @@ pub(super) struct Publisher<'a, O> {
     pub parking: Parking,
     pub retries: Retries,
     /// How a value that is too large to be parked is found again.
-    pub lookup: Option<Lookup>,
+    pub lookup: Option<ValueLocator>,
     /// Why no more rows are taken until the user acts.
     pub stopped: Option<Diagnosis>,
     pub last_delivery: Instant,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::relay::ack::Remembered;
+use crate::relay::ack::DeliveredRows;
 use crate::store::parking::Position;
 use crate::units::Lsn;
 
@@ -20,7 +20,7 @@ pub(super) struct ReadGate {
     pub(super) read_to: Lsn,
     /// Nothing is read that committed here or later.
     pub(super) ends_before: Option<Lsn>,
-    pub(super) remembered: Remembered,
+    pub(super) remembered: DeliveredRows,
     /// The slot's previous holder may have requests in flight until then.
     pub(super) quiet_until: Option<Instant>,
     /// Set while the publication is checked for changes.

@@ -1,4 +1,4 @@
-//! Tells what passes from what comes back: a server that ends the stream with the same error, again and again, before
+//! Distinguishes transient from permanent errors: a server that ends the stream with the same error, again and again, before
 //! anything more could be confirmed, will do so for ever. Pure.
 
 use crate::diagnosis::Diagnosis;
@@ -49,7 +49,7 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
     if error.is_unknown_publication() {
         return Diagnosis {
             reason: format!("slot {slot} stands at {confirmed}, where its publication did not exist yet ({error})"),
-            remedy: "if another program reads the slot's rows still, let it confirm a position behind the making of the publication, and \
+            remedy: "if another program still reads the slot, let it confirm a position after the creation of the publication, and \
                      take the slot over then; else `walpost setup --accept-gap` moves the slot there and prints which rows may be \
                      missing"
                 .to_owned(),
@@ -70,7 +70,7 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
             "no restart of walpost helps. If the server is at fault (its log, the release notes of later minor versions), \
              update it. Else find the row among those that were inserted last (a payload of hundreds of megabytes, a text in \
              another encoding), take it out of the table, stop walpost, SELECT pg_drop_replication_slot('{slot}'), and \
-             `walpost recover` publishes all other rows from the table and streams on"
+             `walpost recover` publishes all other rows from the table and resumes streaming"
         ),
     }
 }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn another_error_or_progress_begins_anew() {
+    fn another_error_or_progress_restarts_the_count() {
         let mut repeated = RepeatedFailure::default();
         for (sqlstate, progressed) in [("XX000", false), ("XX000", false), ("22021", false), ("22021", false)] {
             assert_eq!(fails(&mut repeated, sqlstate, progressed), None);

@@ -34,7 +34,6 @@ mod reporter;
 mod tables;
 
 pub use lifecycle::{Drained, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
-pub use lifecycle::{SessionResult as Left, SessionStart as Start};
 use metrics::StreamMetrics;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
@@ -106,7 +105,7 @@ impl<'a, S: Wire> Session<'a, S> {
         let (confirmed, recorded) = (checkpointer.confirmed, checkpointer.committed);
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking.flushed);
-        if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped | SessionEnd::Closed) {
+        if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight, be they ours or those of the previous holder.
             let sign_off = publisher.sink.nothing_out() && gate.quiet_until.is_none() || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
@@ -414,7 +413,7 @@ impl<'a, S: Wire> Session<'a, S> {
         // Waiting does not help the rows behind a poison message.
         let stuck = checkpointed && self.publisher.has_stopped_fully();
         match self.until {
-            Some(_) if stuck => return Some(SessionEnd::Stopped),
+            Some(_) if stuck => return self.publisher.stopped.clone().map(SessionEnd::Stopped),
             Some(until) if confirmed >= until && !self.gate.is_draining() => self.begin_draining(now, "caught up"),
             _ => {}
         }

@@ -1,6 +1,6 @@
 //! The end of the process. The first signal asks for an orderly one; the second, or a time limit, ends it at once.
 //!
-//! Signals are heard on a thread of their own: the loop's may be held up by a client that waits for a server.
+//! Signals are received on a thread of their own: the loop's may be held up by a client that waits for a server.
 
 use std::future::pending;
 use std::io;
@@ -14,14 +14,14 @@ use tokio::time::sleep;
 
 use crate::status::logging;
 
-/// Tells whoever holds it that the relay is to stop. Cheap to clone.
+/// Tells its holder that the relay is to stop. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     asked: watch::Receiver<bool>,
 }
 
 impl Shutdown {
-    /// Asked for by whoever holds the sender and sets it to true.
+    /// Requested by setting the channel to true.
     pub fn when(asked: watch::Receiver<bool>) -> Shutdown {
         Shutdown { asked }
     }
@@ -58,7 +58,7 @@ impl Shutdown {
                 () = over => "shutdown.timeout is over".to_owned(),
             };
             tracing::warn!(
-                "{why}: ending at once; rows that were delivered but not confirmed stay in the log, and what is there comes \
+                "{why}: ending at once; rows that were delivered but not confirmed stay in the log, and each comes \
                  again with the next start"
             );
             leave(0)

@@ -20,9 +20,9 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
-use crate::relay::carried::{ResumeState, Taken};
+use crate::relay::carried::{AcquiredSlot, ResumeState};
 use crate::relay::control::{self, Checkpointing, Control};
-use crate::relay::session::{KnownTable, KnownTables, Left, Start};
+use crate::relay::session::{KnownTable, KnownTables, SessionResult, SessionStart};
 use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State};
 use crate::store::parked::ParkedStore;
 use crate::store::shards::reopened;
@@ -125,7 +125,7 @@ impl Starter {
     }
 
     /// Takes over what a session has left.
-    pub fn keep(&mut self, left: Left) {
+    pub fn keep(&mut self, left: SessionResult) {
         self.carried.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
@@ -135,7 +135,7 @@ impl Starter {
     }
 
     /// Takes the slot, if this relay may stream from it.
-    pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<Start, StartBlocked> {
+    pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<SessionStart, StartBlocked> {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
         let control = self.connector.sql(control::APPLICATION_NAME).await?;
         self.prepare(&control).await?;
@@ -319,7 +319,15 @@ impl Starter {
             ),
             _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
         }
-        self.carried.begin(&Taken { identity, record, kept, same_history, epoch, confirmed, now: Instant::now() });
+        self.carried.begin(&AcquiredSlot {
+            identity,
+            record,
+            kept,
+            same_history,
+            epoch,
+            confirmed,
+            now: Instant::now(),
+        });
         Ok((epoch, confirmed))
     }
 
@@ -329,7 +337,7 @@ impl Starter {
         stream: Stream,
         plan: StartPlan,
         kafka_cluster: Option<&str>,
-    ) -> Result<Start, StartBlocked> {
+    ) -> Result<SessionStart, StartBlocked> {
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
         let (slot, publication) = (self.config.postgres.slot.clone(), self.config.postgres.publication.clone());
@@ -349,16 +357,16 @@ impl Starter {
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
-            (Checkpointing::Record(recorder), Some(store).zip(queues))
+            (Checkpointing::Enabled(recorder), Some(store).zip(queues))
         } else {
-            (Checkpointing::Nowhere { publication, schema, table, fingerprint, version }, None)
+            (Checkpointing::Disabled { publication, schema, table, fingerprint, version }, None)
         };
         let (store, queues) = parking.unzip();
         if self.until_caught_up && self.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.until = Some(catalog::identity(&control).await?.flush_lsn);
         }
-        Ok(Start {
+        Ok(SessionStart {
             stream,
             control: Control::start(self.connector.clone(), control, slot, identity, oid, checkpointing, store),
             epoch: epoch.unsigned_abs(),

@@ -23,7 +23,7 @@ use crate::relay::parking::Parking;
 use crate::relay::publisher::{DeliveredRecord, Observer, PoisonRow, Publisher, RowSource};
 use crate::store::checkpoint;
 use crate::store::parked::{self, ParkedStore};
-use crate::store::parking::reference::Lookup;
+use crate::store::parking::reference::ValueLocator;
 use crate::store::parking::{OrderingScope, ParkedState, Position, Queues, again};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
@@ -117,7 +117,7 @@ pub struct TableSource<'a> {
 
 struct TableLayout {
     mapping: Mapping,
-    lookup: Option<Lookup>,
+    lookup: Option<ValueLocator>,
     id_column: Option<usize>,
     /// The queue of the whole table, if the slot carries several.
     scope: Option<OrderingScope>,
@@ -132,7 +132,7 @@ impl<'a> TableSource<'a> {
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
         let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
-        let layout = TableLayout { lookup: Lookup::of(relation, &mapping), mapping, id_column, scope };
+        let layout = TableLayout { lookup: ValueLocator::of(relation, &mapping), mapping, id_column, scope };
         Ok(TableSource { config, router, layout, is_new: true })
     }
 }

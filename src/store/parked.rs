@@ -28,19 +28,19 @@ pub struct ParkedStore {
     pub slot: String,
     pub system_identifier: String,
     pub epoch: i64,
-    /// Who streams: what is parked comes from the log, so only as long as it is not confirmed, in this epoch, and this is the
-    /// record's holder. None: it comes from elsewhere.
+    /// The streaming process. It may park only unconfirmed rows, only in this epoch, and only while it is the
+    /// checkpoint's holder. None for rows from a table.
     pub holder: Option<String>,
 }
 
-/// What the table grew or shrank by.
+/// An amount of parked messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ParkedSize {
     pub messages: u64,
     pub bytes: u64,
 }
 
-/// A parked message that the relay may work on.
+/// A parked message that the relay may publish or discard now.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResolvedMessage {
     pub id: i64,
@@ -52,7 +52,7 @@ pub struct ResolvedMessage {
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
     pub row: Option<String>,
-    /// Why a value that stayed in the outbox is not to be had.
+    /// Why a value that stayed in the outbox is unavailable.
     pub missing: Option<String>,
     pub resolution: Resolution,
 }
@@ -67,7 +67,7 @@ impl ResolvedMessage {
 /// What is to become of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// Wanted again, or nothing stands before it any more.
+    /// Retried, or nothing stands before it any more.
     Publish,
     Discard,
 }

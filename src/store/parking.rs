@@ -1,6 +1,6 @@
 //! Messages that cannot be sent as they are are *parked*: set aside in `walpost.parked_messages`, and what comes later for
 //! the same topic and key waits behind them, so that the order within a key holds. Pure: what is written and read is done
-//! by `postgres::parked`, when by the relay's loop.
+//! by `store::parked`, when by the relay's loop.
 //!
 //! ```text
 //!   refused, unroutable ──▶ parked ──retry──▶ retry ──▶ published, in order, with all that waits behind it
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use crate::config::Parked as Limits;
+pub use crate::config::Parked as ParkedLimits;
 use crate::message::router::{Header, Record, Token};
 use crate::pgoutput::KeptText;
 use crate::units::Lsn;
@@ -21,7 +21,7 @@ use crate::units::Lsn;
 pub mod again;
 pub mod reference;
 
-use reference::{KEPT_BYTES_MAX, Lookup};
+use reference::{KEPT_BYTES_MAX, ValueLocator};
 
 /// What is kept in order: one key of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -38,7 +38,7 @@ impl OrderingScope {
     }
 
     /// A whole table, whose rows have neither topic nor key while its columns cannot be read. By its oid, because it may be renamed
-    /// meanwhile. No topic is called so: none has a space.
+    /// meanwhile. No topic name contains a space.
     pub fn table(oid: u32) -> OrderingScope {
         OrderingScope { topic: format!("{TABLE}{oid}").into(), key: Bytes::from_static(b"*") }
     }
@@ -73,7 +73,7 @@ impl Position {
 /// Why a message is parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParkedState {
-    /// Its own fault; waits for a person.
+    /// Its own fault; waits for a retry or a discard.
     Parked { reason: String, error: String },
     /// Waits behind another one of its topic and key.
     Waiting,
@@ -91,7 +91,7 @@ pub struct ParkedMessage {
     pub position: Position,
     /// None where the row has none that can be read.
     pub message_id: Option<String>,
-    /// None where none could be told.
+    /// None if it could not be determined.
     pub topic: Option<Arc<str>>,
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
@@ -108,7 +108,7 @@ impl ParkedMessage {
 
     /// Leaves a value that is too large to be kept where it is, in the outbox: where `lookup` and the message's id tell how
     /// it is found again.
-    pub fn by_reference(mut self, lookup: Option<&Lookup>) -> ParkedMessage {
+    pub fn by_reference(mut self, lookup: Option<&ValueLocator>) -> ParkedMessage {
         if self.row.is_none()
             && let (Some(value), Some(id), Some(lookup)) = (&self.value, &self.message_id, lookup)
             && value.len() > KEPT_BYTES_MAX
@@ -146,7 +146,7 @@ pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
     pairs.into_iter().map(header).collect()
 }
 
-/// Which topics and keys have messages set aside, and how much that is.
+/// Which topics and keys have parked messages, and how much that is.
 #[derive(Debug, Default)]
 pub struct Queues {
     /// With the position of the first message; None where that lies before all that may come.
@@ -173,7 +173,7 @@ impl Queues {
     }
 
     /// Whether a row of this topic and key must wait. One that stands *before* the first message of the queue comes a
-    /// second time, or was under way when that one was refused: it goes on, or it would be published after its followers.
+    /// second time, or was in flight when that one was refused: it goes on, or it would be published after its followers.
     /// The first message itself, when it comes again, is there already: to wait changes nothing.
     pub fn holds(&self, topic: &Arc<str>, key: Option<&Bytes>, position: Position) -> bool {
         if self.heads.is_empty() {
@@ -192,7 +192,7 @@ impl Queues {
         self.heads.contains_key(scope)
     }
 
-    /// A message of the scope is about to be set aside: everything behind it waits from now on.
+    /// A message of the scope is about to be parked: everything behind it waits from now on.
     pub fn hold(&mut self, scope: OrderingScope, position: Position) {
         if let Some(head) = self.heads.get_mut(&scope) {
             *head = head.map(|head| head.min(position));
@@ -229,7 +229,7 @@ impl Queues {
     }
 
     /// Whether there is room for so many messages more, of so many bytes together.
-    pub fn has_room(&self, limits: Limits, messages: u64, bytes: u64) -> bool {
+    pub fn has_room(&self, limits: ParkedLimits, messages: u64, bytes: u64) -> bool {
         self.messages + messages <= limits.max_rows && self.bytes + bytes <= limits.max_bytes
     }
 
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn there_is_room_up_to_both_limits() {
         let mut queues = Queues::default();
-        let limits = Limits { max_rows: 3, max_bytes: 100 };
+        let limits = ParkedLimits { max_rows: 3, max_bytes: 100 };
         queues.added(1, 60);
         assert!(queues.has_room(limits, 1, 40) && !queues.has_room(limits, 1, 41));
         assert!(queues.has_room(limits, 2, 0) && !queues.has_room(limits, 3, 0));

@@ -41,7 +41,7 @@ use world::Trace;
 
 /// What the usual test run has time for.
 const SEEDS: u64 = 20_000;
-/// Within so many each planted bug is found.
+/// Within so many each injected bug is found.
 const SEEDS_FOR_A_BUG: u64 = 20_000;
 const FAILURES_SHOWN: usize = 8;
 
@@ -108,7 +108,7 @@ fn every_seed_keeps_the_promises() {
 }
 
 #[test]
-fn each_planted_bug_is_found() {
+fn each_injected_bug_is_found() {
     if number("WALPOST_SIM_SEED").is_some() {
         return;
     }

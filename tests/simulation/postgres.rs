@@ -95,7 +95,7 @@ impl Postgres {
 }
 
 /// What a look at the server finds.
-pub struct Seeing {
+pub struct Inspection {
     pub identity: Identity,
     pub slot: SlotFacts,
     pub record: Option<Checkpoint>,
@@ -114,10 +114,10 @@ impl State {
         }
     }
 
-    pub fn look(&mut self, number: u32) -> Seeing {
+    pub fn look(&mut self, number: u32) -> Inspection {
         self.postgres.unaware.remove(&number);
         let postgres = &self.postgres;
-        Seeing {
+        Inspection {
             identity: self.identity(),
             slot: SlotFacts {
                 name: SLOT.to_owned(),

@@ -14,12 +14,12 @@ use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
-use walpost::relay::carried::{ResumeState, Taken};
+use walpost::relay::carried::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
     Drained, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
 };
 use walpost::relay::shutdown::Shutdown;
-use walpost::status::{State as Said, Telemetry};
+use walpost::status::{State as RelayState, Telemetry};
 use walpost::store::checkpoint::Replaces;
 use walpost::units::Lsn;
 
@@ -27,8 +27,8 @@ use crate::control::{self, statement};
 use crate::kafka::client::Scripted;
 use crate::log::RowId;
 use crate::mortal::Fate;
-use crate::postgres::{SLOT, Seeing};
-use crate::walsender::{self, Reins};
+use crate::postgres::{Inspection, SLOT};
+use crate::walsender::{self, WalsenderHandle};
 use crate::world::{Server, Shared};
 
 const NAME: &str = "orders";
@@ -47,7 +47,7 @@ pub struct Relay {
     /// Was stopped for a while, and knew nothing of it.
     pub was_frozen: bool,
     /// Of its newest connection.
-    pub reins: Option<Arc<Reins>>,
+    pub reins: Option<Arc<WalsenderHandle>>,
     pub said_goodbye: bool,
     /// Its newest session, counted over all processes.
     pub session: u64,
@@ -175,8 +175,8 @@ struct Process {
 enum StartBlocked {
     Standby,
     /// A person must decide.
-    Person(Said),
-    Trouble,
+    DecisionRequired(RelayState),
+    Transient,
 }
 
 impl Process {
@@ -196,7 +196,7 @@ impl Process {
                 Ok(start) => {
                     let epoch = start.epoch;
                     self.telemetry.metrics.leader.set(1);
-                    let lent = SessionContext {
+                    let context = SessionContext {
                         config: &self.config,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
@@ -205,18 +205,18 @@ impl Process {
                         shutdown: &mut self.shutdown,
                         unreadable: None,
                     };
-                    let (end, left) = Session::new(lent, start).run().await;
+                    let (end, left) = Session::new(context, start).run().await;
                     match self.after(end, left, epoch) {
                         Ok(pause) => pause,
                         Err(drained) => return Some(drained),
                     }
                 }
                 Err(StartBlocked::Standby) => STANDBY_EVERY,
-                Err(StartBlocked::Person(state)) => {
+                Err(StartBlocked::DecisionRequired(state)) => {
                     self.telemetry.set_state(state, "a person must decide", "decide");
                     BLOCKED_EVERY
                 }
-                Err(StartBlocked::Trouble) => self.next_pause(),
+                Err(StartBlocked::Transient) => self.next_pause(),
             };
             if !self.rest(pause).await {
                 return None;
@@ -257,7 +257,7 @@ impl Process {
                 SessionEnd::Failed(SessionError::Decode(error)) => {
                     state.violated(format!("relay {number} cannot read: {error}"))
                 }
-                SessionEnd::PublicationChanged { .. } => state.postgres.person = Some(Said::PublicationChanged),
+                SessionEnd::PublicationChanged { .. } => state.postgres.person = Some(RelayState::PublicationChanged),
                 _ => {}
             }
         }
@@ -267,7 +267,7 @@ impl Process {
         self.carried.keep(left, most);
         match end {
             SessionEnd::Drained(drained) => Err(drained),
-            SessionEnd::Failed(_) | SessionEnd::Stopped => Ok(self.next_pause()),
+            SessionEnd::Failed(_) | SessionEnd::Stopped(_) => Ok(self.next_pause()),
             // No outbox is divided here.
             SessionEnd::RoomAgain | SessionEnd::Closed => Ok(PAUSE.0),
             SessionEnd::ServerStopping(_) => Ok(self.next_pause().max(SERVER_STOPPING)),
@@ -323,13 +323,13 @@ impl Process {
         let pause = self.world.lock().dice.delay(0..=30);
         self.world.pass(pause).await;
         if *self.world.server.borrow() != Server::Up {
-            return Err(StartBlocked::Trouble);
+            return Err(StartBlocked::Transient);
         }
         if self.world.lock().postgres.holder.is_some() {
             return Err(StartBlocked::Standby);
         }
         let socket = walsender::start(&self.world, self.number, from);
-        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(StartBlocked::Trouble))
+        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(StartBlocked::Transient))
     }
 
     async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<SessionStart<DuplexStream>, StartBlocked> {
@@ -337,7 +337,7 @@ impl Process {
         let again = self.look().await?;
         let verdict = self.judge(&again);
         if self.accept(&verdict, &again)? != from {
-            return Err(StartBlocked::Trouble);
+            return Err(StartBlocked::Transient);
         }
         let same_history = matches!(verdict, Verdict::Resume { .. });
         let (epoch, confirmed) = match (&again.record, same_history) {
@@ -345,21 +345,21 @@ impl Process {
             _ => {
                 let replaces = Replaces::seen(again.record.as_ref());
                 let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
-                let begun = begun.flatten().ok_or(StartBlocked::Trouble)?;
+                let begun = begun.flatten().ok_or(StartBlocked::Transient)?;
                 self.stumble()?;
                 (begun.epoch, begun.confirmed_lsn)
             }
         };
         let (identity, record, now) = (&again.identity, again.record.as_ref(), Instant::now());
-        self.carried.begin(&Taken { identity, record, kept: true, same_history, epoch, confirmed, now });
+        self.carried.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         self.stumble()?;
         let holder = self.carried.holder().to_owned();
         let signing = holder.clone();
-        statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Trouble)?;
+        statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Transient)?;
         self.stumble()?;
         let config = self.config.clone();
         let queues =
-            statement(&self.world, move |state| state.shelf.queues(&config)).await.ok_or(StartBlocked::Trouble)?;
+            statement(&self.world, move |state| state.shelf.queues(&config)).await.ok_or(StartBlocked::Transient)?;
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
@@ -391,17 +391,17 @@ impl Process {
         let mut state = self.world.lock();
         let odds = state.plan.odds.start_fails;
         if state.happens(odds) || *self.world.server.borrow() != Server::Up {
-            return Err(StartBlocked::Trouble);
+            return Err(StartBlocked::Transient);
         }
         Ok(())
     }
 
-    async fn look(&self) -> Result<Seeing, StartBlocked> {
+    async fn look(&self) -> Result<Inspection, StartBlocked> {
         let number = self.number;
-        statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Trouble)
+        statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Transient)
     }
 
-    fn judge(&mut self, seeing: &Seeing) -> Verdict {
+    fn judge(&mut self, seeing: &Inspection) -> Verdict {
         self.carried.judge(Seen {
             relay: NAME,
             slot_name: SLOT,
@@ -414,7 +414,7 @@ impl Process {
         })
     }
 
-    fn accept(&self, verdict: &Verdict, seeing: &Seeing) -> Result<Lsn, StartBlocked> {
+    fn accept(&self, verdict: &Verdict, seeing: &Inspection) -> Result<Lsn, StartBlocked> {
         let mut state = self.world.lock();
         match verdict {
             Verdict::Resume { start_lsn } => Ok(*start_lsn),
@@ -423,16 +423,16 @@ impl Process {
                 if !state.postgres.may_be_a_gap(*slot_at) {
                     state.violated(format!("relay {} sees a gap where there is none: {verdict:?}", self.number));
                 }
-                state.postgres.person = Some(Said::Gap);
-                Err(StartBlocked::Person(Said::Gap))
+                state.postgres.person = Some(RelayState::Gap);
+                Err(StartBlocked::DecisionRequired(RelayState::Gap))
             }
             Verdict::PublicationChanged { .. } => {
-                state.postgres.person = Some(Said::PublicationChanged);
-                Err(StartBlocked::Person(Said::PublicationChanged))
+                state.postgres.person = Some(RelayState::PublicationChanged);
+                Err(StartBlocked::DecisionRequired(RelayState::PublicationChanged))
             }
             Verdict::NotSetUp { .. } | Verdict::Lost { .. } | Verdict::Recovering { .. } | Verdict::Refused { .. } => {
                 state.violated(format!("{verdict:?} of {:?}", seeing.slot));
-                Err(StartBlocked::Trouble)
+                Err(StartBlocked::Transient)
             }
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
-use walpost::injected_bug::{Bug, plant};
+use walpost::injected_bug::{Bug, inject};
 use walpost::relay::session::Drained;
 use walpost::status::State as Said;
 
@@ -41,7 +41,7 @@ pub struct Outcome {
 
 /// Runs one seed, of relays that have a bug or none. Equal seeds run equally.
 pub fn run(seed: u64, bug: Option<Bug>, trace: Trace) -> Outcome {
-    plant(bug);
+    inject(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async move {
         let world = World::new(seed, trace);

@@ -20,7 +20,7 @@ const COMMIT_BYTES: u64 = 300;
 
 /// The table, and what it was before.
 #[derive(Default)]
-pub struct Shelf {
+pub struct ParkedTable {
     messages: Vec<ParkedEntry>,
     made: i64,
     /// With the end of the log when it was changed.
@@ -62,7 +62,7 @@ fn change<'a>(messages: impl Iterator<Item = &'a ParkedEntry>) -> ParkedSize {
     })
 }
 
-impl Shelf {
+impl ParkedTable {
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }

@@ -31,7 +31,7 @@ const NOTICED_AFTER: Duration = Duration::from_secs(20);
 
 /// Ends a connection from outside.
 #[derive(Default)]
-pub struct Reins {
+pub struct WalsenderHandle {
     pub cut: Notify,
     pub hang: Notify,
 }
@@ -47,7 +47,7 @@ pub fn start(world: &Shared, relay: u32, from: Lsn) -> DuplexStream {
     let connection = state.postgres.connections;
     state.postgres.connections += 1;
     state.postgres.holder = Some(connection);
-    let reins = Arc::new(Reins::default());
+    let reins = Arc::new(WalsenderHandle::default());
     let held = &mut state.relays[relay as usize];
     (held.reins, held.said_goodbye) = (Some(reins.clone()), false);
     // So many bytes pass, if that is how this connection ends.
@@ -79,7 +79,7 @@ enum Over {
 }
 
 impl Sender {
-    async fn run(mut self, socket: DuplexStream, begin: Lsn, reins: Arc<Reins>) {
+    async fn run(mut self, socket: DuplexStream, begin: Lsn, reins: Arc<WalsenderHandle>) {
         let (mut reading, mut writing) = split(socket);
         let (world, relay) = (self.world.clone(), self.relay);
         let mut server = world.server.subscribe();

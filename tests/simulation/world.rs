@@ -15,7 +15,7 @@ use crate::log::Log;
 use crate::plan::Plan;
 use crate::postgres::Postgres;
 use crate::relay::Relay;
-use crate::shelf::Shelf;
+use crate::shelf::ParkedTable;
 
 /// See the module.
 pub struct World {
@@ -52,7 +52,7 @@ pub struct State {
     pub log: Log,
     pub ledger: Ledger,
     pub postgres: Postgres,
-    pub shelf: Shelf,
+    pub shelf: ParkedTable,
     pub kafka: Kafka,
     pub relays: Vec<Relay>,
     /// Of its own, so that a seed decides on everything else as it does without it.
@@ -75,7 +75,7 @@ impl World {
             log: Log::new(&plan),
             ledger: Ledger::new(plan.on_poison),
             postgres: Postgres::new(now),
-            shelf: Shelf::default(),
+            shelf: ParkedTable::default(),
             kafka: Kafka::new(&plan, now),
             relays: Vec::new(),
             // Only what is parked can wait for other settings.

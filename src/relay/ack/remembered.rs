@@ -7,14 +7,14 @@ use crate::units::Lsn;
 /// Rows that an earlier session of this process delivered. Those above what was recorded come again on the same history
 /// and need not be produced twice. As large as the window at most, for each session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remembered {
+pub struct DeliveredRows {
     /// Everything that committed before it.
     pub(super) watermark: Lsn,
     /// By commit LSN: all ordinals below the first number, and those of the set.
     pub(super) transactions: BTreeMap<Lsn, (u32, BTreeSet<u32>)>,
 }
 
-impl Remembered {
+impl DeliveredRows {
     pub fn contains(&self, commit_lsn: Lsn, ordinal: u32) -> bool {
         let in_part = |(settled, delivered): &(u32, BTreeSet<u32>)| ordinal < *settled || delivered.contains(&ordinal);
         commit_lsn < self.watermark || self.transactions.get(&commit_lsn).is_some_and(in_part)
@@ -22,7 +22,7 @@ impl Remembered {
 
     /// Adds what `later`, a session that saw some of the same transactions again, has delivered. A transaction that
     /// `later` saw only in part was still skipped over by it up to there, so the two are joined.
-    pub fn merge(&mut self, later: Remembered) {
+    pub fn merge(&mut self, later: DeliveredRows) {
         self.watermark = self.watermark.max(later.watermark);
         for (commit_lsn, (settled, delivered)) in later.transactions {
             let entry = self.transactions.entry(commit_lsn).or_default();
@@ -54,7 +54,7 @@ impl Remembered {
         });
     }
 
-    /// Whether some of it, delivered and not confirmed, comes again to one who has read up to `position`.
+    /// Whether some of it, delivered and not confirmed, comes again to a session that has read up to `position`.
     pub fn awaits(&self, position: Lsn) -> bool {
         position < self.watermark || self.transactions.last_key_value().is_some_and(|(last, _)| *last >= position)
     }

@@ -14,7 +14,7 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
-use crate::store::parking::{Limits, ParkedState, Position};
+use crate::store::parking::{ParkedLimits, ParkedState, Position};
 
 /// Why a row cannot become a record.
 #[derive(Debug, thiserror::Error)]
@@ -180,7 +180,7 @@ impl<O: Observer> Publisher<'_, O> {
 
     pub(super) fn stop_full(&mut self, row: &str) {
         self.parking.full = true;
-        let Limits { max_rows, max_bytes } = self.config.parked;
+        let ParkedLimits { max_rows, max_bytes } = self.config.parked;
         let remedy = match self.source {
             RowSource::Stream { .. } => {
                 "publish or discard it (walpost parked retry, walpost parked discard), or raise the limits and restart walpost; it \

@@ -9,7 +9,7 @@ use crate::pgoutput::decoder::DecodeError;
 use crate::postgres::StreamError;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::socket::Socket;
-use crate::relay::ack::Remembered;
+use crate::relay::ack::DeliveredRows;
 use crate::relay::control::Control;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
@@ -34,7 +34,7 @@ pub struct SessionStart<S = Socket> {
     pub control: Control,
     pub epoch: u64,
     pub confirmed: Lsn,
-    pub remembered: Remembered,
+    pub remembered: DeliveredRows,
     /// Nothing is produced earlier: the slot's previous holder may still have requests in flight.
     pub quiet_until: Option<tokio::time::Instant>,
     /// End once this is confirmed.
@@ -61,7 +61,7 @@ pub enum SessionEnd {
     /// The publication no longer matches the checkpoint.
     PublicationChanged(Diagnosis),
     /// A manual decision is required. Only for a relay that is to end when caught up.
-    Stopped,
+    Stopped(Diagnosis),
     /// Parking was full, and a retry or a discard may make room.
     RoomAgain,
     /// Other shards have taken over, and everything that this slot had to send is confirmed.
@@ -99,7 +99,7 @@ pub struct SessionResult {
     /// Known to be committed to the checkpoint.
     pub recorded: Lsn,
     /// None if no row may be skipped when it comes again, whatever was delivered.
-    pub remembered: Option<Remembered>,
+    pub remembered: Option<DeliveredRows>,
     /// The confirmed position moved.
     pub progressed: bool,
     /// It ended with [`SessionEnd::RoomAgain`].

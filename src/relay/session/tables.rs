@@ -16,7 +16,7 @@ use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Ignored, Relation, Row, Value};
 use crate::relay::publisher::{Observer as _, PoisonRow};
-use crate::store::parking::reference::Lookup;
+use crate::store::parking::reference::ValueLocator;
 use crate::store::parking::{OrderingScope, ParkedState, Position};
 use crate::table::recovery::MARK;
 
@@ -183,7 +183,7 @@ impl RowMapper {
         }
         // With logical messages or several tables, a refused record need not come from the latest row's table.
         if publisher.config.messages.prefix.is_none() && publisher.config.further.is_empty() {
-            publisher.lookup = self.mapped.last().and_then(|table| Lookup::of(to, &table.mapping));
+            publisher.lookup = self.mapped.last().and_then(|table| ValueLocator::of(to, &table.mapping));
         }
         Ok(())
     }

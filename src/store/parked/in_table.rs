@@ -28,7 +28,7 @@ fn is_in_table(message: &ResolvedMessage) -> bool {
     message.value.is_none() && message.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
 }
 
-/// Reads what a message has left in the outbox, or says in it why that is not to be had.
+/// Reads what a message has left in the outbox, or says in it why that is unavailable.
 pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> Result<(), QueryError> {
     let Some(json) = message.row.as_deref().filter(|_| is_in_table(message)) else { return Ok(()) };
     let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };

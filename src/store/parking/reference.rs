@@ -1,5 +1,5 @@
 //! A value that is too large to be kept twice stays where it is, in the outbox, and is parked by *reference*: which column
-//! of which row. It is read from there when the message is published again. Pure; `postgres::parked` reads.
+//! of which row. It is read from there when the message is published again. Pure; `store::parked` reads.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ const UUID_CHARACTERS: usize = 36;
 
 /// The columns of a relation that references name.
 #[derive(Clone, Debug)]
-pub struct Lookup {
+pub struct ValueLocator {
     relation: Arc<Relation>,
     id: usize,
     /// Where the `message_id` is NULL the row's id is that of another column.
@@ -42,9 +42,9 @@ pub struct Lookup {
     payload: Option<usize>,
 }
 
-impl Lookup {
+impl ValueLocator {
     /// None where the rows have no id that could be referred to.
-    pub fn of(relation: &Arc<Relation>, mapping: &Mapping) -> Option<Lookup> {
+    pub fn of(relation: &Arc<Relation>, mapping: &Mapping) -> Option<ValueLocator> {
         let [message_id, id] = [Field::MessageId, Field::Id].map(|field| mapping.column(field));
         if message_id.is_none() && mapping.found(Field::MessageId).is_some() {
             // A member of some column's JSON: no column has it as it is.
@@ -53,7 +53,7 @@ impl Lookup {
         let or_another = message_id.is_some() && id.is_some();
         // A framed value is not what stands in the column.
         let payload = mapping.column(Field::Payload).filter(|_| mapping.found(Field::SchemaId).is_none());
-        Some(Lookup { relation: relation.clone(), id: message_id.or(id)?, or_another, payload })
+        Some(ValueLocator { relation: relation.clone(), id: message_id.or(id)?, or_another, payload })
     }
 
     /// Of the payload of the row with this id.
@@ -81,14 +81,14 @@ impl Lookup {
 }
 
 /// A row as it is parked where several tables are relayed: with its table's name.
-pub fn row_of_table_to_json(row: &Row, lookup: Option<&Lookup>, id: Option<&str>) -> String {
+pub fn row_of_table_to_json(row: &Row, lookup: Option<&ValueLocator>, id: Option<&str>) -> String {
     let [schema, table] = [&row.relation.schema, &row.relation.name].map(|name| serde_json::json!(name));
     let oid = row.relation.oid;
     format!(r#"{{"oid":{oid},"schema":{schema},"table":{table},"columns":{}}}"#, row_to_json(row, lookup, id))
 }
 
 /// A row as it is parked: its columns, the large ones by reference where `lookup` and `id` tell one.
-pub fn row_to_json(row: &Row, lookup: Option<&Lookup>, id: Option<&str>) -> String {
+pub fn row_to_json(row: &Row, lookup: Option<&ValueLocator>, id: Option<&str>) -> String {
     row.to_json_but(|index, text| {
         let reference = lookup.filter(|_| text.len() > KEPT_BYTES_MAX)?.column(index, id?, text.len())?;
         Some(to_json(&reference))
@@ -113,12 +113,12 @@ mod tests {
     use crate::config::{Columns, Preset};
     use crate::pgoutput::{Column, Value};
 
-    fn row(payload: usize) -> (Row, Lookup) {
+    fn row(payload: usize) -> (Row, ValueLocator) {
         let column = |name: &str, type_oid| Column { name: name.into(), type_oid, key: false };
         let columns = vec![column("message_id", 2950), column("aggregate_id", 25), column("payload", 17)];
         let relation = Arc::new(Relation { oid: 1, schema: "public".into(), name: "outbox".into(), columns });
         let mapping = Mapping::resolve(&relation, &Columns::default(), Some(Preset::Walpost)).unwrap();
-        let lookup = Lookup::of(&relation, &mapping).unwrap();
+        let lookup = ValueLocator::of(&relation, &mapping).unwrap();
         let frame = Bytes::from(format!("7k{}", "x".repeat(payload)));
         let values = vec![Value::Text(0..1), Value::Text(1..2), Value::Text(2..2 + payload)];
         (Row { relation, frame, values }, lookup)
@@ -151,7 +151,7 @@ mod tests {
             relation.columns.push(Column { name: "id".into(), type_oid: 20, key: true });
             let relation = Arc::new(relation);
             let mapping = Mapping::resolve(&relation, &Columns::default(), Some(Preset::Walpost)).unwrap();
-            Lookup::of(&relation, &mapping).unwrap()
+            ValueLocator::of(&relation, &mapping).unwrap()
         };
         let uuid = "53f6dcd7-3ace-44c9-a1af-81c605b524c6";
         assert_eq!(both(UUID_OID).payload(uuid, 1).map(|reference| reference.id_column), Some("message_id".into()));
