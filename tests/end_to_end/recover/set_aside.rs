@@ -166,3 +166,31 @@ fn what_cannot_be_sent_goes_where_the_settings_say() {
         }
     }
 }
+
+/// The broker refuses the first row only after the second has proved unreadable, and more rows wait than the window holds.
+#[test]
+fn rows_are_parked_in_reading_order_through_a_small_window() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let scene = Scene::new(&postgres, kafka, Table::Walpost);
+    let topic = format!("window-{}", unique());
+    kafka.create_topic(&topic, 1, &[("max.message.bytes", "5000")]);
+    scene.catch_up(seconds(40));
+    drop_slot(&scene);
+    let large = noise(&mut Random::new(1), 20_000);
+    scene.sql().execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload, headers)
+         select 'a', 'key', n::text, '{topic}', to_jsonb(case n when 1 then '{large}' else '' end),
+                case n when 2 then '[1]' else '{{}}' end::jsonb
+         from generate_series(1, 30) n"
+    ));
+    let result = json(&scene.walpost("recover --yes --json").env("WALPOST_WINDOW_MESSAGES", "4").succeeds(seconds(60)));
+    assert_eq!(["rows", "waiting", "set_aside"].map(|field| result[field].as_u64()), [0, 28, 2].map(Some), "{result}");
+    kafka.alter_topic(&topic, &[("max.message.bytes", "100000")]);
+    scene.sql().execute("update walpost.parked_messages set state = 'discard' where reason = 'bad_headers'");
+    scene.walpost("parked retry --all").succeeds(seconds(20));
+    let relay = scene.walpost("run").spawn();
+    wait_for(seconds(40), "the queue to be published", || kafka.count(&[&topic]) == 29);
+    relay.stop();
+    let events: Vec<String> = kafka.read(&[&topic]).iter().filter_map(|record| record.header("eventType")).collect();
+    assert_eq!(events, (1..=30).filter(|n| *n != 2).map(|n| n.to_string()).collect::<Vec<_>>());
+}
