@@ -1,16 +1,16 @@
 -- name: scan
 -- For each row in_scope: its id and version, whether it is confirmed, whether it is parked, and its age in seconds. `Cleaner` fills in
 -- the placeholders of this file. Transaction ages are compared as in `rows_at_risk` of catalog.sql. A row without a message id
--- cannot have been published, and counts as parked.
+-- cannot have been published, and counts as parked. A char(n) id is parked with its padding.
 WITH scanned AS MATERIALIZED (
-    SELECT row_id AS scanned_id, row_version AS scanned_version, row_message_id AS scanned_message, xmin AS written_by,
+    SELECT row_id AS scanned_id, row_version AS scanned_version, rtrim(row_message_id) AS scanned_message, xmin AS written_by,
            CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END AS seconds
     FROM outbox_messages
     WHERE is_candidate AND NOT (is_earlier) AND in_scope
 )
 SELECT scanned_id::int8, scanned_version, age(written_by) NOT BETWEEN -100000000 AND age('horizon'::xid8::xid),
        parked.message_id IS NOT NULL OR scanned_message IS NULL, seconds
-FROM scanned LEFT JOIN (SELECT DISTINCT message_id FROM walpost.parked_messages) parked ON parked.message_id = scanned_message
+FROM scanned LEFT JOIN (SELECT DISTINCT rtrim(message_id) FROM walpost.parked_messages) parked (message_id) ON parked.message_id = scanned_message
 
 -- name: versions
 SELECT row_id, row_version FROM outbox_messages WHERE is_candidate AND NOT (is_earlier)

@@ -62,7 +62,7 @@ fn with_any_primary_key_only_published_rows_are_marked_and_deleted() {
     std::thread::scope(|scope| {
         for (key, rest, payload) in [
             ("id uuid primary key default gen_random_uuid()", "", "body"),
-            ("\"EventId\" text primary key default md5(random()::text)", "", "body"),
+            ("\"EventId\" char(40) primary key default md5(random()::text)", "", "body"),
             (
                 "uuid uuid default gen_random_uuid(), bucket int default 1, primary key (bucket, uuid)",
                 partitioned,
