@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::catalog::setup_plan::{self};
 use crate::catalog::slot;
 use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
