@@ -24,6 +24,7 @@ use crate::relay::carried::{AcquiredSlot, ResumeState};
 use crate::relay::control::{self, Checkpointing, Control};
 use crate::relay::session::{KnownTable, KnownTables, SessionResult, SessionStart};
 use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State};
+use crate::store::epoch;
 use crate::store::parked::ParkedStore;
 use crate::store::shards::reopened;
 use crate::store::{backlog, division};
@@ -291,7 +292,8 @@ impl Starter {
                 if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
                     checkpoint::set_kafka_cluster(control, slot, id).await?;
                 }
-                (checkpoint.epoch, self.carried.confirmed(checkpoint.confirmed_lsn))
+                let epoch = epoch::resume(control, checkpoint, self.carried.holder()).await?;
+                (epoch, self.carried.confirmed(checkpoint.confirmed_lsn))
             }
             (None, true) => {
                 let confirmed = self.carried.memory().map_or(slot_at, |memory| memory.confirmed);

@@ -3,6 +3,7 @@
 pub mod backlog;
 pub mod checkpoint;
 pub mod division;
+pub mod epoch;
 pub mod first_rows;
 pub mod parked;
 pub mod shards;

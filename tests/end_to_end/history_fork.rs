@@ -253,26 +253,63 @@ fn a_restore_to_a_point_in_time_that_has_the_slot() {
     }
 }
 
-/// The same server on its disk of yesterday: same identifier, same timeline; slot and record are as old as all else.
+/// The same server on its disk of yesterday: same identifier, same timeline; slot and checkpoint are as old as all else.
+fn put_back_the_disk(major: u32, how: Relay) {
+    let mut postgres = Postgres::start_major(major);
+    let mut fork = Fork::new(&postgres, how);
+    fork.start(&postgres);
+    fork.shared();
+    let kept: PathBuf = postgres.keep_disk();
+    postgres.start();
+    fork.reconnect(&postgres);
+    // So that the lost rows have larger LSNs than the first new ones.
+    fork.wait_confirmed();
+    fork.lost();
+    postgres.stop(Stop::Fast, seconds(30));
+    postgres.put_back(&kept);
+    postgres.start();
+    let last = fork.outgrow(&postgres, 21);
+    fork.assert_survived(last);
+    fork.assert_tokens_ascend();
+    fork.relay().stop();
+}
+
 #[test]
 fn a_disk_that_is_put_back_as_it_was() {
-    for &(major, how) in forms(&[(17, Relay::Late), (15, Relay::Watching), (18, Relay::Restarted)]) {
-        let mut postgres = Postgres::start_major(major);
-        let mut fork = Fork::new(&postgres, how);
-        fork.start(&postgres);
-        fork.shared();
-        let kept: PathBuf = postgres.keep_disk();
-        postgres.start();
-        fork.reconnect(&postgres);
-        fork.lost();
-        postgres.stop(Stop::Fast, seconds(30));
-        postgres.put_back(&kept);
-        postgres.start();
-        let last = fork.outgrow(&postgres, 21);
-        fork.assert_survived(last);
-        if how != Relay::Restarted {
-            fork.assert_tokens_ascend();
-        }
-        fork.relay().stop();
+    for &(major, how) in forms(&[(17, Relay::Late), (15, Relay::Watching)]) {
+        put_back_the_disk(major, how);
     }
+}
+
+#[test]
+fn a_relay_that_starts_on_a_disk_that_was_put_back() {
+    for &major in forms(&[18, 14]) {
+        put_back_the_disk(major, Relay::Restarted);
+    }
+}
+
+/// A restart of Postgres cannot be told from a restore. It costs no repeat, even where topics are not read back.
+#[test]
+fn the_epoch_advances_once_after_a_restart_of_postgres() {
+    let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut case = Case::new(&postgres, kafka);
+    let run = case.scene.walpost("run --until-caught-up").env("WALPOST_READ_BACK", "false");
+    // It has no key, so it is parked.
+    case.sql.execute(&case.row("", [0]));
+    for number in 1..=3 {
+        if number == 2 {
+            let later = "select extract(epoch from now()) > epoch + 1 from walpost.checkpoint";
+            wait_for(seconds(10), "the next second", || case.sql.is_true(later));
+            postgres.stop(Stop::Fast, seconds(30));
+            postgres.start();
+            case.reconnect();
+        }
+        case.insert([number]);
+        run.succeeds(seconds(60));
+    }
+    assert_eq!(case.arrived(), [1, 2, 3]);
+    let epoch = |record: &Seen| Some(Token::parse(&record.header("token")?)?.epoch);
+    let epochs: Vec<u64> = kafka.read(&[&case.topic]).iter().filter_map(epoch).collect();
+    assert!(epochs[0] < epochs[1] && epochs[1] == epochs[2], "{epochs:?}");
+    assert_eq!(case.sql.value("select epoch from walpost.parked_messages"), epochs[2].to_string());
 }

@@ -1,0 +1,21 @@
+//! Keeps tokens ascending when Postgres is restored from a disk snapshot.
+//!
+//! Such a restore takes slot and checkpoint back together and reuses LSNs, so only the relay that was streaming can notice it.
+//! But it always restarts Postgres. Any other relay therefore leaves an epoch that is older than the server process.
+
+use super::checkpoint::Checkpoint;
+use crate::postgres::Client;
+use crate::postgres::query::{self, QueryError};
+
+/// The epoch in which `holder`, which has the slot, resumes from `checkpoint`. The confirmed LSN does not change.
+pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> Result<i64, QueryError> {
+    let (slot, old) = (&checkpoint.slot_name, checkpoint.epoch);
+    let write = query::checkpoint(client, "write");
+    let Some(epoch) = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await? else { return Ok(old) };
+    tracing::info!(epoch, "Postgres was restarted since epoch {old} began: tokens continue in epoch {epoch}");
+    // Otherwise a repeat of an earlier row would sort after a parked message of its key.
+    match write.execute(statement!(epoch, advance_parked), &[slot, &old, &epoch]).await {
+        Err(error) if !error.is_absent() => Err(error),
+        _ => Ok(epoch),
+    }
+}
