@@ -2,8 +2,11 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::io::Write as _;
+use std::os::fd::FromRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::ptr::null_mut;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -108,7 +111,6 @@ impl WalpostCommand {
             }
         }
         command.envs(self.environment.iter().map(|(name, value)| (OsStr::new(name), OsStr::new(value))));
-        command.stdin(Stdio::null());
         command
     }
 
@@ -128,8 +130,27 @@ impl WalpostCommand {
         output
     }
 
+    /// Runs it with a terminal as its standard input, on which `answer` is typed.
+    #[track_caller]
+    pub fn typing(&self, answer: &str, bound: Duration) -> Output {
+        let (mut keyboard, mut terminal) = (0, 0);
+        // SAFETY: openpty writes two descriptors that nothing else owns; its other arguments may be null.
+        let (mut keyboard, terminal) = unsafe {
+            assert_eq!(libc::openpty(&mut keyboard, &mut terminal, null_mut(), null_mut(), null_mut()), 0);
+            (fs::File::from_raw_fd(keyboard), Stdio::from_raw_fd(terminal))
+        };
+        let running = self.spawn_reading(terminal);
+        keyboard.write_all(answer.as_bytes()).expect("an open terminal");
+        running.wait_exit(bound);
+        running.output()
+    }
+
     /// Starts it, with an admin server on a free port if it is `run`.
     pub fn spawn(&self) -> Walpost {
+        self.spawn_reading(Stdio::null())
+    }
+
+    fn spawn_reading(&self, stdin: Stdio) -> Walpost {
         let port = free_port();
         let dir = new_dir("walpost");
         let file = |name| fs::File::create(dir.join(name)).expect("a file for walpost's output");
@@ -141,7 +162,7 @@ impl WalpostCommand {
             Some(path) => fs::OpenOptions::new().create(true).append(true).open(path).expect("a file for its errors"),
             None => file("stderr"),
         };
-        command.stdout(file("stdout")).stderr(stderr);
+        command.stdin(stdin).stdout(file("stdout")).stderr(stderr);
         let name = format!("walpost {}", self.arguments.join(" "));
         let process = Process::spawn(&name, &mut command);
         Walpost { port, dir, name, process }

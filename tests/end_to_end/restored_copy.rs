@@ -1,0 +1,95 @@
+//! A relay starts on a copy of its database, which has the checkpoint and lacks the slot. It publishes nothing until the
+//! operator has recovered, and then no row is missing. Restores that keep the slot are in `history_fork`.
+
+use std::process::Command;
+
+use crate::kit::*;
+
+/// Rows 1 and 2 are published; row 3 is only committed.
+fn original(postgres: &Postgres) -> Case<'static> {
+    let case = Case::new(postgres, Kafka::shared());
+    case.insert(1..=2);
+    case.scene.catch_up(seconds(60));
+    case.insert([3]);
+    case
+}
+
+fn switch_to(case: &mut Case, url: String) {
+    case.scene.url = url;
+    case.reconnect();
+}
+
+/// `needs_all_rows`: the copy's transaction ids do not tell which rows were published.
+#[track_caller]
+fn assert_stops_until_recovered(case: &Case, needs_all_rows: bool) {
+    case.insert([4]);
+    let relay = case.scene.walpost("run --setup").spawn();
+    relay.wait_state("lost", seconds(60));
+    assert_eq!(case.arrived(), [1, 2]);
+    let recovery = case.scene.walpost("recover --yes").output(seconds(60));
+    assert_eq!(recovery.code, if needs_all_rows { 100 } else { 0 }, "{recovery:?}");
+    if needs_all_rows {
+        assert!(recovery.stderr.contains("`walpost recover --all-rows`"), "{recovery:?}");
+        case.scene.walpost("recover --all-rows --yes").succeeds(seconds(60));
+    }
+    case.insert([5]);
+    case.wait_contains(1..=5);
+    relay.stop();
+    assert!(case.arrived().ends_with(&[3, 4, 5]), "{:?}", case.arrived());
+    let records = Kafka::shared().read(&[&case.topic]);
+    let tokens: Vec<String> = records.iter().filter_map(|record| record.header("token")).collect();
+    assert!(tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}
+
+#[test]
+fn a_database_created_from_a_template_leaves_the_slot_to_the_original() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut case = original(&postgres);
+    let (name, confirmed) = (case.scene.name.clone(), case.confirmed());
+    let admin = postgres.sql("postgres");
+    admin.execute(&format!("select pg_terminate_backend(pid) from pg_stat_activity where datname = '{name}'"));
+    admin.execute(&format!("create database restored template {name}"));
+    switch_to(&mut case, postgres.url("restored"));
+    for command in ["run --until-caught-up", "setup --accept-gap", "recover --all-rows --yes", "teardown --yes"] {
+        let output = case.scene.walpost(command).output(seconds(60));
+        assert_ne!(output.code, 0, "{command}: {output:?}");
+        assert!(output.stderr.contains(&format!("belongs to database {name}")), "{command}: {output:?}");
+    }
+    assert_eq!(case.confirmed(), confirmed);
+    // Its slot goes with it.
+    admin.execute(&format!("drop database {name}"));
+    assert_stops_until_recovered(&case, true);
+}
+
+#[test]
+fn a_base_backup_is_recovered_from_its_horizon() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut case = original(&postgres);
+    let backup = postgres.base_backup();
+    // As pg_basebackup does: the WAL up to the end of the backup, and no slots.
+    let wal = case.sql.value("select current_setting('data_directory') || '/pg_wal'");
+    assert!(Command::new("cp").arg("-a").arg(wal).arg(&backup).status().expect("cp").success());
+    let mut copy = postgres.of_disk(&backup);
+    copy.drop_slots();
+    copy.start();
+    let url = copy.url(&case.scene.name);
+    switch_to(&mut case, url);
+    assert_stops_until_recovered(&case, false);
+}
+
+#[test]
+fn a_dump_restored_on_another_server_needs_all_rows() {
+    // The oldest version, which any pg_dump can read.
+    let postgres = Postgres::start_major(MAJORS[0]);
+    let mut case = original(&postgres);
+    let Ok(dump) = Command::new("pg_dump").args(["--inserts", &case.scene.url]).output() else {
+        return println!("left out: pg_dump is not installed");
+    };
+    assert!(dump.status.success(), "{}", String::from_utf8_lossy(&dump.stderr));
+    let dump = String::from_utf8_lossy(&dump.stdout);
+    let without_psql_commands: Vec<&str> = dump.lines().filter(|line| !line.starts_with('\\')).collect();
+    let other = Postgres::start_major(MAJOR);
+    other.create_database("restored").execute(&without_psql_commands.join("\n"));
+    switch_to(&mut case, other.url("restored"));
+    assert_stops_until_recovered(&case, true);
+}
