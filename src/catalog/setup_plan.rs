@@ -57,7 +57,7 @@ impl<'a> Wanted<'a> {
 }
 
 /// What is there.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Present<'a> {
     pub version: u32,
     pub table: Option<&'a TableFacts>,

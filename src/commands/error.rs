@@ -141,9 +141,10 @@ conversions! { error:
     ColumnsError => exit::CONFIGURATION, context("the settings do not fit the table");
     MappingError => exit::CONFIGURATION, context("the columns of the table cannot be read as an outbox");
     TemplateError => exit::CONFIGURATION, context("route.topic cannot be used");
+    crate::store::shards::ShardError => exit::CONFIGURATION;
     SettingsRefused => exit::CONFIGURATION;
     GaveUp => by_end(&error);
-    PublishError => by_publishing(&error);
+    PublishError => by_publishing(&error), with_remedy(publishing_remedy(&error));
 }
 
 /// The exit code for a connection that could not be opened.
@@ -179,7 +180,7 @@ pub(super) fn by_later_failure(error: &ConnectError) -> u8 {
     }
 }
 
-pub(super) fn by_end(why: &GaveUp) -> u8 {
+fn by_end(why: &GaveUp) -> u8 {
     match why {
         GaveUp::Unreachable { .. } => exit::UNREACHABLE,
         GaveUp::NotPermitted { .. } => exit::NOT_PERMITTED,
@@ -195,6 +196,14 @@ fn by_publishing(error: &PublishError) -> u8 {
         PublishError::Stopped(_) => exit::DECISION,
         PublishError::Parked(error) => by_sqlstate(error.sqlstate()),
         PublishError::Sink(_) => exit::TEMPORARY,
+    }
+}
+
+fn publishing_remedy(error: &PublishError) -> String {
+    match error {
+        PublishError::Stopped(diagnosis) => diagnosis.remedy.clone(),
+        PublishError::Read(error) => error.remedy(),
+        PublishError::Parked(_) | PublishError::Sink(_) => String::new(),
     }
 }
 

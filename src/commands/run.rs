@@ -9,11 +9,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::commands::certificates;
-use crate::commands::setup::{self, SetupError, SetupOptions};
+use crate::commands::setup::{self, SetupArgs, TableUnknownToRelay};
+use crate::commands::slot_admin::SlotHeld;
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, Session};
@@ -53,8 +53,6 @@ impl RunArgs {
         }
     }
 }
-
-pub(super) use super::error::by_end;
 
 /// The final checkpoint and closing the connections take no longer, if both servers answer.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
@@ -154,27 +152,24 @@ struct Setup {
 impl Prepare for Setup {
     fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
-            // Making a slot may wait for minutes. It says for whom, if another session can look.
-            let watcher = match Connector::new(&self.config.postgres) {
-                Ok(connector) => connector.sql("walpost setup").await.ok(),
-                Err(_) => None,
-            };
-            let watcher = watcher.as_deref();
-            let mut said = LogWriter::default();
-            let made =
-                setup::apply_to_shards(&session.client, watcher, &self.config, &SetupOptions::default(), &mut said)
-                    .await;
-            match made {
-                Ok(()) => Ok(()),
-                // What a person must decide on, the look that follows says in full.
-                Err(SetupError::Decide { .. } | SetupError::SlotHeld { .. }) => Ok(()),
-                // Once that has ended, this goes on.
-                Err(SetupError::TableBesideRelay { holder, .. }) => Err(held(&self.config.postgres.slot, &holder)),
-                Err(error) if error.exit_code() == exit::TEMPORARY => {
-                    let remedy = "nothing, if it passes: walpost tries again".to_owned();
-                    Err(StartBlocked::Transient(ErrorKind::Other, Diagnosis::new(error.text(), remedy)))
+            let mut setup =
+                setup::Setup { client: session, args: &SetupArgs::default(), out: &mut LogWriter::default() };
+            let Err(error) = setup.run(&self.config).await else { return Ok(()) };
+            if let Some(TableUnknownToRelay { holder, .. }) = error.cause() {
+                return Err(held(&self.config.postgres.slot, holder));
+            }
+            match error.exit_code() {
+                // The start that follows reports these in full.
+                code if code == exit::DECISION || error.cause::<SlotHeld>().is_some() => Ok(()),
+                exit::TEMPORARY => {
+                    let diagnosis =
+                        Diagnosis::new(error.to_string(), "none if it passes: walpost retries automatically");
+                    Err(StartBlocked::Transient(ErrorKind::Other, diagnosis))
                 }
-                Err(error) => Err(StartBlocked::Misconfigured(Diagnosis::new(error.text(), "see `walpost doctor`"))),
+                _ if error.diagnosis.remedy.is_empty() => {
+                    Err(StartBlocked::Misconfigured(error.with_remedy("see `walpost doctor`").diagnosis))
+                }
+                _ => Err(StartBlocked::Misconfigured(error.diagnosis)),
             }
         })
     }

@@ -1,463 +1,40 @@
-//! `walpost setup`: brings about what a database lacks, publication before slot, and says each thing that it did or
-//! found. It may be run any number of times. It never makes a slot in place of one that was lost, and never hides a
-//! gap: for those it says what is known and who must decide.
+//! `walpost setup`: creates what a database lacks, the publication before the slot, and prints each step. It is idempotent. It
+//! never replaces a lost slot or hides a gap unless `--accept-gap` says so.
 
 use std::io::Write;
 
-use crate::catalog::history::{Seen, Verdict, judge};
+use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
+use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
-use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Identity, PublicationFacts, TableFacts, TableLookup};
-use crate::commands::{CommandError, CommandResult, Console};
+use crate::catalog::setup_plan::{self, Plan, Step, StepKind, Wanted};
+use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns};
 use crate::config::{Config, Preset};
-use crate::diagnosis::Diagnosis;
-use crate::diagnosis::ErrorText as _;
-use crate::message::outbox::{Field, Mapping};
+use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
-use crate::postgres::{Client, Connector, Session};
-use crate::store::checkpoint::{self, Beginning, Checkpoint, CheckpointError, Replaces, State};
-use crate::store::steps::{self, Follow};
+use crate::postgres::Client;
+use crate::store::checkpoint::{self, Beginning, Checkpoint, Replaces, State};
+use crate::store::steps::{self, Follow, StepError};
 use crate::table::cleanup::CleanupMode;
 
-mod adopt;
-mod divide;
-mod error;
+mod existing_rows;
 mod failover;
-mod first_row;
-mod further;
 mod gap;
-mod pieces;
+mod install;
 mod print;
-mod slot_made;
+mod reshard;
+mod slot;
+mod tables;
 
-pub use error::SetupError;
-pub use pieces::Piece;
-pub use print::print_unseen;
+use gap::Gap;
+pub use install::Installable;
+pub use tables::TableUnknownToRelay;
 
-pub(crate) use error::{by_kind, by_sqlstate};
-
-use adopt::adopt;
-use gap::{Decision, decide};
-use print::{one_line, print};
-use slot_made::ensure_slot;
-
-/// The oldest version that is relayed from: it has messages in pgoutput and statistics of slots.
+/// The oldest supported version: it has messages in pgoutput and statistics of slots.
 pub const OLDEST_VERSION: u32 = 140_000;
+/// Shows up in `pg_stat_activity`.
+const APPLICATION_NAME: &str = "walpost setup";
 
-/// What the command line asks for.
-#[derive(Clone, Debug, Default)]
-pub struct SetupOptions {
-    /// Write the SQL, touch nothing.
-    pub print: bool,
-    /// Make the table where there is none, in the form of [`Config::preset`], or walpost's own.
-    pub create_table: bool,
-    /// And with a partition for each day.
-    pub by_day: bool,
-    /// Grant this role what a relay needs.
-    pub grants: Option<String>,
-    /// Take the record from the relay, or for the Kafka cluster, that it names.
-    pub adopt: bool,
-    /// Go on without the rows that a lost slot, a gap or a changed publication may have cost.
-    pub accept_gap: bool,
-    /// Have the slot copied to standbys, and say what else a failover needs.
-    pub failover: bool,
-    /// Divide the outbox among so many slots.
-    pub shards: Option<u32>,
-    /// What the application gets beside.
-    pub install: Vec<Piece>,
-    /// The condition under which a publication that is made here passes a row.
-    pub row_filter: Option<String>,
-}
-
-/// What was found before anything was changed.
-struct Found {
-    server: ServerFacts,
-    identity: Identity,
-    current_schema: String,
-    lookup: TableLookup,
-    publication: Option<PublicationFacts>,
-    slot: Option<SlotFacts>,
-    schema_version: Option<i32>,
-    record: Option<Checkpoint>,
-    /// Why the record cannot be read, where it is there and the role may not.
-    forbidden: Option<CheckpointError>,
-    fingerprint: Option<String>,
-}
-
-impl Found {
-    async fn look(client: &Client, config: &Config, name: &TableName) -> Result<Found, SetupError> {
-        let server = server::server(client).await?;
-        if server.version < OLDEST_VERSION {
-            return Err(SetupError::Version { version: server.version_text });
-        }
-        let lookup = catalog::table(client, name).await?;
-        let table = match &lookup {
-            TableLookup::Found(table) => Some(&**table),
-            TableLookup::Elsewhere { .. } | TableLookup::Missing { .. } => None,
-        };
-        let postgres = &config.postgres;
-        let publication = catalog::publication(client, server.version, &postgres.publication, table).await?;
-        let publication = publication.map(|found| found.knowing(&postgres.others));
-        let slot = slot::facts(client, &postgres.slot).await?;
-        let (schema_version, record, forbidden) = match checkpoint::read(client, &postgres.slot).await {
-            Ok(record) => (checkpoint::schema_version(client).await?, record, None),
-            Err(CheckpointError::NotSetUp { .. } | CheckpointError::Unversioned) => (None, None, None),
-            Err(error @ CheckpointError::NotPermitted { .. }) => (Some(checkpoint::SCHEMA_VERSION), None, Some(error)),
-            Err(error) => return Err(error.into()),
-        };
-        let (schema, name) = match (table, &record) {
-            (Some(table), _) => (table.schema.as_str(), table.name.as_str()),
-            (None, _) => (name.schema.as_deref().unwrap_or(""), name.name.as_str()),
-        };
-        let fingerprint = match &record {
-            Some(_) => Some(catalog::fingerprint(client, server.version, &postgres.publication, schema, name).await?),
-            None => None,
-        };
-        Ok(Found {
-            identity: catalog::identity(client).await?,
-            current_schema: catalog::current_schema(client).await?,
-            server,
-            lookup,
-            publication,
-            slot,
-            schema_version,
-            record,
-            forbidden,
-            fingerprint,
-        })
-    }
-
-    /// Makes the table, if that is asked for and there is none. True: it did.
-    async fn make_table(
-        &mut self,
-        client: &Client,
-        config: &Config,
-        options: &SetupOptions,
-        name: &TableName,
-        out: &mut (dyn Write + Send),
-    ) -> Result<bool, SetupError> {
-        if !options.create_table || self.table().is_some() {
-            return Ok(false);
-        }
-        let plan = self.plan(config, options, name)?;
-        for step in plan.steps.iter().filter(|step| step.kind == StepKind::Table) {
-            run_step(client, step, None, out).await?;
-        }
-        self.lookup = catalog::table(client, name).await?;
-        Ok(true)
-    }
-
-    fn table(&self) -> Option<&TableFacts> {
-        match &self.lookup {
-            TableLookup::Found(table) => Some(table),
-            TableLookup::Elsewhere { .. } | TableLookup::Missing { .. } => None,
-        }
-    }
-
-    fn verdict(&self, config: &Config) -> Verdict {
-        judge(&Seen {
-            relay: &config.name,
-            slot_name: &config.postgres.slot,
-            slot: self.slot.as_ref(),
-            record: self.record.as_ref(),
-            identity: &self.identity,
-            memory: None,
-            fingerprint: self.fingerprint.as_deref(),
-            kafka_cluster_id: None,
-        })
-    }
-
-    fn plan(&self, config: &Config, options: &SetupOptions, name: &TableName) -> Result<Plan, SetupError> {
-        let create_table = options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost));
-        let columns = match (self.table(), create_table) {
-            (Some(table), _) => Some(catalog::columns::mapped_columns(config, table)?),
-            (None, Some(preset)) => Some(catalog::columns::mapped_columns(config, &setup_plan::preset_table(preset))?),
-            (None, None) => None,
-        };
-        let own_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
-        let wanted = Wanted {
-            table: name,
-            publication: &config.postgres.publication,
-            slot: &config.postgres.slot,
-            columns,
-            create_table,
-            grants: options.grants.as_deref(),
-            row_filter: options.row_filter.as_deref().or(own_filter),
-            add_row_filter: options.row_filter.is_none(),
-            grant_update: CleanupMode::asked_for(config).contains(&CleanupMode::Mark).then(|| {
-                self.table()
-                    .and_then(|table| Some(catalog::columns::mapping(config, table).ok()?.mark()?.column.to_string()))
-                    .unwrap_or_else(|| "published_at".to_owned())
-            }),
-            grant_delete: CleanupMode::asked_for(config).iter().any(|mode| *mode != CleanupMode::Mark),
-            by_day: options.by_day,
-        };
-        let present = Present {
-            version: self.server.version,
-            table: self.table(),
-            publication: self.publication.as_ref(),
-            slot: self.slot.as_ref(),
-            schema_version: self.schema_version,
-            current_schema: &self.current_schema,
-        };
-        let mut plan = setup_plan::plan(&wanted, &present);
-        if let Some(table) = self.table()
-            && let Ok(mapping) = Mapping::resolve(&table.relation(), &config.columns, config.preset)
-        {
-            if mapping.found(Field::AggregateId).is_none() {
-                plan.notes
-                    .push(format!("rows of {} have no key, so no order is promised among their records", table.sql()));
-            }
-        }
-        Ok(plan)
-    }
-}
-
-/// Connects and runs setup. The caller has made sure that Kafka answers: a slot that nobody can empty holds WAL back.
-///
-/// `--print` works without a server too: it then writes every step, for an empty database.
-pub async fn run(config: &Config, options: &SetupOptions, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {
-    let session = match connect(config).await {
-        Ok(session) => session,
-        Err(error) if options.print => {
-            writeln!(out, "-- {}", one_line(&error.to_string()))?;
-            return print_unseen(config, options, out);
-        }
-        Err(error) => return Err(error),
-    };
-    // Only to say for whom the slot waits; setup works without it.
-    let watcher = if options.print { None } else { connect(config).await.ok() };
-    let watcher = watcher.as_ref().map(|session| &session.client);
-    apply_to_shards(&session.client, watcher, config, options, out).await
-}
-
-/// Runs setup over `client`, for each shard where the outbox is divided or is to be. `watcher` is a second session that can
-/// say, while a slot waits, for whom it waits.
-pub async fn apply_to_shards(
-    client: &Client,
-    watcher: Option<&Client>,
-    config: &Config,
-    options: &SetupOptions,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    let first = first_row::before(client, config, options).await?;
-    match options.shards {
-        Some(count) => divide::divide(client, watcher, config, count, options, out).await?,
-        None => divide::each(client, watcher, config, options, out).await?,
-    }
-    pieces::install(client, config, &options.install, options.print, out).await?;
-    if options.failover {
-        failover::prepare(client, config, out).await?;
-    }
-    if options.print { Ok(()) } else { first_row::note(client, config, first, out).await }
-}
-
-async fn connect(config: &Config) -> Result<Session, SetupError> {
-    let connector = Connector::new(&config.postgres).map_err(SetupError::Address)?;
-    connector.sql("walpost setup").await.map_err(|error| SetupError::Connect(Box::new(error)))
-}
-
-/// Runs setup for the one slot of the settings.
-pub async fn apply(
-    client: &Client,
-    watcher: Option<&Client>,
-    config: &Config,
-    options: &SetupOptions,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    let name = TableName::parse(&config.postgres.table)?;
-    let mut found = Found::look(client, config, &name).await?;
-    // A table of this name in another schema is no other than the wanted one only where no schema was named.
-    let is_missing = match &found.lookup {
-        TableLookup::Missing { .. } => true,
-        TableLookup::Elsewhere { .. } => name.schema.is_some(),
-        TableLookup::Found(_) => false,
-    };
-    if !(options.create_table && is_missing) {
-        catalog::usable(&name, &found.lookup)?;
-    }
-    if options.print {
-        return print(&found, config, options, &name, further::steps(client, config, options).await?, out);
-    }
-    check_server(&found, &config.postgres.slot)?;
-    check_role(client, options).await?;
-    further::check(client, config, &found).await?;
-    if options.adopt {
-        adopt(client, config, &mut found, out).await?;
-    }
-    if let Some(Diagnosis { reason, remedy }) = found.publication.as_ref().and_then(PublicationFacts::unusable) {
-        return Err(SetupError::Refused { reason, remedy });
-    }
-    let accepted = match decide(client, &mut found, config, options, out).await? {
-        Decision::GoOn(accepted) => accepted,
-        Decision::Open(error) => {
-            if let Err(other) = make_steps(client, config, options, &mut found, &name, false, out).await {
-                writeln!(out, "warning: not all that is missing could be made: {}", other.text())?;
-            }
-            return Err(error);
-        }
-    };
-    let (table, records) = make_steps(client, config, options, &mut found, &name, accepted.is_none(), out).await?;
-    further::add(client, config, options, &table, out).await?;
-    let (made, backlog) = ensure_slot(client, watcher, &found, config, accepted, out).await?;
-    if !records {
-        writeln!(
-            out,
-            "warning: schema walpost may not be made or read by this role, so gap detection is \
-            off; run setup as the owner of the database, with --grants for the relay's role"
-        )?;
-        return Ok(());
-    }
-    if made || accepted.is_some() || found.record.is_none() {
-        begin_record(client, &found, config, &table, out).await?;
-    }
-    if let Some(backlog) =
-        backlog.filter(|_| options.row_filter.is_none() && found.record.as_ref().is_none_or(Checkpoint::is_unused))
-    {
-        first_row::note_backlog(client, config, &backlog, out).await?;
-    }
-    Ok(())
-}
-
-/// Makes what the database lacks beside the slot. `follows`: no row can be missing by it, so that the record goes along with a change of the
-/// publication; where rows may be missing already it stays, and keeps saying so. The table, and whether walpost's schema may be used.
-async fn make_steps(
-    client: &Client,
-    config: &Config,
-    options: &SetupOptions,
-    found: &mut Found,
-    name: &TableName,
-    follows: bool,
-    out: &mut (dyn Write + Send),
-) -> Result<(TableFacts, bool), SetupError> {
-    let table_made = found.make_table(client, config, options, name, out).await?;
-    let table = catalog::usable(name, &found.lookup)?.clone();
-    let plan = found.plan(config, options, name)?;
-    let mut records = found.forbidden.is_none();
-    for step in &plan.steps {
-        match step.kind {
-            StepKind::Slot => {}
-            StepKind::Table if !table_made => said(out, &step.title, "is there")?,
-            StepKind::Table => {}
-            StepKind::Schema => match run_step(client, step, None, out).await {
-                Err(SetupError::Step(error)) if error.sqlstate() == Some("42501") => records = false,
-                ran => ran?,
-            },
-            StepKind::Publication => {
-                // In the same transaction.
-                let follow = found.record.as_ref().filter(|_| follows).map(|record| Follow {
-                    slot: &config.postgres.slot,
-                    fingerprint: &record.fingerprint,
-                    publication: &config.postgres.publication,
-                    table: &table,
-                    version: found.server.version,
-                    alone: false,
-                });
-                run_step(client, step, follow, out).await?;
-            }
-            StepKind::Grants | StepKind::Piece => run_step(client, step, None, out).await?,
-        }
-    }
-    for note in &plan.notes {
-        writeln!(out, "note: {note}")?;
-    }
-    Ok((table, records))
-}
-
-fn check_server(found: &Found, slot: &str) -> Result<(), SetupError> {
-    let server = &found.server;
-    if server.in_recovery {
-        return Err(SetupError::Standby);
-    }
-    if let Some(setting) = server.settings.get("wal_level").filter(|setting| setting.setting != "logical") {
-        let pending =
-            if setting.pending_restart { " (another value is set already and waits for the restart)" } else { "" };
-        let (level, remedy) = (setting.setting.clone(), server.provider().logical_decoding());
-        return Err(SetupError::WalLevel { level, remedy, pending });
-    }
-    let limit = server.number("max_replication_slots").unwrap_or(i64::MAX);
-    if found.slot.is_none() && !server.slots.iter().any(|used| used.name == slot) && server.slots.len() as i64 >= limit
-    {
-        let holders = server.slots.iter().map(|used| used.name.clone()).collect();
-        return Err(SetupError::NoSlotLeft { limit, holders });
-    }
-    Ok(())
-}
-
-/// What Postgres computes stands in no publication of most versions.
-fn check_columns(config: &Config, table: &TableFacts, server: &ServerFacts) -> Result<(), SetupError> {
-    let not_sent = catalog::columns::not_sent(table, &catalog::columns::mapped_columns(config, table)?, server.version);
-    if not_sent.is_empty() {
-        return Ok(());
-    }
-    Err(SetupError::Refused {
-        reason: format!(
-            "Postgres {} computes {} of {} and does not send it",
-            server.version_text,
-            not_sent.join(", "),
-            table.sql()
-        ),
-        remedy: format!("As its rows would come without it, {}", catalog::columns::PLAIN_COLUMN),
-    })
-}
-
-async fn check_role(client: &Client, options: &SetupOptions) -> Result<(), SetupError> {
-    let Some(role) = options.grants.as_deref() else { return Ok(()) };
-    if server::role_exists(client, role).await? {
-        return Ok(());
-    }
-    Err(SetupError::NoRole { role: quote_ident(role) })
-}
-
-async fn run_step(
-    client: &Client,
-    step: &Step,
-    follow: Option<Follow<'_>>,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    if step.done {
-        return said(out, &step.title, "is there");
-    }
-    steps::run(client, step, follow).await?;
-    said(out, &step.title, "made")
-}
-
-fn said(out: &mut (dyn Write + Send), what: &str, how: &str) -> Result<(), SetupError> {
-    writeln!(out, "{what}: {how}")?;
-    Ok(())
-}
-
-async fn begin_record(
-    client: &Client,
-    found: &Found,
-    config: &Config,
-    table: &TableFacts,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    let postgres = &config.postgres;
-    let version = found.server.version;
-    let fingerprint = catalog::fingerprint(client, version, &postgres.publication, &table.schema, &table.name).await?;
-    let new = Beginning {
-        slot: &postgres.slot,
-        relay: &config.name,
-        identity: &found.identity,
-        table_oid: table.oid,
-        kafka_cluster_id: None,
-        fingerprint: &fingerprint,
-        state: State::SignedOff,
-        replaces: Replaces::Any,
-    };
-    let begun = checkpoint::begin(client, new).await?;
-    writeln!(
-        out,
-        "record of slot {}: made for relay {:?}, epoch {}, confirmed up to {}",
-        postgres.slot, config.name, begun.epoch, begun.confirmed_lsn
-    )?;
-    Ok(())
-}
-
-/// How long a partition is.
+/// The time span of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PartitionBy {
     Day,
@@ -480,44 +57,262 @@ pub struct SetupArgs {
     /// Grant what the relay needs, and no more, to this role
     #[arg(long, value_name = "ROLE")]
     pub grants: Option<String>,
-    /// Take over a record that another Kafka cluster or relay left
+    /// Take over the checkpoint of another relay or Kafka cluster
     #[arg(long)]
     pub adopt: bool,
-    /// Go on after a lost slot or a gap without healing it; says what may be missing
+    /// Continue after a lost slot or a gap without recovering; prints what may be missing
     #[arg(long)]
     pub accept_gap: bool,
-    /// Have the slot copied to standbys, so that a failover keeps it (PostgreSQL 17+), and say what else that needs
+    /// Have the slot copied to standbys, so that a failover keeps it (PostgreSQL 17+), and print what else that needs
     ///
-    /// The relay has to be stopped where the slot is not marked yet; one that `setup` makes is marked from the beginning.
+    /// Stop the relay first, unless `setup` created the slot: those are marked for failover from the start.
     #[arg(long, conflicts_with = "print")]
     pub failover: bool,
-    /// Also make these for the application
+    /// Also create these for the application
     #[arg(long, value_name = "PIECE", value_delimiter = ',')]
-    pub install: Vec<Piece>,
-    /// Divide the outbox among N slots by its keys (PostgreSQL 15+), or anew; relays go on meanwhile
+    pub install: Vec<Installable>,
+    /// Divide the outbox among N slots by its keys (PostgreSQL 15+), or change their number; relays keep running
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64),
           conflicts_with_all = ["print", "adopt", "accept_gap"])]
     pub shards: Option<u32>,
 }
 
 impl SetupArgs {
-    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        let SetupArgs {
-            print, create_table, partition_by, grants, adopt, accept_gap, failover, install, shards, ..
-        } = self.clone();
-        let by_day = partition_by.is_some();
-        let options = SetupOptions {
-            print,
-            create_table,
-            by_day,
-            grants,
-            adopt,
-            accept_gap,
-            failover,
-            shards,
-            install,
-            row_filter: None,
-        };
-        run(config, &options, console).await.map_err(|error| CommandError::caused_by(error.exit_code(), error))
+    pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
+        match connect::postgres(config, APPLICATION_NAME).await {
+            Ok((_, session)) => Setup { client: &session, args: self, out }.run(config).await,
+            Err(error) if self.print => {
+                print::comment(out, &error.to_string())?;
+                self.print_offline(config, out)
+            }
+            Err(error) => Err(error),
+        }
     }
+
+    /// What the arguments and the settings ask for, before the table is known.
+    fn wanted<'a>(&'a self, config: &'a Config, table: &'a TableName) -> Wanted<'a> {
+        let cleanup = CleanupMode::asked_for(config);
+        Wanted {
+            create_table: self.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
+            by_day: self.partition_by.is_some(),
+            grants: self.grants.as_deref(),
+            grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
+            grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
+            row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
+            ..Wanted::new(config, table)
+        }
+    }
+
+    /// `shard_filter` replaces `route.row_filter`, but only in a publication that the plan creates.
+    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<Plan> {
+        let mut wanted = self.wanted(config, &database.table_name);
+        let new_table = wanted.create_table.map(setup_plan::preset_table);
+        let table = database.table().or(new_table.as_ref());
+        wanted.columns = table.map(|table| columns::mapped_columns(config, table)).transpose()?;
+        wanted.row_filter = shard_filter.or(wanted.row_filter);
+        wanted.add_row_filter = shard_filter.is_none();
+        let Some(table) = database.table() else { return Ok(setup_plan::plan(&wanted, &database.present())) };
+        let mapping = columns::mapping(config, table)?;
+        if let (Some(column), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {
+            *column = mark.column.to_string();
+        }
+        let mut plan = setup_plan::plan(&wanted, &database.present());
+        if mapping.found(Field::AggregateId).is_none() {
+            plan.notes
+                .push(format!("rows of {} have no key, so no order is promised among their records", table.sql()));
+        }
+        plan.notes.extend(Mapping::warnings(&table.relation(), config).iter().map(ToString::to_string));
+        Ok(plan)
+    }
+}
+
+/// One run of `walpost setup` over an open session.
+pub struct Setup<'a> {
+    pub client: &'a Client,
+    pub args: &'a SetupArgs,
+    pub out: &'a mut (dyn Write + Send),
+}
+
+impl Setup<'_> {
+    /// Sets up the outbox, with all its shards.
+    pub async fn run(&mut self, config: &Config) -> CommandResult {
+        let first_row = self.reset_first_row(config).await?;
+        match self.args.shards {
+            Some(count) => self.reshard(config, count).await?,
+            None => self.each_shard(config).await?,
+        }
+        self.install(config).await?;
+        if self.args.failover {
+            self.enable_failover(config).await?;
+        }
+        if !self.args.print {
+            for config in config.tables() {
+                self.finish_table(config, first_row).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets up the slot that `config` names.
+    pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> CommandResult {
+        let server = server::server(self.client).await?;
+        if server.version < OLDEST_VERSION {
+            return refuse(format!("this is PostgreSQL {}", server.version_text), "walpost needs 14 or later");
+        }
+        let mut database = inspect(self.client, config).await?;
+        // If no schema was named, a table of this name in another schema is probably the intended one.
+        let is_ambiguous =
+            matches!(database.lookup, TableLookup::Elsewhere { .. }) && database.table_name.schema.is_none();
+        if !self.args.create_table || database.table().is_some() || is_ambiguous {
+            database.usable_table()?;
+        }
+        if self.args.print {
+            return self.print(config, &server, self.args.plan(config, &database, shard_filter)?).await;
+        }
+        self.check_server(&server, &database).await?;
+        self.check_tables(config, &server).await?;
+        if self.args.adopt {
+            self.adopt(config, &mut database).await?;
+        }
+        refuse_if(database.publication.as_ref().and_then(PublicationFacts::unusable))?;
+        let gap = self.find_gap(config, &mut database).await?;
+        let created = self.create_objects(config, &mut database, shard_filter, gap == Gap::None).await;
+        if let Gap::Undecided(mut diagnosis) = gap {
+            if let Err(error) = created {
+                writeln!(self.out, "warning: not everything that is missing could be created: {error}")?;
+            } else if inspect(self.client, config).await?.fingerprint != database.fingerprint {
+                let repaired = "the publication is repaired, and `walpost recover` is the next step";
+                diagnosis.reason = format!("{repaired}. Before the repair, {}", diagnosis.reason);
+            }
+            return Err(gap::decision_required(diagnosis));
+        }
+        let has_schema = created?;
+        self.add_tables(config, database.usable_table()?).await?;
+        let backlog = self.ensure_slot(config, &server, &database, gap == Gap::RecreateSlot).await?;
+        let current = inspect(self.client, config).await?;
+        if let Err(problem) = current.all_tables(self.client, config).await? {
+            writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
+        }
+        if !has_schema {
+            let problem = match database.is_forbidden() {
+                true => "read schema walpost, so its relay will not start",
+                false => "create schema walpost, so gap detection is off",
+            };
+            let remedy = "run setup as the owner of the database, with --grants for the relay's role";
+            return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
+        }
+        if gap != Gap::None || database.checkpoint.is_none() {
+            self.create_checkpoint(config, &current).await?;
+        }
+        if let Some(backlog) = backlog
+            && shard_filter.is_none()
+            && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
+        {
+            self.save_backlog(config, &backlog).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> CommandResult {
+        require_primary(database)?;
+        if let Some(level) = server.settings.get("wal_level").filter(|level| level.setting != "logical") {
+            let pending = if level.pending_restart { " (a new value is set and waits for the restart)" } else { "" };
+            let reason = format!("wal_level is {}, and logical decoding needs logical{pending}", level.setting);
+            return refuse(reason, server.provider().logical_decoding());
+        }
+        let limit = server.number("max_replication_slots").unwrap_or(i64::MAX);
+        let slots: Vec<&str> = server.slots.iter().map(|slot| slot.name.as_str()).collect();
+        if database.slot.is_none() && slots.len() as i64 >= limit {
+            let reason = format!("all replication slots of the server are taken ({limit}: {})", slots.join(", "));
+            return refuse(reason, "drop one that is not needed, or raise max_replication_slots and restart");
+        }
+        if let Some(role) = &self.args.grants
+            && !server::role_exists(self.client, role).await?
+        {
+            let role = quote_ident(role);
+            let remedy = format!("run CREATE ROLE {role} LOGIN REPLICATION PASSWORD '...' first");
+            return refuse(format!("role {role} does not exist"), remedy);
+        }
+        Ok(())
+    }
+
+    async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> CommandResult {
+        let (slot, relay) = (&config.postgres.slot, &config.name);
+        let Some(checkpoint) = &mut database.checkpoint else {
+            return Ok(writeln!(self.out, "checkpoint of slot {slot}: there is none, so nothing to adopt")?);
+        };
+        require_free(database.slot.as_ref())?;
+        checkpoint::adopt(self.client, slot, relay).await?;
+        let cluster = checkpoint.kafka_cluster_id.take().unwrap_or_else(|| "none yet".to_owned());
+        let before = std::mem::replace(&mut checkpoint.relay_name, relay.clone());
+        Ok(writeln!(
+            self.out,
+            "checkpoint of slot {slot}: adopted by {relay:?} (was {before:?}, Kafka cluster {cluster}); the next run \
+             binds it to its Kafka cluster"
+        )?)
+    }
+
+    /// Creates everything but the slot, and returns whether schema `walpost` may be used. The checkpoint follows a change of
+    /// the publication only if `is_gapless`: otherwise it has to keep showing that rows may be missing.
+    async fn create_objects(
+        &mut self,
+        config: &Config,
+        database: &mut Inspection,
+        shard_filter: Option<&str>,
+        is_gapless: bool,
+    ) -> CommandResult<bool> {
+        let table = self.ensure_table(config, database).await?;
+        let plan = self.args.plan(config, database, shard_filter)?;
+        let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
+        let follow =
+            checkpoint.map(|checkpoint| following(checkpoint, &config.postgres.publication, &table, database.version));
+        let mut has_schema = !database.is_forbidden();
+        for step in plan.steps.iter().filter(|step| !matches!(step.kind, StepKind::Table | StepKind::Slot)) {
+            match self.run_step(step, follow.filter(|_| step.kind == StepKind::Publication)).await {
+                // insufficient_privilege
+                Err(error) if step.kind == StepKind::Schema && step_failed_with(&error, "42501") => has_schema = false,
+                result => result?,
+            }
+        }
+        for note in &plan.notes {
+            writeln!(self.out, "note: {note}")?;
+        }
+        Ok(has_schema)
+    }
+
+    async fn run_step(&mut self, step: &Step, follow: Option<Follow<'_>>) -> CommandResult {
+        if !step.done {
+            steps::run(self.client, step, follow).await?;
+        }
+        Ok(writeln!(self.out, "{}: {}", step.title, if step.done { "exists" } else { "created" })?)
+    }
+
+    async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> CommandResult {
+        let (slot, relay) = (&config.postgres.slot, &config.name);
+        let new = Beginning {
+            slot,
+            relay,
+            identity: &database.identity,
+            table_oid: database.usable_table()?.oid,
+            kafka_cluster_id: None,
+            fingerprint: &database.fingerprint,
+            state: State::SignedOff,
+            replaces: Replaces::Any,
+        };
+        let checkpoint::Begun { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
+        writeln!(
+            self.out,
+            "checkpoint of slot {slot}: created for relay {relay:?}, epoch {epoch}, confirmed up to {lsn}"
+        )?;
+        Ok(())
+    }
+}
+
+fn following<'a>(checkpoint: &'a Checkpoint, publication: &'a str, table: &'a TableFacts, version: u32) -> Follow<'a> {
+    let (slot, fingerprint) = (&checkpoint.slot_name, &checkpoint.fingerprint);
+    Follow { slot, fingerprint, publication, table, version, alone: false }
+}
+
+fn step_failed_with(error: &CommandError, sqlstate: &str) -> bool {
+    error.cause::<StepError>().and_then(StepError::sqlstate) == Some(sqlstate)
 }

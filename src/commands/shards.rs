@@ -1,32 +1,26 @@
-//! Commands that speak of one slot, where an outbox is divided among several: they take each in turn, or the one that `--shard`
-//! names.
+//! On a sharded outbox, a command that works on one slot takes each shard in turn, or the one that `--shard` names.
 
-use crate::catalog;
 use crate::config::Config;
-use crate::postgres::{Client, Connector};
-use crate::store::division::{self, Division, ShardState};
+use crate::postgres::{Client, Connector, QueryError};
+use crate::store::division::{self, ShardState};
 
-/// The settings of each shard that is in use or on its way out. Those of the outbox itself where it is not divided, and where
-/// Postgres cannot be asked: the command then says why.
+/// The settings of each open or closing shard. Those of the outbox itself if it is not sharded, or if Postgres cannot be asked:
+/// the command then reports why.
 pub async fn each(config: &Config) -> Vec<Config> {
-    let asked = async {
+    let shards = async {
         let session = Connector::new(&config.postgres).ok()?.sql("walpost").await.ok()?;
         of(&session, config).await.ok()
     };
-    asked.await.unwrap_or_else(|| vec![config.clone()])
+    shards.await.unwrap_or_else(|| vec![config.clone()])
 }
 
-/// The same over a session that is open.
-pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, catalog::CatalogError> {
+/// The same over an open session.
+pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryError> {
     let division = division::read(client, &config.postgres.slot).await?;
-    Ok(configs(&division, config))
-}
-
-fn configs(division: &Division, config: &Config) -> Vec<Config> {
     if !division.is_divided() {
-        return vec![config.clone()];
+        return Ok(vec![config.clone()]);
     }
-    let used = division.places.iter().filter(|place| matches!(place.state, ShardState::Open | ShardState::Closing));
-    let wanted = used.filter(|place| config.shard.is_none_or(|shard| place.index == shard));
-    wanted.map(|place| place.config(config)).collect()
+    let used = division.places.iter().filter(|shard| matches!(shard.state, ShardState::Open | ShardState::Closing));
+    let selected = used.filter(|shard| config.shard.is_none_or(|only| shard.index == only));
+    Ok(selected.map(|shard| shard.config(config)).collect())
 }

@@ -11,7 +11,7 @@ fn messages_of_the_log_arrive_among_the_rows_and_only_if_they_are_committed() {
     let with = |arguments: &str| scene.walpost(arguments).env("WALPOST_MESSAGES_PREFIX", "app.outbox");
     with("setup --install record,emit,payload-limit").succeeds(seconds(30));
     let again = with("setup --install record,emit,payload-limit").succeeds(seconds(30));
-    assert!(again.stdout.contains("a limit for payloads: is there"), "{}", again.stdout);
+    assert!(again.stdout.contains("a limit for payloads: exists"), "{}", again.stdout);
     let relay = with("run").spawn();
     relay.wait_streaming();
 

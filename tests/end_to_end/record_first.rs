@@ -140,9 +140,10 @@ fn setup_mends_a_publication_and_hides_no_gap() {
     let url = postgres.url_as("relay", &case.scene.name);
     let refused = case.scene.walpost("setup").env("WALPOST_DATABASE_URL", url).output(seconds(30));
     assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
-    assert!(refused.stdout.contains("warning: not all that is missing could be made"), "{}", refused.stdout);
-    for _ in 0..2 {
+    assert!(refused.stdout.contains("warning: not everything that is missing could be created"), "{}", refused.stdout);
+    for repairs in [true, false] {
         let refused = case.scene.walpost("setup").output(seconds(30));
+        assert_eq!(refused.stderr.contains("the publication is repaired"), repairs, "{}", refused.stderr);
         assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
         assert!(refused.stderr.contains("walpost recover"), "{}", refused.stderr);
         assert_eq!(case.sql.number("select count(*) from pg_publication_tables where pubname = 'walpost'"), 1);

@@ -157,7 +157,7 @@ fn tables_that_share_a_slot_have_settings_of_their_own_and_a_bad_one_holds_up_no
     sql.execute("alter table odd rename sort to kind");
     walpost("setup").succeeds(seconds(30));
     let again = walpost("setup").succeeds(seconds(30)).stdout;
-    assert!(again.contains("for table billing.outbox_messages: is there"), "{again}");
+    assert!(again.contains("for table billing.outbox_messages: exists"), "{again}");
 
     let relay = walpost("run").spawn();
     shared.insert(1, "payload");
@@ -267,7 +267,7 @@ fn tables_that_share_a_slot_are_healed_together() {
     sql.execute(&format!("select pg_drop_replication_slot('{}')", shared.name));
     shared.insert(4, "payload");
     let healed = walpost("recover --yes").succeeds(seconds(60));
-    assert!(healed.stdout.contains("healed"), "{}", healed.stdout);
+    assert!(healed.stdout.contains("recovered: "), "{}", healed.stdout);
     shared.insert(5, "payload");
     shared.set("payload,body");
     let relay = walpost("run").spawn();

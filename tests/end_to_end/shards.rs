@@ -175,7 +175,7 @@ fn every_command_knows_the_shards() {
     let parked = scene.walpost("parked list").succeeds(seconds(30)).stdout;
     assert!(parked.contains(&format!("{0}_1_0, {0}_1_1", scene.name)), "{parked}");
     let said = scene.walpost("recover --yes").succeeds(seconds(30)).stdout;
-    assert_eq!(said.matches("streams on from").count(), 2, "{said}");
+    assert_eq!(said.matches("continues from").count(), 2, "{said}");
     assert_eq!(scene.walpost("teardown --yes --shard 1").output(seconds(30)).code, 78);
     scene.walpost("teardown --yes").succeeds(seconds(30));
     assert_eq!((slots(&scene).len(), publications(&scene)), (0, 0));

@@ -1,7 +1,7 @@
 //! `doctor` on a database in order and on one that is not.
 
 use walpost::commands::doctor::{self, Check, DoctorArgs, Findings, Outcome};
-use walpost::commands::setup::SetupOptions;
+use walpost::commands::setup::SetupArgs;
 use walpost::config::{Secret, SecretSource};
 
 use super::place::*;
@@ -75,7 +75,7 @@ async fn doctor_tells_a_role_without_rights_what_to_grant() {
     assert_eq!(of("rights.table").outcome, Outcome::Warn);
     assert_eq!(of("rights.checkpoint").outcome, Outcome::Warn);
     place.sql("ALTER ROLE walpost_sql_patient REPLICATION").await;
-    place.setup(SetupOptions { grants: Some("walpost_sql_patient".into()), ..SetupOptions::default() }).await;
+    place.setup(SetupArgs { grants: Some("walpost_sql_patient".into()), ..SetupArgs::default() }).await;
     assert_eq!(place.doctor(&settings).await, []);
     place.sql("DROP OWNED BY walpost_sql_patient").await;
     place.clean_up().await;

@@ -1,7 +1,7 @@
 //! `setup --failover`: a slot that an earlier version or another tool made is copied to standbys from then on.
 
 use walpost::catalog::slot;
-use walpost::commands::setup::{SetupError, SetupOptions};
+use walpost::commands::setup::SetupArgs;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 
@@ -11,10 +11,10 @@ use super::place::*;
 async fn a_slot_is_marked_for_failover_afterwards_where_the_version_can() {
     let place = Place::new("failover").await;
     place.setup(create_table()).await;
-    let options = SetupOptions { failover: true, ..SetupOptions::default() };
+    let options = SetupArgs { failover: true, ..SetupArgs::default() };
     if place.version < slot::FAILOVER_SLOTS {
         let refused = place.setup_fails(options).await;
-        assert!(matches!(refused, SetupError::Refused { .. }), "{refused:?}");
+        assert!(refused.exit_code() == 78, "{refused:?}");
         assert!(refused.to_string().contains("walpost recover"), "{refused}");
         return place.clean_up().await;
     }

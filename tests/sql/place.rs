@@ -6,8 +6,9 @@ use tokio_postgres::{Client, Config, NoTls};
 use walpost::catalog::slot;
 use walpost::catalog::{self, Identity, TableFacts, TableLookup};
 use walpost::commands::doctor::{self, Check, Outcome};
-use walpost::commands::setup::{self, SetupError, SetupOptions};
-use walpost::commands::teardown::{self, TeardownError, TeardownOptions};
+use walpost::commands::setup::{Setup, SetupArgs};
+use walpost::commands::teardown::TeardownArgs;
+use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
 use walpost::names::TableName;
 use walpost::store::checkpoint::{self, Beginning, Recorder, Replaces, State};
@@ -136,31 +137,30 @@ impl Place {
         settings
     }
 
-    pub async fn setup_with(&self, settings: &Settings, options: &SetupOptions) -> (Result<(), SetupError>, String) {
+    pub async fn setup_with(&self, settings: &Settings, options: &SetupArgs) -> (Result<(), CommandError>, String) {
         let mut out = Vec::new();
-        let watcher = connect(&self.config).await;
-        let result = setup::apply(&self.client, Some(&watcher), settings, options, &mut out).await;
+        let result = Setup { client: &self.client, args: options, out: &mut out }.run(settings).await;
         (result, String::from_utf8(out).unwrap())
     }
 
     /// What setup says; it must succeed.
-    pub async fn setup(&self, options: SetupOptions) -> String {
+    pub async fn setup(&self, options: SetupArgs) -> String {
         let (result, said) = self.setup_with(&self.settings(), &options).await;
         result.unwrap_or_else(|error| panic!("{error:?} after {said}"));
         said
     }
 
-    pub async fn setup_fails(&self, options: SetupOptions) -> SetupError {
+    pub async fn setup_fails(&self, options: SetupArgs) -> CommandError {
         let (result, said) = self.setup_with(&self.settings(), &options).await;
         result.expect_err(&said)
     }
 
-    pub async fn teardown(&self, yes: bool, answer: Option<&str>) -> (Result<(), TeardownError>, String) {
+    pub async fn teardown(&self, yes: bool, answer: Option<&str>) -> (Result<(), CommandError>, String) {
         let mut out = Vec::new();
         let mut answer = answer.map(str::as_bytes);
-        let ask = answer.as_mut().map(|answer| answer as &mut (dyn std::io::BufRead + Send));
-        let options = TeardownOptions { yes, handed_back: false };
-        let result = teardown::apply(&self.client, &self.settings(), options, ask, &mut out).await;
+        let answers = answer.as_mut().map(|answer| answer as &mut (dyn std::io::BufRead + Send));
+        let options = TeardownArgs { yes, handed_back: false };
+        let result = options.one_slot(&self.client, &self.settings(), &mut Console { out: &mut out, answers }).await;
         (result, String::from_utf8(out).unwrap())
     }
 
@@ -192,10 +192,10 @@ impl Place {
     }
 }
 
-pub fn create_table() -> SetupOptions {
-    SetupOptions { create_table: true, ..SetupOptions::default() }
+pub fn create_table() -> SetupArgs {
+    SetupArgs { create_table: true, ..SetupArgs::default() }
 }
 
-pub fn accept_gap() -> SetupOptions {
-    SetupOptions { accept_gap: true, ..SetupOptions::default() }
+pub fn accept_gap() -> SetupArgs {
+    SetupArgs { accept_gap: true, ..SetupArgs::default() }
 }

@@ -2,7 +2,7 @@
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::commands::setup::{self, Piece, SetupError, SetupOptions};
+use walpost::commands::setup::{Installable, PartitionBy, Setup, SetupArgs};
 use walpost::config::Preset;
 use walpost::store::checkpoint::{self, Recorded, State};
 
@@ -23,7 +23,7 @@ async fn setup_makes_everything_once_and_says_from_where_the_slot_streams() {
     assert!(published.inserts && published.via_root && published.surplus_operations().is_empty());
 
     let said = place.setup(create_table()).await;
-    assert!(said.lines().all(|line| line.contains("is there")), "{said}");
+    assert!(said.lines().all(|line| line.contains("exists")), "{said}");
     assert_eq!(place.record().await.epoch, record.epoch);
     assert_eq!(place.slot_at().await, Some(at));
     place.clean_up().await;
@@ -34,18 +34,18 @@ async fn setup_publishes_the_mapped_columns_only_and_takes_the_record_along_when
     let place = Place::new("columns").await;
     place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
     place.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise text").await;
-    place.setup(SetupOptions::default()).await;
+    place.setup(SetupArgs::default()).await;
     let mut settings = place.settings();
     settings.headers.columns.insert("tenant".into(), "tenant".into());
     let epoch = place.record().await.epoch;
     let recorder = place.recorder(epoch, "relay-1");
     let before = place.fingerprint().await;
-    let (result, said) = place.setup_with(&settings, &SetupOptions::default()).await;
+    let (result, said) = place.setup_with(&settings, &SetupArgs::default()).await;
     result.unwrap();
     let table = place.table().await;
     let published = catalog::publication(&place.client, place.version, "walpost", Some(&table)).await.unwrap().unwrap();
     if place.version >= catalog::COLUMN_LISTS {
-        assert!(said.contains("columns tenant of public.outbox_messages in publication walpost: made"), "{said}");
+        assert!(said.contains("columns tenant of public.outbox_messages in publication walpost: created"), "{said}");
         assert_eq!(published.without(&["noise".into(), "tenant".into()]), ["noise"]);
         assert_ne!(place.fingerprint().await, before);
     } else {
@@ -68,8 +68,8 @@ async fn who_may_insert_into_a_table_of_setup_needs_no_further_right() {
         settings.postgres.table = table.to_owned();
         settings.postgres.publication = format!("walpost_{by_day}");
         settings.preset = Some(preset);
-        let install = if by_day { vec![Piece::Record] } else { Vec::new() };
-        let options = SetupOptions { by_day, install, ..create_table() };
+        let install = if by_day { vec![Installable::Record] } else { Vec::new() };
+        let options = SetupArgs { partition_by: by_day.then_some(PartitionBy::Day), install, ..create_table() };
         let (result, said) = place.setup_with(&settings, &options).await;
         result.unwrap_or_else(|error| panic!("{error:?} after {said}"));
         place
@@ -97,7 +97,7 @@ async fn a_slot_without_a_record_is_taken_over_as_it_is() {
     place.sql("CREATE PUBLICATION walpost FOR TABLE outbox_messages").await;
     let at = slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
     place.insert().await;
-    let said = place.setup(SetupOptions::default()).await;
+    let said = place.setup(SetupArgs::default()).await;
     assert!(said.contains(&format!("taken over as it is; it streams from {at}")), "{said}");
     assert!(said.contains("also publishes update, delete, truncate"), "{said}");
     assert_eq!(place.record().await.confirmed_lsn, at);
@@ -110,8 +110,8 @@ async fn a_slot_older_than_its_publication_is_not_taken_over_silently() {
     place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
     let at = slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
     place.insert().await;
-    let error = place.setup_fails(SetupOptions::default()).await;
-    assert!(matches!(error, SetupError::Decide { .. }) && error.exit_code() == 100, "{error:?}");
+    let error = place.setup_fails(SetupArgs::default()).await;
+    assert!(error.exit_code() == 100, "{error:?}");
     let said = place.setup(accept_gap()).await;
     assert!(said.contains("at most 1"), "{said}");
     assert!(place.slot_at().await.unwrap() > at);
@@ -127,8 +127,8 @@ async fn a_lost_slot_is_never_made_anew_without_a_word() {
     slot::drop(&place.client, &place.slot).await.unwrap();
     place.insert().await;
     place.insert().await;
-    let error = place.setup_fails(SetupOptions::default()).await;
-    assert!(matches!(error, SetupError::Decide { .. }) && error.exit_code() == 100, "{error:?}");
+    let error = place.setup_fails(SetupArgs::default()).await;
+    assert!(error.exit_code() == 100, "{error:?}");
     assert!(error.to_string().contains("--accept-gap"), "{error}");
     assert_eq!(place.slot_at().await, None);
     let said = place.setup(accept_gap()).await;
@@ -147,8 +147,8 @@ async fn a_slot_that_was_moved_is_a_gap_until_it_is_accepted() {
     place.setup(create_table()).await;
     place.insert().await;
     let moved = place.move_slot().await;
-    let error = place.setup_fails(SetupOptions::default()).await;
-    assert!(matches!(error, SetupError::Decide { .. }), "{error:?}");
+    let error = place.setup_fails(SetupArgs::default()).await;
+    assert!(error.exit_code() == 100, "{error:?}");
     place.setup(accept_gap()).await;
     assert_eq!((place.slot_at().await, place.record().await.confirmed_lsn), (Some(moved), moved));
     place.clean_up().await;
@@ -160,14 +160,14 @@ async fn a_publication_that_was_changed_is_accepted_where_it_is_and_one_made_ane
     place.setup(create_table()).await;
     let at = place.slot_at().await;
     place.sql("ALTER PUBLICATION walpost SET (publish = 'insert, update')").await;
-    let error = place.setup_fails(SetupOptions::default()).await;
+    let error = place.setup_fails(SetupArgs::default()).await;
     assert!(error.to_string().contains("what is published was changed"), "{error}");
     place.setup(accept_gap()).await;
     assert_eq!(place.slot_at().await, at);
 
     place.sql("DROP PUBLICATION walpost").await;
     place.insert().await;
-    place.setup_fails(SetupOptions::default()).await;
+    place.setup_fails(SetupArgs::default()).await;
     place.setup(accept_gap()).await;
     assert!(place.slot_at().await > at);
     let recorder = place.recorder(place.record().await.epoch, "relay-1");
@@ -180,10 +180,10 @@ async fn a_record_of_another_relay_is_refused_until_it_is_adopted() {
     let place = Place::new("adopted").await;
     place.setup(create_table()).await;
     place.sql("UPDATE walpost.checkpoint SET relay_name = 'staging', kafka_cluster_id = 'kafka-a'").await;
-    let error = place.setup_fails(SetupOptions::default()).await;
-    assert!(matches!(error, SetupError::Refused { .. }) && error.to_string().contains("staging"), "{error:?}");
+    let error = place.setup_fails(SetupArgs::default()).await;
+    assert!(error.exit_code() == 78 && error.to_string().contains("staging"), "{error:?}");
     let epoch = place.record().await.epoch;
-    place.setup(SetupOptions { adopt: true, ..SetupOptions::default() }).await;
+    place.setup(SetupArgs { adopt: true, ..SetupArgs::default() }).await;
     let record = place.record().await;
     assert_eq!((record.relay_name.as_str(), record.kafka_cluster_id, record.epoch), ("orders", None, epoch));
     place.clean_up().await;
@@ -192,7 +192,7 @@ async fn a_record_of_another_relay_is_refused_until_it_is_adopted() {
 #[tokio::test]
 async fn what_is_printed_touches_nothing_and_does_the_same_when_it_is_run() {
     let place = Place::new("print").await;
-    let print = SetupOptions { print: true, grants: None, ..create_table() };
+    let print = SetupArgs { print: true, grants: None, ..create_table() };
     let printed = place.setup(print.clone()).await;
     assert_eq!(place.slot_at().await, None);
     assert_eq!(checkpoint::schema_version(&place.client).await.unwrap(), None);
@@ -202,7 +202,7 @@ async fn what_is_printed_touches_nothing_and_does_the_same_when_it_is_run() {
     let again = place.setup(print).await;
     assert!(again.lines().all(|line| line.is_empty() || line.starts_with("--")), "{again}");
     let mut unseen = Vec::new();
-    setup::print_unseen(&place.settings(), &create_table(), &mut unseen).unwrap();
+    create_table().print_offline(&place.settings(), &mut unseen).unwrap();
     let unseen = String::from_utf8(unseen).unwrap();
     for part in ["CREATE TABLE", "CREATE SCHEMA", "CREATE PUBLICATION", "pg_create_logical_replication_slot"] {
         assert!(printed.contains(part) && unseen.contains(part), "{part}");
@@ -219,13 +219,19 @@ async fn a_role_that_may_not_make_the_publication_is_told_what_it_needs() {
         .await;
     let client = place.as_role("walpost_sql_replica").await;
     let mut out = Vec::new();
-    let error = setup::apply(&client, None, &place.settings(), &SetupOptions::default(), &mut out).await.unwrap_err();
+    let error = Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
+        .one_slot(&place.settings(), None)
+        .await
+        .unwrap_err();
     assert_eq!(error.exit_code(), 77, "{error:?}");
     assert!(error.to_string().contains("--print"), "{error}");
     assert_eq!(place.slot_at().await, None);
     // With the publication made by its owner, the rest works, and says what is off.
     place.sql(include_str!("../../sql/010_publication.sql")).await;
-    setup::apply(&client, None, &place.settings(), &SetupOptions::default(), &mut out).await.unwrap();
+    Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
+        .one_slot(&place.settings(), None)
+        .await
+        .unwrap();
     let said = String::from_utf8(out).unwrap();
     assert!(said.contains("gap detection is off"), "{said}");
     assert!(place.slot_at().await.is_some());

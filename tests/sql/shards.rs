@@ -2,7 +2,7 @@
 
 use walpost::catalog::slot;
 use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
-use walpost::commands::setup::{SetupError, SetupOptions};
+use walpost::commands::setup::SetupArgs;
 use walpost::names::quote_ident;
 use walpost::store::division::{self, Duty, ShardPlace, ShardState};
 use walpost::store::shards::{Shard, ShardError, reopened};
@@ -143,9 +143,10 @@ async fn a_type_of_a_users_own_cannot_be_hashed_and_the_server_agrees() {
 async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_close() {
     let place = Place::new("divide").await;
     place.setup(create_table()).await;
-    let divide = |count| SetupOptions { shards: Some(count), ..SetupOptions::default() };
+    let divide = |count| SetupArgs { shards: Some(count), ..SetupArgs::default() };
     if place.version < COLUMN_LISTS {
-        assert!(matches!(place.setup_fails(divide(2)).await, SetupError::NoRowFilters { .. }));
+        let error = place.setup_fails(divide(2)).await;
+        assert!(error.exit_code() == 78 && error.to_string().contains("has no row filters"), "{error:?}");
         return place.clean_up().await;
     }
     let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) \
@@ -175,7 +176,8 @@ async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_c
     let closing = catalog::publication(&place.client, place.version, "walpost", Some(&place.table().await)).await;
     assert_eq!(reopened(closing.unwrap().unwrap().row_filter().unwrap()), "true");
 
-    assert!(matches!(place.setup_fails(divide(3)).await, SetupError::StillClosing { .. }));
+    let error = place.setup_fails(divide(3)).await;
+    assert!(error.exit_code() == 75 && error.to_string().contains("is not finished"), "{error:?}");
     // What a relay does when all is sent.
     slot::drop(&place.client, &place.slot).await.unwrap();
     walpost::store::checkpoint::end(&place.client, &place.slot).await.unwrap();
@@ -195,12 +197,12 @@ async fn what_cannot_be_divided_is_refused_and_leaves_nothing_behind() {
     }
     place.setup(create_table()).await;
     place.sql("CREATE PUBLICATION walpost_1_1 FOR TABLE outbox_messages").await;
-    let two = || SetupOptions { shards: Some(2), ..SetupOptions::default() };
+    let two = || SetupArgs { shards: Some(2), ..SetupArgs::default() };
     let error = place.setup_fails(two()).await;
-    assert!(matches!(&error, SetupError::Refused { reason, .. } if reason.contains("walpost_1_1")), "{error:?}");
+    assert!(error.exit_code() == 78 && error.diagnosis.reason.contains("walpost_1_1"), "{error:?}");
     place.sql("DROP PUBLICATION walpost_1_1; ALTER PUBLICATION walpost SET TABLE outbox_messages WHERE (id > 7)").await;
     let error = place.setup_fails(two()).await;
-    assert!(matches!(error, SetupError::Decide { .. }), "a filter that somebody has set: {error:?}");
+    assert!(error.exit_code() == 100, "a filter that somebody has set: {error:?}");
     let slots = "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database()";
     assert_eq!(place.one(slots).await, "1");
     assert_eq!(place.one("SELECT count(*)::text FROM pg_publication").await, "1");
@@ -226,7 +228,7 @@ async fn what_commits_while_an_outbox_is_first_divided_is_in_a_shard() {
         }
         begun
     });
-    place.setup(SetupOptions { shards: Some(2), ..SetupOptions::default() }).await;
+    place.setup(SetupArgs { shards: Some(2), ..SetupArgs::default() }).await;
     stop.send(()).unwrap();
     let begun = writing.await.unwrap();
     let (mut sent, mut from) = (0, Lsn::INVALID);
@@ -263,10 +265,10 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
     slot::create(&place.client, place.version, &left, WITHIN).await.unwrap();
     let at_work = connect(&place.config).await;
     assert_eq!(recovery::lock(&at_work, &place.slot).await.unwrap(), None);
-    place.setup(SetupOptions::default()).await;
+    place.setup(SetupArgs::default()).await;
     assert!(slot::facts(&place.client, &left).await.unwrap().is_some(), "it was taken from a division at work");
     recovery::unlock(&at_work, &place.slot).await.unwrap();
-    place.setup(SetupOptions::default()).await;
+    place.setup(SetupArgs::default()).await;
     assert!(slot::facts(&place.client, &left).await.unwrap().is_none(), "it holds the log for ever");
     assert_eq!(recovery::lock(&at_work, &place.slot).await.unwrap(), None, "setup has kept the lock");
     place.clean_up().await;

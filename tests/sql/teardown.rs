@@ -4,8 +4,8 @@ use super::place::*;
 use std::time::Instant;
 
 use walpost::catalog::slot;
-use walpost::commands::setup::SetupOptions;
-use walpost::commands::teardown::TeardownError;
+use walpost::commands::setup::SetupArgs;
+use walpost::commands::slot_admin::SlotHeld;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::store::checkpoint;
@@ -20,14 +20,14 @@ async fn teardown_refuses_a_slot_in_use_and_asks_before_it_drops() {
     let stream = connection.start_replication(&place.slot, "walpost", Lsn::INVALID).await.unwrap();
     let (result, _) = place.teardown(true, None).await;
     let error = result.unwrap_err();
-    assert!(matches!(&error, TeardownError::Active { holder, .. } if holder.contains("the-relay")), "{error:?}");
+    assert!(matches!(error.cause(), Some(SlotHeld { holder, .. }) if holder.contains("the-relay")), "{error:?}");
     stream.finish().await.unwrap();
     let began = Instant::now();
     while slot::facts(&place.client, &place.slot).await.unwrap().unwrap().active {
         assert!(began.elapsed() < WITHIN);
     }
-    assert!(matches!(place.teardown(false, None).await.0, Err(TeardownError::NotConfirmed)));
-    assert!(matches!(place.teardown(false, Some("yes\n")).await.0, Err(TeardownError::Declined)));
+    assert!(matches!(place.teardown(false, None).await.0, Err(error) if error.exit_code() == 2));
+    assert!(matches!(place.teardown(false, Some("yes\n")).await.0, Err(error) if error.exit_code() == 1));
     assert!(place.slot_at().await.is_some());
     let (result, said) = place.teardown(false, Some(&format!("{}\n", place.slot))).await;
     result.unwrap();
@@ -36,7 +36,7 @@ async fn teardown_refuses_a_slot_in_use_and_asks_before_it_drops() {
     assert_eq!(checkpoint::read(&place.client, &place.slot).await.unwrap(), None);
     assert!(place.teardown(true, None).await.1.contains("nothing to tear down"));
     // The end is a new beginning: nothing is lost that anybody still waits for.
-    place.setup(SetupOptions::default()).await;
+    place.setup(SetupArgs::default()).await;
     place.clean_up().await;
 }
 

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::commands::setup::{self, SetupOptions};
-use crate::commands::teardown::{self, TeardownOptions};
-use crate::commands::{CommandError, CommandResult};
+use crate::commands::setup::{Setup, SetupArgs};
+use crate::commands::slot_admin::SlotHeld;
+use crate::commands::teardown::TeardownArgs;
+use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, OnPoison, Preset, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::names::quote_ident;
@@ -71,14 +72,9 @@ impl ScratchOutbox {
     /// transaction of somebody else.
     pub async fn make(&self, connector: &Connector) -> CommandResult {
         let session = connector.sql("walpost bench").await?;
-        let watcher = connector.sql("walpost bench").await.ok();
-        let options = SetupOptions { create_table: true, ..SetupOptions::default() };
-        setup::apply(&session.client, watcher.as_deref(), &self.config, &options, &mut std::io::stderr()).await.map_err(
-            |error| {
-                CommandError::caused_by(error.exit_code(), error)
-                    .context("the scratch table, slot and publication could not be created")
-            },
-        )
+        let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
+        let created = Setup { client: &session, args, out: &mut std::io::stderr() }.one_slot(&self.config, None).await;
+        created.map_err(|error| error.context("the scratch table, slot and publication could not be created"))
     }
 
     /// Deletes whatever was created: the slot first, because it holds the log.
@@ -117,12 +113,12 @@ impl ScratchOutbox {
     async fn tear_down(&self, client: &Client) -> CommandResult {
         let until = Instant::now() + self.config.shutdown.timeout + FREE_WITHIN;
         loop {
-            let options = TeardownOptions { yes: true, handed_back: false };
-            match teardown::apply(client, &self.config, options, None, &mut std::io::sink()).await {
-                Err(teardown::TeardownError::Active { .. }) if Instant::now() < until => {
+            let (args, mut out) = (TeardownArgs { yes: true, handed_back: false }, std::io::sink());
+            match args.one_slot(client, &self.config, &mut Console { out: &mut out, answers: None }).await {
+                Err(error) if error.cause::<SlotHeld>().is_some() && Instant::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                 }
-                teardown => return teardown.map_err(|error| CommandError::caused_by(error.exit_code(), error)),
+                teardown => return teardown,
             }
         }
     }

@@ -1,81 +1,64 @@
-//! `walpost setup --failover`: has the slot copied to standbys, and says what else a failover needs that loses no row.
+//! `walpost setup --failover`: has the slots copied to standbys, and prints what else a lossless failover needs.
 
-use std::io::Write;
-
-use super::{SetupError, said};
+use super::{APPLICATION_NAME, Setup};
 use crate::catalog::provider::set_and_reload;
 use crate::catalog::server::{self, Follower};
-use crate::catalog::slot::{self, FAILOVER_SLOTS, SlotFacts};
+use crate::catalog::slot::{self, FAILOVER_SLOTS};
 use crate::commands::doctor::{Outcome, Report, standby};
-use crate::commands::shards;
+use crate::commands::slot_admin::{refuse, require_free};
+use crate::commands::{CommandResult, shards};
 use crate::config::Config;
+use crate::postgres::Connector;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::mark_for_failover;
-use crate::postgres::{Client, Connector};
 
-/// For the one slot, or for that of each shard.
-pub(super) async fn prepare(client: &Client, config: &Config, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {
-    let server = server::server(client).await?;
-    if server.version < FAILOVER_SLOTS {
-        return Err(SetupError::Refused {
-            reason: format!(
-                "PostgreSQL {} copies no logical slot to its standbys; 17 and later do",
-                server.version_text
-            ),
-            remedy: "After a failover, heal the slot from the table on the new primary: `walpost recover`".to_owned(),
-        });
-    }
-    let followers = server::followers(client).await?;
-    let mut checks = Vec::new();
-    for config in shards::of(client, config).await? {
-        let name = &config.postgres.slot;
-        let Some(slot) = slot::facts(client, name).await? else { continue };
-        let slot = if slot.failover { slot } else { mark(&config, slot).await? };
-        said(out, &format!("slot {name}"), "is copied to standbys that ask for it")?;
-        for check in standby::checks(&standby::Seen { server: &server, slot: &slot, followers: &followers }) {
-            if check.outcome != Outcome::Ok && !checks.contains(&check) {
-                checks.push(check);
+impl Setup<'_> {
+    pub(super) async fn enable_failover(&mut self, config: &Config) -> CommandResult {
+        let (client, out) = (self.client, &mut *self.out);
+        let server = server::server(client).await?;
+        if server.version < FAILOVER_SLOTS {
+            let reason = format!("PostgreSQL {} copies no logical slot to standbys (17+ does)", server.version_text);
+            return refuse(reason, "after a failover, run `walpost recover` on the new primary");
+        }
+        let followers = server::followers(client).await?;
+        let mut checks = Vec::new();
+        for config in shards::of(client, config).await? {
+            let Some(mut slot) = slot::facts(client, &config.postgres.slot).await? else { continue };
+            if !slot.failover {
+                // Only a walsender accepts this command, and only for a free slot.
+                require_free(Some(&slot))?;
+                let mut connection = Connection::connect(&Connector::new(&config.postgres)?, APPLICATION_NAME).await?;
+                connection.simple_query(&mark_for_failover(&slot.name)).await?;
+                slot.failover = true;
+            }
+            writeln!(out, "slot {}: is copied to standbys that ask for it", slot.name)?;
+            for check in standby::checks(&standby::Seen { server: &server, slot: &slot, followers: &followers }) {
+                if check.outcome != Outcome::Ok && !checks.contains(&check) {
+                    checks.push(check);
+                }
             }
         }
-    }
-    let provider = server.provider();
-    match (provider.standby_settings("standby_1"), provider.name()) {
-        (None, name) => writeln!(
-            out,
-            "what takes over is {}'s own matter; docs/providers.md has what becomes of slots",
-            name.unwrap_or("the provider")
-        )?,
-        (Some(_), _) if followers.iter().any(Follower::is_standby) => {
-            if checks.is_empty() {
-                writeln!(out, "the standbys have what they need, as far as it shows here")?;
+        let provider = server.provider();
+        let name = provider.name().unwrap_or("the provider");
+        match provider.standby_settings("standby_1") {
+            None => writeln!(out, "failover is managed by {name}; docs/providers.md says what happens to slots")?,
+            Some(_) if followers.iter().any(Follower::is_standby) => {
+                if checks.is_empty() {
+                    writeln!(out, "the standbys have what they need, as far as the primary can tell")?;
+                }
             }
-        }
-        (Some(settings), None) => writeln!(
-            out,
-            "no standby follows this server now. One that is to take over needs a slot here:\n  SELECT \
-            pg_create_physical_replication_slot('standby_1');\nthese settings there:\n  {}\nand, once it \
-            follows, that nothing is published which it has not got (rows then wait while it is down):\n  {};",
-            settings.replace('\n', "\n  "),
-            set_and_reload("synchronized_standby_slots", "standby_1").join(";\n  ")
-        )?,
-        (Some(settings), Some(name)) => {
-            writeln!(
+            Some(settings) if provider.name().is_none() => writeln!(
                 out,
-                "no standby follows this server now. With {name}, one that is to take over needs:\n  {settings}"
-            )?;
+                "no standby follows this server now. A standby needs a slot here:\n  SELECT \
+                pg_create_physical_replication_slot('standby_1');\nthese settings there:\n  {}\nand, once it \
+                follows, this, so that only rows it has received are published (rows then wait while it is down):\n  {};",
+                settings.replace('\n', "\n  "),
+                set_and_reload("synchronized_standby_slots", "standby_1").join(";\n  ")
+            )?,
+            Some(settings) => {
+                writeln!(out, "no standby follows this server now. With {name}, a standby needs:\n  {settings}")?;
+            }
         }
+        Ok(Report { checks }.lines(out)?)
     }
-    Ok(Report { checks }.lines(out)?)
-}
-
-/// Only a walsender takes this command, and only while nobody holds the slot.
-async fn mark(config: &Config, slot: SlotFacts) -> Result<SlotFacts, SetupError> {
-    if let Some(holder) = slot.held_by() {
-        return Err(SetupError::SlotHeld { slot: slot.name, holder });
-    }
-    let connector = Connector::new(&config.postgres).map_err(SetupError::Address)?;
-    let failed = |error| SetupError::Connect(Box::new(error));
-    let mut connection = Connection::connect(&connector, "walpost setup").await.map_err(failed)?;
-    connection.simple_query(&mark_for_failover(&slot.name)).await.map_err(failed)?;
-    Ok(SlotFacts { failover: true, ..slot })
 }

@@ -1,148 +1,92 @@
-//! Where rows may be missing, setup stops, unless a person accepts that: then it says first what is known of them.
+//! If rows may be missing, setup stops. With `--accept-gap` it prints what is known about them and continues.
 
-use std::io::Write;
-
-use super::{Found, SetupError, SetupOptions};
+use super::Setup;
 use crate::catalog::history::Verdict;
 use crate::catalog::publication_age::Younger;
-use crate::catalog::slot::SlotFacts;
-use crate::catalog::{self, fingerprint};
+use crate::catalog::{self, Inspection, fingerprint};
+use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
+use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
-use crate::diagnosis::Diagnosis;
-use crate::diagnosis::ErrorText as _;
-use crate::postgres::Client;
+use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::table::recovery;
 
-/// What becomes of a gap.
-pub(super) enum Decision {
-    /// There is none, or a person has accepted it.
-    GoOn(Option<Accepted>),
-    /// A person has yet to decide. Slot and record stay as they are; what the database lacks may be made.
-    Open(SetupError),
+/// Whether rows may be missing, and what follows for the slot.
+#[derive(PartialEq)]
+pub(super) enum Gap {
+    None,
+    /// Not accepted. Slot and checkpoint stay as they are; other missing objects may be created.
+    Undecided(Diagnosis),
+    /// Accepted, and the slot stays where it is.
+    KeepSlot,
+    /// Accepted, and the slot is gone, unreadable, or older than its publication. Advancing it would wait for standbys.
+    RecreateSlot,
 }
 
-/// A gap that a person has accepted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Accepted {
-    /// The slot is gone, can never be read again, or is older than its publication. It is not advanced: that would wait for standbys.
-    Anew,
-    /// It stays where it is.
-    InPlace,
+pub(super) fn decision_required(gap: Diagnosis) -> CommandError {
+    CommandError::new(exit::DECISION, gap.reason, format!("manual decision required: {}", gap.remedy))
 }
 
-/// Whether there is a gap, and whether it is accepted.
-pub(super) async fn decide(
-    client: &Client,
-    found: &mut Found,
-    config: &Config,
-    options: &SetupOptions,
-    out: &mut (dyn Write + Send),
-) -> Result<Decision, SetupError> {
-    let slot = config.postgres.slot.as_str();
-    if found.record.is_none() && found.forbidden.is_none() {
-        look_at_unrecorded(client, found, config).await?;
-    }
-    let ours = &config.postgres.publication;
-    if let Some(Diagnosis { reason, remedy }) =
-        catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?)
-            .await?
-            .other_outbox(client, ours)
-            .await?
-    {
-        return Err(SetupError::Refused { reason, remedy });
-    }
-    let (accepted, reason) = match found.verdict(config) {
-        Verdict::Refused(Diagnosis { reason, remedy }) => return Err(SetupError::Refused { reason, remedy }),
-        Verdict::Recovering(Diagnosis { reason, remedy }) if !options.accept_gap => {
-            return Err(SetupError::Decide { reason, remedy });
-        }
-        Verdict::Recovering(Diagnosis { reason, .. }) => {
-            // The lock stays with this session until it ends, so that no recovery begins meanwhile.
-            if let Some(holder) = recovery::lock(client, slot).await? {
-                return Err(SetupError::AtWork { slot: slot.to_owned(), holder });
+impl Setup<'_> {
+    pub(super) async fn find_gap(&mut self, config: &Config, database: &mut Inspection) -> CommandResult<Gap> {
+        let (client, slot) = (self.client, &config.postgres.slot);
+        database.infer_checkpoint(client, config, true).await?;
+        refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
+        let (diagnosis, keeps_slot) = match database.verdict(config, None) {
+            Verdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),
+            Verdict::NotSetUp(_) | Verdict::FirstUse { .. } | Verdict::Resume { .. } | Verdict::NewEpoch { .. } => {
+                if self.args.accept_gap {
+                    writeln!(self.out, "slot {slot}: there is no gap to accept")?;
+                }
+                return Ok(Gap::None);
             }
-            (Accepted::Anew, reason)
-        }
-        Verdict::NotSetUp { .. } | Verdict::FirstUse { .. } | Verdict::Resume { .. } | Verdict::NewEpoch { .. } => {
-            if options.accept_gap {
-                writeln!(out, "slot {slot}: there is no gap to accept")?;
+            Verdict::Recovering(diagnosis) if !self.args.accept_gap => return Err(decision_required(diagnosis)),
+            Verdict::Recovering(diagnosis) => {
+                lock(client, slot, "recovered").await?;
+                (diagnosis, false)
             }
-            return Ok(Decision::GoOn(None));
+            Verdict::Lost(diagnosis) => (diagnosis, false),
+            Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis) => {
+                let saved = database.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.fingerprint);
+                let current = database.publication.as_ref().map(|publication| publication.oid.to_string());
+                let is_same = fingerprint::publication(saved).is_none_or(|oid| Some(oid) == current.as_deref());
+                (diagnosis, is_same && fingerprint::younger(saved) != Some(Younger::Publication))
+            }
+        };
+        if !self.args.accept_gap {
+            return Ok(Gap::Undecided(diagnosis));
         }
-        Verdict::Lost(Diagnosis { reason, remedy })
-        | Verdict::Gap { diagnosis: Diagnosis { reason, remedy }, .. }
-        | Verdict::PublicationChanged(Diagnosis { reason, remedy })
-            if !options.accept_gap =>
-        {
-            return Ok(Decision::Open(SetupError::Decide { reason, remedy }));
+        if !keeps_slot {
+            require_free(database.slot.as_ref())?;
         }
-        Verdict::Lost(Diagnosis { reason, .. }) => (Accepted::Anew, reason),
-        Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. }
-        | Verdict::PublicationChanged(Diagnosis { reason, .. }) => {
-            let recorded = found.record.as_ref().map_or("", |record| record.fingerprint.as_str());
-            let now = found.publication.as_ref().map(|publication| publication.oid.to_string());
-            let publication = fingerprint::publication(recorded);
-            let is_older = fingerprint::younger(recorded) == Some(Younger::Publication);
-            let same = !is_older && (publication.is_none() || publication == now.as_deref());
-            (if same { Accepted::InPlace } else { Accepted::Anew }, reason)
+        writeln!(self.out, "accepted: {}", diagnosis.reason)?;
+        self.print_rows_at_risk(database).await?;
+        if recovery::is_under_way(database.checkpoint.as_ref()) {
+            recovery::give_up(client, slot).await?;
         }
-    };
-    if accepted != Accepted::InPlace
-        && let Some(holder) = found.slot.as_ref().and_then(SlotFacts::held_by)
-    {
-        return Err(SetupError::SlotHeld { slot: slot.to_owned(), holder });
+        Ok(if keeps_slot { Gap::KeepSlot } else { Gap::RecreateSlot })
     }
-    writeln!(out, "accepted: {reason}")?;
-    tell_what_may_be_missing(client, found, out).await?;
-    if recovery::is_under_way(found.record.as_ref()) {
-        recovery::give_up(client, slot).await?;
-    }
-    Ok(Decision::GoOn(Some(accepted)))
-}
 
-/// A slot that others have made may be older than what it is to be read with. Then it is judged as if that were recorded.
-async fn look_at_unrecorded(client: &Client, found: &mut Found, config: &Config) -> Result<(), SetupError> {
-    let mut inspection =
-        catalog::Inspection::read(client, config, &crate::names::TableName::parse(&config.postgres.table)?).await?;
-    inspection.infer_checkpoint(client, config, true).await?;
-    (found.record, found.fingerprint) = (inspection.checkpoint, Some(inspection.fingerprint));
-    Ok(())
-}
-
-async fn tell_what_may_be_missing(
-    client: &Client,
-    found: &Found,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    let Some(record) = &found.record else {
-        writeln!(out, "  nothing was recorded of it, so nothing tells which rows may be missing")?;
-        return Ok(());
-    };
-    writeln!(out, "  rows that committed after {} may be missing in Kafka", record.confirmed_lsn)?;
-    let Some(table) = found.table() else { return Ok(()) };
-    let comparable = record.system_identifier == found.identity.system_identifier
-        && record.database_oid == found.identity.database_oid
-        && record.table_oid == table.oid;
-    let horizon = record.horizon.filter(|_| comparable);
-    let Some(horizon) = horizon else {
-        writeln!(
-            out,
-            "  which rows of {} these are cannot be told: the table or the database is not the one that was recorded",
-            table.sql()
-        )?;
-        return Ok(());
-    };
-    match catalog::rows_at_risk(client, table, horizon).await {
-        Ok(count) => writeln!(
-            out,
-            "  of the rows that are in {table} now, at most {count}: SELECT * FROM {table} WHERE {}",
-            recovery::written_since(horizon),
-            table = table.sql(),
-        )?,
-        Err(error) => {
-            let why = error.text();
-            writeln!(out, "  how many of the rows in {} that are, could not be counted: {why}", table.sql())?;
+    async fn print_rows_at_risk(&mut self, database: &Inspection) -> std::io::Result<()> {
+        let out = &mut self.out;
+        let Some(checkpoint) = &database.checkpoint else {
+            return writeln!(out, "  there is no checkpoint, so it is unknown which rows may be missing");
+        };
+        writeln!(out, "  rows that committed after {} may be missing in Kafka", checkpoint.confirmed_lsn)?;
+        let Some(table) = database.table() else { return Ok(()) };
+        let name = table.sql();
+        let is_comparable = checkpoint.system_identifier == database.identity.system_identifier
+            && checkpoint.database_oid == database.identity.database_oid
+            && checkpoint.table_oid == table.oid;
+        let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
+            return writeln!(
+                out,
+                "  they cannot be identified in {name}: the checkpoint is of another table or database"
+            );
+        };
+        let select = format!("SELECT * FROM {name} WHERE {}", recovery::written_since(horizon));
+        match catalog::rows_at_risk(self.client, table, horizon).await {
+            Ok(count) => writeln!(out, "  of the rows that are in {name} now, at most {count}: {select}"),
+            Err(error) => writeln!(out, "  they could not be counted in {name}: {}", error.text()),
         }
     }
-    Ok(())
 }

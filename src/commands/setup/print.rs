@@ -1,88 +1,78 @@
-//! `setup --print`: the plan as SQL for a migration. Nothing is touched.
+//! `walpost setup --print`: the plan as SQL for a migration. Changes nothing.
 
-use std::io::Write;
+use std::io::{self, Write};
 
-use super::{Found, OLDEST_VERSION, SetupError, SetupOptions};
-use crate::catalog::setup_plan::{self, Plan, Present, Step, StepKind, Wanted};
-use crate::config::{Config, Preset};
+use super::{OLDEST_VERSION, Setup, SetupArgs};
+use crate::catalog::PublicationFacts;
+use crate::catalog::server::ServerFacts;
+use crate::catalog::setup_plan::{self, Plan, Present, StepKind};
+use crate::commands::CommandResult;
+use crate::commands::slot_admin::inspect;
+use crate::config::Config;
 use crate::names::TableName;
-use crate::table::cleanup::CleanupMode;
 
-/// Writes the plan as SQL.
-pub(super) fn print(
-    found: &Found,
-    config: &Config,
-    options: &SetupOptions,
-    name: &TableName,
-    further: Vec<Step>,
-    out: &mut (dyn Write + Send),
-) -> Result<(), SetupError> {
-    writeln!(out, "-- walpost setup, for PostgreSQL {}", found.server.version_text)?;
-    let mut plan = found.plan(config, options, name)?;
-    let before_the_slot = plan.steps.iter().position(|step| step.kind == StepKind::Slot).unwrap_or(plan.steps.len());
-    plan.steps.splice(before_the_slot..before_the_slot, further);
-    write_plan(&plan, out)
+impl Setup<'_> {
+    /// Prints the first table's `plan`, with the steps of the other tables before the slot.
+    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: Plan) -> CommandResult {
+        for config in &config.further {
+            let mut database = inspect(self.client, config).await?;
+            if !self.args.create_table {
+                database.usable_table()?;
+            }
+            // The first table's steps create it.
+            database.publication.get_or_insert_with(|| PublicationFacts::empty(&config.postgres.publication));
+            let steps = self.args.plan(config, &database, None)?.steps.into_iter();
+            plan.steps.extend(steps.filter(|step| !matches!(step.kind, StepKind::Schema | StepKind::Slot)));
+        }
+        plan.steps.sort_by_key(|step| step.kind == StepKind::Slot);
+        comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
+        write_plan(&plan, self.out)
+    }
 }
 
-/// Writes the plan for a database that nothing is known of: every step, in a form that PostgreSQL 14 to 18 take.
-pub fn print_unseen(config: &Config, options: &SetupOptions, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {
-    let name = TableName::parse(&config.postgres.table)?;
-    let wanted = Wanted {
-        table: &name,
-        publication: &config.postgres.publication,
-        slot: &config.postgres.slot,
-        columns: None,
-        create_table: options.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
-        grants: options.grants.as_deref(),
-        row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-        add_row_filter: false,
-        grant_update: CleanupMode::asked_for(config).contains(&CleanupMode::Mark).then(|| "published_at".to_owned()),
-        grant_delete: CleanupMode::asked_for(config).iter().any(|mode| *mode != CleanupMode::Mark),
-        by_day: options.by_day,
-    };
-    let present = Present {
-        version: OLDEST_VERSION,
-        table: None,
-        publication: None,
-        slot: None,
-        schema_version: None,
-        current_schema: "public",
-    };
-    writeln!(out, "-- walpost setup, for an empty database of PostgreSQL 14 or later: no server was looked at")?;
-    write_plan(&setup_plan::plan(&wanted, &present), out)
+impl SetupArgs {
+    /// Prints every step for an empty database, in a form that all supported versions accept.
+    pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> CommandResult {
+        let table = TableName::parse(&config.postgres.table)?;
+        let empty = Present { version: OLDEST_VERSION, current_schema: "public", ..Present::default() };
+        comment(out, "walpost setup, for an empty database of PostgreSQL 14 or later: no server was inspected")?;
+        write_plan(&setup_plan::plan(&self.wanted(config, &table), &empty), out)
+    }
 }
 
-fn write_plan(plan: &Plan, out: &mut (dyn Write + Send)) -> Result<(), SetupError> {
+fn write_plan(plan: &Plan, out: &mut dyn Write) -> CommandResult {
     for step in &plan.steps {
+        writeln!(out)?;
         if step.done {
-            writeln!(out, "\n-- {}: is there", one_line(&step.title))?;
+            comment(out, &format!("{}: exists", step.title))?;
             continue;
         }
-        writeln!(out, "\n-- {}", one_line(&step.title))?;
+        comment(out, &step.title)?;
         if step.kind == StepKind::Slot {
-            writeln!(
+            comment(
                 out,
-                "-- Run this on its own, after the above has committed: a transaction that has written cannot make a \
-                slot."
+                "Run this after the above has committed: a transaction that has written cannot create a slot.",
             )?;
-            writeln!(out, "-- The first `walpost run` takes the slot over and writes its record.")?;
+            comment(out, "The first `walpost run` takes the slot over and writes its checkpoint.")?;
         }
         writeln!(out, "{}", step.script())?;
     }
     for note in &plan.notes {
-        writeln!(out, "\n-- note: {}", one_line(note))?;
+        writeln!(out)?;
+        comment(out, &format!("note: {note}"))?;
     }
     Ok(())
 }
 
-/// A name with a line break must not end a comment.
-pub(super) fn one_line(text: &str) -> String {
-    text.replace(['\n', '\r'], " ")
+/// A line break in a name must not end the comment.
+pub(super) fn comment(out: &mut dyn Write, text: &str) -> io::Result<()> {
+    writeln!(out, "-- {}", text.replace(['\n', '\r'], " "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::setup_plan::Step;
 
     #[test]
     fn a_line_break_in_a_name_does_not_leave_its_comment() {

@@ -10,7 +10,7 @@ fn a_sound_slot_is_left_alone() {
     let scene = Scene::new(&postgres, kafka, Table::Walpost);
     let before = scene.sql().value("select slot_name || catalog_xmin from pg_replication_slots");
     let output = scene.walpost("recover --yes").succeeds(seconds(30));
-    assert!(output.stdout.contains("nothing to heal"), "{}", output.stdout);
+    assert!(output.stdout.contains("nothing to recover"), "{}", output.stdout);
     let relay = scene.walpost("run").spawn();
     relay.wait_streaming();
     let result = json(&scene.walpost("recover --yes --json").succeeds(seconds(30)));

@@ -46,7 +46,7 @@ fn keeps_the_order_of_keys_whose_messages_are_parked() {
         records.iter().filter_map(|seen| seen.header("eventType")).collect()
     };
     assert_eq!(events(), ["b1", "b2"]);
-    // A second one finds nothing to heal, and a relay goes on behind the queues.
+    // A second one finds nothing to recover, and a relay goes on behind the queues.
     write("a", "a4", "{}");
     write("b", "b3", "{}");
     scene.catch_up(seconds(40));

@@ -1,0 +1,240 @@
+//! The steps of a recovery:
+//!
+//! ```text
+//!  lock ▸ the checkpoint says `recovering` ▸ drop the old slot ▸ create a slot, in a transaction
+//!       ▸ read the rows at risk in that transaction, publish them, wait for Kafka ▸ write the new slot's checkpoint
+//! ```
+//!
+//! The transaction's snapshot is the slot's consistent point: a row that committed before it is read from the table, one that
+//! commits after it comes through the slot. The checkpoint keeps the old horizon until the last step, so after an interruption
+//! the next run starts over: rows repeat, none is lost.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::plan::Plan;
+use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
+use crate::catalog::{fingerprint, slot};
+use crate::commands::slot_admin::{FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation};
+use crate::commands::{CommandError, CommandResult, Console, exit};
+use crate::diagnosis::ErrorText as _;
+use crate::kafka::KafkaSink;
+use crate::relay::table_publisher::TableSource;
+use crate::store::checkpoint::{self, Beginning, Begun, Replaces, State};
+use crate::store::first_rows::{self, FirstRow};
+use crate::store::{backlog, division};
+use crate::table::reader::TableReader;
+use crate::table::recovery::{self, AtRisk, Recovered};
+use crate::units::Lsn;
+
+/// Requests of a relay that has died may reach the brokers for this long.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+impl Recovery<'_> {
+    /// `is_recovering` mirrors the checkpoint's state, for a caller that cancels this or gets an error.
+    pub(super) async fn execute(
+        &self,
+        sink: &mut KafkaSink,
+        is_recovering: &mut bool,
+        console: &mut Console<'_>,
+    ) -> CommandResult {
+        lock(&self.control, &self.config.postgres.slot, "recovered").await?;
+        self.save_inferred_checkpoint().await?;
+        // Another recovery may have ended, or a relay started, before the lock was taken.
+        let Some(plan) = &self.plan(console).await? else { return Ok(()) };
+        let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
+        // Wrong settings and missing privileges must show before the slot is dropped.
+        let mut sources = Vec::new();
+        for rows in plan.tables() {
+            sources.push((rows, TableSource::new(rows.config, &rows.relation)?));
+            log_lock_wait("the table", rows.open(&mut reader)).await?;
+        }
+        let mut consistent_point = None;
+        if !plan.keeps_slot {
+            reader.end().await.map_err(replication_failed)?;
+            self.begin(plan).await?;
+            *is_recovering = true;
+            consistent_point = Some(self.recreate_slot(plan, &mut reader).await?);
+        }
+        publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn));
+        for (rows, source) in &mut sources {
+            rows.open(&mut reader).await?;
+            tokio::select! {
+                published = publisher.publish(source, &mut reader, sink) => published?,
+                Err(error) = self.watch_slot(consistent_point) => return Err(error),
+            }
+        }
+        reader.end().await.map_err(replication_failed)?;
+        let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
+        *is_recovering = false;
+        if plan.at_risk == AtRisk::All {
+            // Every row is in Kafka now, whichever relay has published it.
+            if let Err(error) = self.save_first_rows(plan, FirstRow::All).await {
+                tracing::warn!("after_publish and `walpost prune` will leave older rows alone: {error}");
+            }
+            if let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await {
+                tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
+            }
+        }
+        self.print_result(plan, &publisher.tally, new_epoch, console)
+    }
+
+    /// A slot from another tool that cannot send every row has no checkpoint yet, and the recovery needs one.
+    async fn save_inferred_checkpoint(&self) -> CommandResult {
+        let Ok(None) = checkpoint::read(&self.control, &self.config.postgres.slot).await else { return Ok(()) };
+        let database = self.inspect(self.config).await?;
+        let Some(inferred) = &database.checkpoint else { return Ok(()) };
+        let new = Beginning {
+            slot: &inferred.slot_name,
+            relay: &inferred.relay_name,
+            identity: &database.identity,
+            table_oid: inferred.table_oid,
+            kafka_cluster_id: None,
+            fingerprint: &inferred.fingerprint,
+            state: inferred.state,
+            replaces: Replaces::Nothing,
+        };
+        Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
+    }
+
+    async fn save_first_rows(&self, plan: &Plan<'_>, first: FirstRow) -> CommandResult {
+        let outbox = division::outbox_of(&self.control, &self.config.postgres.slot).await?;
+        for rows in plan.tables() {
+            let saved = first_rows::note_first_row(&self.control, &outbox, &rows.table, &rows.mapping, first).await;
+            saved.map_err(|error| CommandError::from(error).with_remedy("run this as the owner of schema walpost"))?;
+        }
+        Ok(())
+    }
+
+    /// Commits the state `recovering`.
+    async fn begin(&self, plan: &Plan<'_>) -> CommandResult {
+        let control = &self.control;
+        checkpoint::make_durable(control).await?;
+        // A backend that waits for a lock must not write the checkpoint long after this process has ended. Where the server's
+        // platform cannot check for that, the backend keeps the recovery's lock, and so cannot disturb another recovery.
+        let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
+        tracing::info!("{}: publishing from the table {}", plan.reason, plan.first.table.sql());
+        // The earlier publication may have left rows out, so no existing row counts as published any more.
+        if plan.publication_changed() && first_rows::is_known(control).await? {
+            self.save_first_rows(plan, FirstRow::Next).await?;
+        }
+        let holder = format!("{}, process {}", self.command(), std::process::id());
+        let begun = log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, &holder)).await?;
+        if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
+    }
+
+    /// Returns the new slot's consistent point. `reader` is left in its snapshot, with a lock on each table.
+    async fn recreate_slot(&self, plan: &Plan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
+        let (control, name) = (&self.control, &self.config.postgres.slot);
+        let takeover_at = Instant::now() + TAKEOVER_DELAY;
+        self.drop_slot(plan).await?;
+        let mut storages = Vec::new();
+        for rows in plan.tables() {
+            storages.push((rows, recovery::storage(control, rows.table.oid).await?));
+        }
+        reader.begin().await.map_err(replication_failed)?;
+        let (pid, report) = (reader.pid(), |line: String| tracing::info!("{line}"));
+        let created = wait_for_creation(name, reader.create_slot(name), Some(control), pid, report).await?;
+        let lsn = created.map_err(replication_failed)?;
+        tracing::info!(
+            "slot {name} is created: rows that committed before {lsn} come from the table, later ones will stream"
+        );
+        for (rows, before) in storages {
+            log_lock_wait("the table", rows.open(reader)).await?;
+            // A table that was rewritten between the snapshot and the lock looks empty in the snapshot.
+            if recovery::rewritten(&before, &recovery::storage(control, rows.table.oid).await?) {
+                let (table, by) = (rows.table.sql(), "ALTER TABLE, VACUUM FULL, CLUSTER or TRUNCATE");
+                return try_again(format!("table {table} was rewritten (by {by}) while the slot was created"));
+            }
+        }
+        if plan.checkpoint.state != State::SignedOff && Instant::now() < takeover_at {
+            tracing::info!("waiting for requests of the slot's last holder, at most {} s", TAKEOVER_DELAY.as_secs());
+            sleep_until(takeover_at).await;
+        }
+        Ok(lsn)
+    }
+
+    /// Drops the lost or moved slot, or the one that an interrupted recovery created.
+    async fn drop_slot(&self, plan: &Plan<'_>) -> CommandResult {
+        let (name, deadline) = (&self.config.postgres.slot, Instant::now() + RELEASE_TIMEOUT);
+        while let Some(existing) = slot::facts(&self.control, name).await? {
+            match require_free(Some(&existing)) {
+                Err(_) if plan.checkpoint.state == State::Recovering && Instant::now() < deadline => {
+                    sleep(Duration::from_millis(200)).await;
+                }
+                Err(held) => return Err(held.into()),
+                Ok(()) => match slot::drop(&self.control, name).await {
+                    // undefined_object is fine: the slot of a recovery that is killed while creating it disappears.
+                    Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
+                    _ => {
+                        tracing::info!("slot {name}: the old one is dropped");
+                        break;
+                    }
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends only when the new slot, if there is one, can no longer take over.
+    async fn watch_slot(&self, consistent_point: Option<Lsn>) -> CommandResult<Infallible> {
+        let Some(consistent_point) = consistent_point else { return std::future::pending().await };
+        loop {
+            sleep(SLOT_CHECK_INTERVAL).await;
+            self.check_slot(consistent_point).await?;
+        }
+    }
+
+    async fn check_slot(&self, consistent_point: Lsn) -> CommandResult {
+        let name = &self.config.postgres.slot;
+        let slot = slot::facts(&self.control, name).await?;
+        let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
+            None => "dropped",
+            Some((Some(why), _)) => &format!("invalidated by Postgres ({why}: {})", slot::invalidation_advice(why)),
+            Some((None, lsn)) if lsn != Some(consistent_point) => "moved or recreated by another process",
+            Some(_) => return Ok(()),
+        };
+        try_again(format!("the new slot {name} was {fault} while rows were published"))
+    }
+
+    /// Writes the new slot's checkpoint.
+    async fn finish(&self, plan: &Plan<'_>, consistent_point: Lsn) -> CommandResult<Begun> {
+        let (database, table, publication) = (&plan.database, &plan.first.table, &self.config.postgres.publication);
+        let current =
+            fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
+        if current != database.fingerprint {
+            let change = fingerprint::difference(&database.fingerprint, &current);
+            return try_again(format!("the publication or the table was changed while rows were published ({change})"));
+        }
+        self.check_slot(consistent_point).await?;
+        let new = Recovered {
+            record: &plan.checkpoint,
+            consistent_point,
+            identity: &database.identity,
+            table_oid: table.oid,
+            kafka_cluster_id: self.cluster_id.as_deref(),
+            fingerprint: &database.fingerprint,
+        };
+        let begun = log_lock_wait("walpost.checkpoint", recovery::finish(&self.control, new)).await?;
+        begun.map_or_else(|| try_again("the checkpoint was changed by another process"), Ok)
+    }
+}
+
+fn try_again<T>(reason: impl Into<String>) -> CommandResult<T> {
+    Err(CommandError::new(exit::TEMPORARY, reason, "run this again"))
+}
+
+/// Postgres is silent while a statement waits for a lock.
+async fn log_lock_wait<T>(object: &str, statement: impl Future<Output = T>) -> T {
+    let (mut statement, mut pause) = (std::pin::pin!(statement), FIRST_PROGRESS);
+    loop {
+        match timeout(pause, &mut statement).await {
+            Ok(result) => return result,
+            Err(_) => tracing::info!("waiting for a lock on {object}"),
+        }
+        pause = NEXT_PROGRESS;
+    }
+}

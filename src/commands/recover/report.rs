@@ -1,0 +1,156 @@
+//! What a recovery prints on standard output, as text or as one JSON object.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+
+use super::Recovery;
+use super::plan::Plan;
+use crate::commands::CommandResult;
+use crate::config::OnPoison;
+use crate::relay::table_publisher::Tally;
+use crate::store::checkpoint::Begun;
+use crate::table::recovery::AtRisk;
+use crate::units::counted;
+
+/// The text form only counts the topics beyond these.
+const TOPICS_SHOWN: usize = 20;
+
+impl Recovery<'_> {
+    /// `rows` is None if there was nothing to do. Every field is always present.
+    pub(super) fn print_json(
+        &self,
+        reason: &str,
+        rows: Option<(&Plan<'_>, &Tally)>,
+        new_epoch: Option<Begun>,
+        out: &mut dyn Write,
+    ) -> CommandResult {
+        let (plan, tally) = rows.unzip();
+        let first = plan.map(|plan| &plan.first);
+        let has_mark = first.is_some_and(|rows| rows.mapping.mark().is_some());
+        let report = serde_json::json!({
+            "slot": self.config.postgres.slot,
+            "dry_run": self.args.dry_run,
+            "healed": plan.is_some() && !self.args.dry_run,
+            "reason": reason,
+            "table": first.map(|rows| rows.table.sql()),
+            "all_rows": plan.map(|plan| plan.at_risk == AtRisk::All),
+            "horizon": plan.and_then(|plan| if let AtRisk::Since(xid) = plan.at_risk { Some(xid) } else { None }),
+            "rows": tally.map(|tally| tally.rows),
+            "skipped": tally.map(|tally| tally.skipped),
+            "parked": tally.map(|tally| tally.parked),
+            "waiting": tally.map(|tally| tally.waiting),
+            "set_aside": tally.map(|tally| tally.set_aside),
+            "unsendable": tally.filter(|_| self.args.dry_run).map(|tally| tally.unsendable),
+            "marked": tally.filter(|_| has_mark).map(|tally| tally.marked),
+            "first_id": tally.map(|tally| &tally.first_id),
+            "last_id": tally.map(|tally| &tally.last_id),
+            "topics": tally.map(topics),
+            "select": first.map(|rows| &rows.select),
+            "row_filter": first.map(|rows| &rows.row_filter),
+            "epoch": new_epoch.map(|new| new.epoch),
+            "streams_from": new_epoch.map(|new| new.confirmed_lsn.to_string()),
+        });
+        Ok(writeln!(out, "{report:#}")?)
+    }
+
+    pub(super) fn print_nothing_to_do(&self, reason: &str, out: &mut dyn Write) -> CommandResult {
+        if self.args.json {
+            return self.print_json(reason, None, None, out);
+        }
+        Ok(writeln!(out, "nothing to {}: {reason}", if self.args.backfill { "publish" } else { "recover" })?)
+    }
+
+    pub(super) fn print_preview(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+        writeln!(out, "{}", plan.reason)?;
+        self.print_rows(plan, tally, out)?;
+        writeln!(out, "  {}", plan.first.select)?;
+        if let Some(first) = &tally.first_unsendable {
+            let effect = match self.config.on_poison {
+                OnPoison::Park => "be parked, with later rows of the same topic and key (on_poison = \"park\")",
+                OnPoison::DeadLetter => "go to the dead-letter topic (on_poison = \"dead_letter\")",
+                OnPoison::Stop => "stop the recovery until corrected in the table (on_poison = \"stop\")",
+                OnPoison::Skip => "be logged and left out (on_poison = \"skip\")",
+            };
+            let rows = counted(tally.unsendable, "row");
+            writeln!(out, "{rows} cannot be published unchanged, and will {effect}; the first one: {first}")?;
+        }
+        self.print_notes(plan, tally, out)
+    }
+
+    pub(super) fn print_result(
+        &self,
+        plan: &Plan<'_>,
+        tally: &Tally,
+        new_epoch: Option<Begun>,
+        out: &mut dyn Write,
+    ) -> CommandResult {
+        if self.args.json {
+            return self.print_json(&plan.reason, Some((plan, tally)), new_epoch, out);
+        }
+        let (verb, done) = if self.args.backfill { ("published", "done") } else { ("published again", "recovered") };
+        write!(out, "{verb}: ")?;
+        self.print_rows(plan, tally, out)?;
+        self.print_notes(plan, tally, out)?;
+        let (slot, relay) = (&self.config.postgres.slot, &self.config.name);
+        if let Some(Begun { epoch, confirmed_lsn, .. }) = new_epoch {
+            writeln!(out, "slot {slot}: recreated; it streams what commits from {confirmed_lsn} on, in epoch {epoch}")?;
+        } else {
+            writeln!(out, "slot {slot}: unchanged")?;
+        }
+        Ok(writeln!(
+            out,
+            "{done}: start the relay {relay:?} with `walpost run`; a running one continues automatically"
+        )?)
+    }
+
+    fn print_rows(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+        let which = match plan.at_risk {
+            AtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
+            AtRisk::All if self.args.backfill => "not marked as published",
+            AtRisk::All => "all of them",
+        };
+        let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref());
+        let ids = ids.map_or(String::new(), |(first, last)| format!(", from id {first} to {last}"));
+        writeln!(out, "rows of {}, {which}: {}{ids}", plan.first.table.sql(), tally.rows)?;
+        let topics = topics(tally);
+        for (topic, count) in topics.iter().take(TOPICS_SHOWN) {
+            writeln!(out, "  {topic}: {count}")?;
+        }
+        if topics.len() > TOPICS_SHOWN {
+            writeln!(out, "  and {}", counted((topics.len() - TOPICS_SHOWN) as u64, "more topic"))?;
+        }
+        Ok(())
+    }
+
+    fn print_notes(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+        let counts = [
+            (tally.skipped, "left out, as the settings ask"),
+            (tally.parked, "parked already, and left there"),
+            (tally.waiting, "queued behind a parked message of the same topic and key (walpost parked list)"),
+            (tally.set_aside, "not publishable unchanged, and parked or sent to the dead-letter topic"),
+            (tally.marked, "marked (published_at is set); if only a relay sets that, --unmarked-only skips such rows"),
+        ];
+        for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
+            writeln!(out, "note: {} {what}", counted(count, "row"))?;
+        }
+        if let Some(filter) = &plan.first.row_filter {
+            writeln!(out, "note: the publication leaves out every row for which {filter} is not true; so does this")?;
+        }
+        if plan.at_risk != AtRisk::All && plan.publication_changed() {
+            writeln!(
+                out,
+                "note: the earlier publication may have left out older rows, so after_publish and `walpost prune` skip all \
+                 rows that are in the table now (prune --include-earlier does not)"
+            )?;
+        }
+        let caveat = match self.args.backfill {
+            true => "a row is repeated if the polling relay published it and stopped before marking it",
+            false => "rows that were already deleted from the table cannot be recovered",
+        };
+        Ok(writeln!(out, "note: {caveat}")?)
+    }
+}
+
+fn topics(tally: &Tally) -> BTreeMap<&str, u64> {
+    tally.topics.iter().filter(|(_, count)| **count > 0).map(|(topic, count)| (&**topic, *count)).collect()
+}

@@ -1,0 +1,107 @@
+//! `walpost setup --install`: optional SQL objects for the application.
+
+use super::{Setup, step_failed_with};
+use crate::catalog::setup_plan::{self, Step, StepKind};
+use crate::catalog::{self, ColumnFacts, columns};
+use crate::commands::CommandResult;
+use crate::commands::slot_admin::refuse;
+use crate::config::{Config, Preset};
+use crate::message::outbox::Field;
+use crate::names::{quote_ident, quote_literal};
+use crate::sql::fill;
+
+/// An optional SQL object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Installable {
+    /// walpost.record(): writes a message to the outbox and returns its id; refuses one that would stand alone
+    Record,
+    /// walpost.emit(): publishes an event without a table, through the WAL only; needs messages.prefix
+    Emit,
+    /// A check on the outbox that refuses payloads above 900,000 bytes
+    PayloadLimit,
+}
+
+impl Installable {
+    fn step(self, config: &Config, table: &str, preset: Preset, payload: &ColumnFacts) -> CommandResult<Step> {
+        let step = |title: &str, sql| Ok(Step::todo(StepKind::Piece, title.to_owned(), sql));
+        let outbox = ("outbox_messages", table);
+        match (self, &config.messages.prefix) {
+            (Installable::Record, _) if preset != Preset::Walpost => refuse(
+                format!("walpost.record() writes walpost's own columns, and {table} has those of {}", preset.as_str()),
+                "insert the rows as you do now, or write your own function based on sql/120_record.sql",
+            ),
+            (Installable::Record, _) => {
+                step("function walpost.record()", fill(include_str!("../../../sql/120_record.sql"), &[outbox]))
+            }
+            (Installable::Emit, None) => refuse(
+                "walpost.emit() needs the prefix by which the relay recognises its messages",
+                "set messages.prefix, for the relay as well",
+            ),
+            (Installable::Emit, Some(prefix)) => {
+                let sql = fill(include_str!("../../../sql/123_emit.sql"), &[outbox]);
+                step("function walpost.emit()", sql.replace("'message_prefix'", &quote_literal(prefix)))
+            }
+            (Installable::PayloadLimit, _) => {
+                // The text form of a bytea is twice as long.
+                let measured_as = if payload.type_name == "bytea" { "bytea" } else { "text" };
+                let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
+                step("a limit for payloads", fill(include_str!("../../../sql/121_payload_limit.sql"), &words))
+            }
+        }
+    }
+}
+
+impl Setup<'_> {
+    pub(super) async fn install(&mut self, config: &Config) -> CommandResult {
+        let Some(table) = self.find_table(config).await? else { return Ok(()) };
+        let (mapping, name, objects) = (columns::mapping(config, &table)?, table.sql(), &self.args.install);
+        let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
+        let Some(payload) = payload else { return Ok(()) };
+        // If one is refused, none is installed.
+        let steps: CommandResult<Vec<Step>> =
+            objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
+        for (object, step) in objects.iter().zip(steps?) {
+            if self.args.print {
+                writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;
+                continue;
+            }
+            match self.run_step(&step, None).await {
+                // duplicate_object: the constraint.
+                Err(error) if step_failed_with(&error, "42710") => writeln!(self.out, "{}: exists", step.title)?,
+                result => result?,
+            }
+            self.set_privileges(*object, &name).await?;
+        }
+        Ok(())
+    }
+
+    async fn set_privileges(&mut self, object: Installable, table: &str) -> CommandResult {
+        let (client, out) = (self.client, &mut self.out);
+        match object {
+            Installable::Record if client.batch_execute(&setup_plan::sequence_rights(table)).await.is_err() => {
+                writeln!(
+                    out,
+                    "warning: this role may not grant rights on the sequences of {table}; callers of walpost.record() need USAGE \
+                 on them: GRANT USAGE ON SEQUENCE ... TO your_application, as their owner"
+                )?
+            }
+            Installable::Record | Installable::PayloadLimit => {}
+            Installable::Emit => {
+                let flush = if catalog::server_version(client).await? >= 170_000 { ", boolean" } else { "" };
+                match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {
+                    Ok(()) => writeln!(
+                        out,
+                        "note: publishing this way requires a grant: GRANT EXECUTE ON FUNCTION \
+                         pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
+                    )?,
+                    Err(_) => writeln!(
+                        out,
+                        "warning: this role may not revoke pg_logical_emit_message from PUBLIC, so anyone who can connect \
+                         to the database can publish events"
+                    )?,
+                }
+            }
+        }
+        Ok(())
+    }
+}

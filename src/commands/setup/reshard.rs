@@ -1,0 +1,323 @@
+//! `walpost setup --shards N`: divides an outbox among N slots while relays stream and applications write. An interruption loses
+//! and reorders nothing, because the switch is one transaction:
+//!
+//! ```text
+//!  create the new slots, with publications that pass no row yet
+//!  in one transaction, with writers locked out: the old publications pass nothing any more, the new ones their rows
+//!  the relays send what the old slots have left, drop them, and continue with the new ones
+//! ```
+//!
+//! [`crate::store::division`] has the states of a shard.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::gap::decision_required;
+use super::{Setup, following, step_failed_with};
+use crate::catalog::history::Verdict;
+use crate::catalog::setup_plan::StepKind;
+use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
+use crate::commands::slot_admin::{inspect, lock, refuse, require_free};
+use crate::commands::teardown::drop_publication;
+use crate::commands::{CommandError, CommandResult, exit};
+use crate::config::Config;
+use crate::message::outbox::Field;
+use crate::postgres::Client;
+use crate::store::division::{self, Division, ShardPlace, ShardState};
+use crate::store::shards::{Shard, closed_filter};
+use crate::store::steps::{self, Handover};
+use crate::store::{checkpoint, first_rows, parked};
+use crate::table::recovery;
+use crate::units::counted;
+
+/// Each attempt waits only briefly for the table's lock: a long writer delays the switch, never the other way round.
+const SWITCH_ATTEMPTS: u32 = 12;
+const SWITCH_PAUSE: Duration = Duration::from_secs(2);
+/// Relays that keep up drain the old slots within seconds.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Setup<'_> {
+    /// Sets up the one slot, or each shard.
+    pub(super) async fn each_shard(&mut self, config: &Config) -> CommandResult {
+        let (client, outbox) = (self.client, &config.postgres.slot);
+        let division = division::read(client, outbox).await?;
+        if !division.is_divided() {
+            self.one_slot(config, None).await?;
+        }
+        for shard in division.in_state(ShardState::Open) {
+            if config.shard.is_none_or(|only| shard.index == only) {
+                let filter = row_filter(config, inspect(client, config).await?.usable_table()?, shard)?;
+                self.one_slot(&shard.config(config), filter.as_deref()).await?;
+            }
+        }
+        if self.args.print {
+            return Ok(());
+        }
+        // A relay reads these tables even if only another outbox has rows in them.
+        if self.args.grants.is_some() && division::is_known(client).await? {
+            steps::make_shards_table(client).await?;
+        }
+        if self.args.grants.is_some() && first_rows::is_known(client).await? {
+            first_rows::grant(client).await?;
+        }
+        // If the lock is taken, the prepared shards may belong to a resharding in progress.
+        if !division.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
+            return Ok(());
+        }
+        let removed = self.remove_leftovers(config).await;
+        // `run --setup` keeps this session.
+        recovery::unlock(client, outbox).await?;
+        removed
+    }
+
+    pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
+        let (client, outbox) = (self.client, &config.postgres.slot);
+        let table = self.prepare_schema(config).await?;
+        lock(client, outbox, "divided or recovered").await?;
+        let division = division::read(client, outbox).await?;
+        if let Some(closing) = division.in_state(ShardState::Closing).next() {
+            let reason = format!("the last resharding is not finished: slot {} still has rows to send", closing.slot);
+            let remedy = "start its relay, or see `walpost status` and `walpost parked list`";
+            return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
+        }
+        self.remove_leftovers(config).await?;
+        let shards = counted(count.into(), if count == 1 { "slot" } else { "shard" });
+        let mut old: Vec<ShardPlace> = division.in_state(ShardState::Open).cloned().collect();
+        if old.len().max(1) == count as usize {
+            self.each_shard(config).await?;
+            return Ok(writeln!(self.out, "the outbox has {shards} already")?);
+        }
+        let database = inspect(client, config).await?;
+        if old.is_empty() && (database.slot.is_some() || database.checkpoint.is_some()) {
+            self.one_slot(config, None).await?;
+            old.push(undivided(config));
+        }
+        let new = new_shards(config, &division, count)?;
+        // What each publication passes after the switch.
+        let mut filters = Vec::new();
+        for shard in &old {
+            require_replaceable(client, config, shard).await?;
+            filters.push((shard, Some(closed_filter(row_filter(config, &table, shard)?.as_deref()))));
+        }
+        for shard in &new {
+            filters.push((shard, row_filter(config, &table, shard)?));
+            require_unused_names(client, config, shard).await?;
+        }
+        let switched = async {
+            for (shard, filter) in filters.iter().skip(old.len()) {
+                division::prepare(client, outbox, shard).await?;
+                // Without old slots, nothing else would have the rows that commit before the switch.
+                let filter = if old.is_empty() { filter.clone() } else { Some(closed_filter(filter.as_deref())) };
+                self.one_slot(&shard.config(config), filter.as_deref()).await?;
+            }
+            self.switch_with_retries(config, &table, &filters).await
+        };
+        if let Err(error) = switched.await {
+            if let Err(error) = self.remove_leftovers(config).await {
+                let warning = "new slots are left and retain WAL; run `walpost setup` again to remove them";
+                let _ = writeln!(self.out, "warning: {warning} ({error})");
+            }
+            return Err(error);
+        }
+        writeln!(self.out, "the outbox is divided into {shards}")?;
+        self.wait_until_drained(config, &old).await
+    }
+
+    /// Creates the outbox table if asked to, schema `walpost`, and its table of shards.
+    async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
+        if !config.further.is_empty() {
+            let reason = "the slot carries several tables ([tables] in the settings), and only one can be divided";
+            return refuse(reason, "give the busy one its own relay and slot");
+        }
+        let mut database = inspect(self.client, config).await?;
+        if database.version < COLUMN_LISTS {
+            let reason = format!("PostgreSQL {} has no row filters", database.version / 10_000);
+            return refuse(reason, "shards need 15 or later");
+        }
+        let table = self.ensure_table(config, &mut database).await?;
+        for step in self.args.plan(config, &database, None)?.steps.iter().filter(|step| step.kind == StepKind::Schema) {
+            self.run_step(step, None).await?;
+        }
+        steps::make_shards_table(self.client).await?;
+        Ok(table)
+    }
+
+    async fn switch_with_retries(
+        &mut self,
+        config: &Config,
+        table: &TableFacts,
+        filters: &Filters<'_>,
+    ) -> CommandResult {
+        let mut attempts = 0;
+        while let Err(error) = switch(self.client, config, table, filters).await {
+            // The session may have ended with the error.
+            let _ = self.client.batch_execute("ROLLBACK").await;
+            attempts += 1;
+            // lock_not_available
+            if !step_failed_with(&error, "55P03") || attempts == SWITCH_ATTEMPTS {
+                return Err(error);
+            }
+            let open = slot::open_transactions(self.client, 3).await.unwrap_or_default();
+            let open: Vec<String> = open.iter().map(ToString::to_string).collect();
+            writeln!(self.out, "waiting for the transactions that write to the table to end: {}", open.join("; "))?;
+            sleep(SWITCH_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
+    async fn remove_leftovers(&mut self, config: &Config) -> CommandResult {
+        let (client, out) = (self.client, &mut *self.out);
+        for shard in division::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
+            let database = inspect(client, &shard.config(config)).await?;
+            // The slot first, because it retains WAL.
+            if shard.state == ShardState::Prepared {
+                if database.slot.is_some() {
+                    require_free(database.slot.as_ref())?;
+                    slot::drop(client, &shard.slot).await?;
+                }
+                checkpoint::end(client, &shard.slot).await?;
+                writeln!(out, "slot {}: removed; it was left by a resharding that failed", shard.slot)?;
+            }
+            if let Some(publication) = database.publication.filter(|found| found.is_only_for(&database.table_name)) {
+                drop_publication(client, &publication, out).await?;
+            }
+            division::forget(client, &shard.slot).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the relays, if any are running, have sent what the old slots have left.
+    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardPlace]) -> CommandResult {
+        let mut has_relay = false;
+        for shard in old {
+            division::closes_at(self.client, &shard.slot).await?;
+            has_relay |= slot::facts(self.client, &shard.slot).await?.is_some_and(|slot| slot.active);
+        }
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        loop {
+            let division = division::read(self.client, &config.postgres.slot).await?;
+            let closing: Vec<&str> = division.in_state(ShardState::Closing).map(|shard| shard.slot.as_str()).collect();
+            if closing.is_empty() {
+                return self.remove_leftovers(config).await;
+            }
+            if !has_relay || Instant::now() >= deadline {
+                return Ok(writeln!(
+                    self.out,
+                    "the new shards start when slot {} is drained: {}. `walpost setup` then drops the old publication",
+                    closing.join(", "),
+                    if has_relay { "the relays are draining it" } else { "start the relays" }
+                )?);
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+/// The old shards and then the new ones, each with its publication's row filter.
+type Filters<'a> = [(&'a ShardPlace, Option<String>)];
+
+/// The transaction in which the new shards replace the old ones.
+async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &Filters<'_>) -> CommandResult {
+    let version = catalog::server_version(client).await?;
+    let handover = Handover { client, table, columns: &columns::mapped_columns(config, table)? };
+    handover.begin().await?;
+    for (shard, filter) in filters {
+        let checkpoint = checkpoint::read(client, &shard.slot).await?;
+        let current = fingerprint::read(client, version, &shard.publication, &table.schema, &table.name).await?;
+        // The checkpoint follows this change, and must not hide one made by someone else.
+        let Some(checkpoint) = checkpoint.filter(|checkpoint| checkpoint.fingerprint == current) else {
+            let reason = format!("publication {} or its checkpoint was changed meanwhile", shard.publication);
+            return refuse(reason, "see `walpost doctor`, then try again");
+        };
+        handover.pass(following(&checkpoint, &shard.publication, table, version), filter.as_deref()).await?;
+        if shard.generation == 0 {
+            division::note_undivided(client, &shard.slot, &shard.publication).await?;
+        }
+    }
+    let generation = filters.last().map_or(0, |(shard, _)| shard.generation);
+    division::switch(client, &config.postgres.slot, generation).await?;
+    Ok(handover.commit().await?)
+}
+
+fn is_leftover(shard: &ShardPlace) -> bool {
+    matches!(shard.state, ShardState::Prepared | ShardState::Closed)
+}
+
+/// The condition for the shard's rows, including `route.row_filter`. None: all rows.
+fn row_filter(config: &Config, table: &TableFacts, shard: &ShardPlace) -> CommandResult<Option<String>> {
+    let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
+    if shard.count == 1 {
+        return Ok(configured.cloned());
+    }
+    let (mapping, shard) = (columns::mapping(config, table)?, Shard::new(shard.generation, shard.index, shard.count)?);
+    let key = mapping.column_name(Field::AggregateId);
+    let filter = match key.and_then(|key| table.columns.iter().find(|column| *column.name == **key)) {
+        Some(key) => shard.row_filter(&key.name, key.type_oid, &key.type_name)?,
+        // This fails: a row filter cannot look into JSON.
+        None => {
+            let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
+            shard.row_filter(&name.unwrap_or_default(), 0, "a member of JSON")?
+        }
+    };
+    Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
+}
+
+/// A single shard has the names from the settings again.
+fn new_shards(config: &Config, division: &Division, count: u32) -> CommandResult<Vec<ShardPlace>> {
+    let generation = division.generation() + 1;
+    let whole = ShardPlace { generation, count, state: ShardState::Prepared, ..undivided(config) };
+    if count == 1 {
+        return Ok(vec![whole]);
+    }
+    let named = |shard: Shard| {
+        let (slot, publication) = (shard.slot(&whole.slot)?, shard.publication(&whole.publication)?);
+        Ok(ShardPlace { slot, publication, index: shard.index(), ..whole })
+    };
+    Shard::all(generation, count)?.into_iter().map(named).collect()
+}
+
+fn undivided(config: &Config) -> ShardPlace {
+    let (slot, publication) = (config.postgres.slot.clone(), config.postgres.publication.clone());
+    ShardPlace { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
+}
+
+/// Whether new shards may take over from this one.
+async fn require_replaceable(client: &Client, config: &Config, shard: &ShardPlace) -> CommandResult {
+    let config = shard.config(config);
+    let database = inspect(client, &config).await?;
+    match database.verdict(&config, None) {
+        Verdict::Resume { .. } | Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => {}
+        Verdict::NotSetUp(diagnosis) | Verdict::Refused(diagnosis) => {
+            return refuse(diagnosis.reason, diagnosis.remedy);
+        }
+        Verdict::Lost(diagnosis)
+        | Verdict::Gap { diagnosis, .. }
+        | Verdict::PublicationChanged(diagnosis)
+        | Verdict::Recovering(diagnosis) => return Err(decision_required(diagnosis)),
+    }
+    let ShardPlace { slot, publication, .. } = shard;
+    if parked::size(client, slot).await?.messages > 0 {
+        let reason = format!("messages are parked for slot {slot}, and later ones of their keys wait behind them");
+        return refuse(reason, "publish or discard them first: `walpost parked list`, `walpost parked retry --all`");
+    }
+    let own = database.publication.filter(|found| found.in_itself && found.is_only_for(&database.table_name));
+    if own.is_none_or(|own| shard.count == 1 && own.row_filter().is_some()) {
+        let reason = format!("publication {publication} cannot be divided: it has other tables or its own row filter");
+        return refuse(reason, "give walpost its own publication, for the outbox only and without a filter");
+    }
+    Ok(())
+}
+
+/// An existing object with a new shard's name would pass rows too early, or be dropped with the shard.
+async fn require_unused_names(client: &Client, config: &Config, shard: &ShardPlace) -> CommandResult {
+    let database = inspect(client, &shard.config(config)).await?;
+    let taken = match (database.publication, database.slot) {
+        (None, None) => return Ok(()),
+        (Some(_), _) => format!("publication {}", shard.publication),
+        (None, Some(_)) => format!("slot {}", shard.slot),
+    };
+    let remedy = "drop it if it is not needed, or choose another postgres.slot and postgres.publication";
+    refuse(format!("{taken} exists, and is not one of the outbox's shards"), remedy)
+}

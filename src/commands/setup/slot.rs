@@ -1,0 +1,68 @@
+//! Creates the replication slot.
+
+use super::{APPLICATION_NAME, Setup};
+use crate::catalog::server::ServerFacts;
+use crate::catalog::{Inspection, slot};
+use crate::commands::CommandResult;
+use crate::commands::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
+use crate::config::Config;
+use crate::postgres::Connector;
+use crate::store::backlog::Backlog;
+use crate::table::reader::TableReader;
+use crate::units::Lsn;
+
+impl Setup<'_> {
+    /// Returns the rows that are older than the slot, if it was created now and they are known.
+    pub(super) async fn ensure_slot(
+        &mut self,
+        config: &Config,
+        server: &ServerFacts,
+        database: &Inspection,
+        recreate: bool,
+    ) -> CommandResult<Option<Backlog>> {
+        let (client, out) = (self.client, &mut self.out);
+        let (name, table) = (&config.postgres.slot, &config.postgres.table);
+        if let Some(existing) = &database.slot {
+            if !recreate {
+                let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();
+                let state = if is_foreign { "taken over as it is" } else { "exists" };
+                let lsn = existing.confirmed_flush_lsn.unwrap_or_default();
+                writeln!(out, "slot {name}: {state}; it streams from {lsn}")?;
+                return Ok(None);
+            }
+            slot::drop(client, name).await?;
+            writeln!(out, "slot {name}: dropped, because it cannot send what is missing")?;
+        }
+        let connector = Connector::new(&config.postgres)?;
+        let creation = async {
+            match create_with_snapshot(&connector, name).await {
+                Some(created) => Ok(created),
+                // If this fails too, its error has the reason.
+                None => slot::create(client, server.version, name, CREATION_TIMEOUT).await.map(|lsn| (lsn, None)),
+            }
+        };
+        let observer = connector.sql(APPLICATION_NAME).await.ok();
+        let report = |line| drop(writeln!(out, "{line}"));
+        let (lsn, backlog) = wait_for_creation(name, creation, observer.as_deref(), None, report).await??;
+        writeln!(
+            out,
+            "slot {name}: created; it streams what commits from {lsn} on. Rows that are in {table} already are not published"
+        )?;
+        let limit = match server.slot_wal_limit_bytes() {
+            None => "without a limit (max_slot_wal_keep_size = -1)".to_owned(),
+            Some(bytes) => format!("and is invalidated when it is {} MiB behind (max_slot_wal_keep_size)", bytes >> 20),
+        };
+        writeln!(out, "note: while the relay or Kafka is down, the slot retains WAL, {limit}")?;
+        Ok(backlog)
+    }
+}
+
+/// Only a replication connection tells which rows had committed before the slot.
+async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<Backlog>)> {
+    let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.ok()?;
+    reader.begin().await.ok()?;
+    let lsn = reader.create_slot(name).await.ok()?;
+    let snapshot = reader.snapshot().await.ok();
+    let _ = reader.end().await;
+    Some((lsn, snapshot.map(Backlog::of)))
+}

@@ -1,0 +1,97 @@
+//! The outbox tables of one relay. They share one publication and one slot.
+
+use super::{Setup, following};
+use crate::catalog::server::ServerFacts;
+use crate::catalog::setup_plan::StepKind;
+use crate::catalog::{self, Inspection, TableFacts, columns};
+use crate::commands::slot_admin::{inspect, refuse, refuse_if};
+use crate::commands::{CommandError, CommandResult, exit};
+use crate::config::Config;
+use crate::names::TableName;
+use crate::store::checkpoint;
+use crate::store::first_rows::{self, FirstRow};
+use crate::store::steps::Follow;
+use crate::units::counted;
+
+/// A relay that streams while a table is added would mistake its rows for those of the first table.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{table} cannot be added while {holder} reads the slot and does not know the table; stop the relay and its replicas, run \
+     this, and start them with the new settings: Postgres keeps their rows meanwhile"
+)]
+pub struct TableUnknownToRelay {
+    table: String,
+    pub holder: String,
+}
+
+impl Setup<'_> {
+    pub(super) async fn find_table(&mut self, config: &Config) -> CommandResult<Option<TableFacts>> {
+        let lookup = catalog::table(self.client, &TableName::parse(&config.postgres.table)?).await?;
+        Ok(lookup.found().cloned())
+    }
+
+    /// The table, which is created first if it is missing and `--create-table` was given.
+    pub(super) async fn ensure_table(
+        &mut self,
+        config: &Config,
+        database: &mut Inspection,
+    ) -> CommandResult<TableFacts> {
+        for step in self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == StepKind::Table) {
+            self.run_step(step, None).await?;
+            database.lookup = catalog::table(self.client, &database.table_name).await?;
+        }
+        Ok(database.usable_table()?.clone())
+    }
+
+    /// Before anything is created: whether the existing tables can be published, and can share a slot.
+    pub(super) async fn check_tables(&mut self, config: &Config, server: &ServerFacts) -> CommandResult {
+        let shares_slot = !config.further.is_empty();
+        for config in config.tables() {
+            let Some(table) = self.find_table(config).await? else { continue };
+            let not_sent = columns::not_sent(&table, &columns::mapped_columns(config, &table)?, server.version);
+            if !not_sent.is_empty() {
+                let (version, names) = (&server.version_text, not_sent.join(", "));
+                let reason = format!("Postgres {version} computes {names} of {} and does not send it", table.sql());
+                return refuse(reason, columns::PLAIN_COLUMN);
+            }
+            refuse_if(columns::without_own_ids(config, &table).filter(|_| shares_slot))?;
+        }
+        Ok(())
+    }
+
+    /// Adds the tables of `[tables]` to the publication. That loses no row, so the checkpoint follows the change.
+    pub(super) async fn add_tables(&mut self, config: &Config, first: &TableFacts) -> CommandResult {
+        for config in &config.further {
+            let postgres = &config.postgres;
+            let mut database = inspect(self.client, config).await?;
+            let table = self.ensure_table(config, &mut database).await?;
+            let is_new = database.publication.as_ref().is_none_or(|publication| !publication.covers());
+            let steps = self.args.plan(config, &database, None)?.steps;
+            for step in steps.iter().filter(|step| matches!(step.kind, StepKind::Publication | StepKind::Grants)) {
+                if step.kind == StepKind::Grants || step.done {
+                    self.run_step(step, None).await?;
+                    continue;
+                }
+                if let Some(holder) = database.slot_holder() {
+                    let cause = TableUnknownToRelay { table: postgres.table.clone(), holder };
+                    return Err(CommandError::caused_by(exit::TEMPORARY, cause));
+                }
+                // The previous step may have changed it.
+                let current = checkpoint::read(self.client, &postgres.slot).await.ok().flatten();
+                let follow = current.as_ref().map(|it| following(it, &postgres.publication, first, database.version));
+                if is_new {
+                    // If the table was published earlier, that first row says nothing about the rows since.
+                    first_rows::forget_table(self.client, &postgres.slot, Some(table.oid)).await?;
+                }
+                self.run_step(step, follow.map(|follow| Follow { alone: true, ..follow })).await?;
+                if is_new {
+                    self.finish_table(config, FirstRow::Next).await?;
+                }
+            }
+        }
+        if !config.further.is_empty() {
+            writeln!(self.out, "{}: in the same slot", counted(config.further.len() as u64, "additional table"))?;
+        }
+        Ok(())
+    }
+}

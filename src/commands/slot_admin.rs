@@ -1,0 +1,106 @@
+//! What the commands that create or drop a slot have in common: refusals, exclusive access, and waiting for a new slot.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{CommandError, CommandResult, exit};
+use crate::catalog::Inspection;
+use crate::catalog::slot::{self, SlotFacts};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
+use crate::postgres::Client;
+use crate::table::recovery;
+
+/// How long a new slot may wait for open transactions.
+pub const CREATION_TIMEOUT: Duration = Duration::from_secs(600);
+pub const FIRST_PROGRESS: Duration = Duration::from_secs(3);
+pub const NEXT_PROGRESS: Duration = Duration::from_secs(15);
+
+/// Another session is streaming from the slot.
+#[derive(Debug, thiserror::Error)]
+#[error("slot {slot} is held by {holder}")]
+pub struct SlotHeld {
+    pub slot: String,
+    pub holder: String,
+}
+
+impl From<SlotHeld> for CommandError {
+    fn from(held: SlotHeld) -> CommandError {
+        CommandError::caused_by(exit::TEMPORARY, held).with_remedy("stop that relay first, then run this again")
+    }
+}
+
+/// The settings or the database have to change first.
+pub fn refuse<T>(reason: impl Into<String>, remedy: impl Into<String>) -> CommandResult<T> {
+    Err(CommandError::new(exit::CONFIGURATION, reason, remedy))
+}
+
+pub fn refuse_if(problem: Option<Diagnosis>) -> CommandResult {
+    problem.map_or(Ok(()), |problem| refuse(problem.reason, problem.remedy))
+}
+
+pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspection> {
+    Ok(Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?)
+}
+
+pub fn require_primary(database: &Inspection) -> CommandResult {
+    let standby =
+        || CommandError::new(exit::TEMPORARY, "this server is a standby (in recovery)", "connect to the primary");
+    database.identity.timeline.map(drop).ok_or_else(standby)
+}
+
+/// A slot that does not exist is free.
+pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotHeld> {
+    slot.and_then(|slot| Some(SlotHeld { holder: slot.held_by()?, slot: slot.name.clone() })).map_or(Ok(()), Err)
+}
+
+/// Excludes recoveries and resharding until the session ends. `activity`: what another holder of the lock would be doing.
+pub async fn lock(client: &Client, slot: &str, activity: &str) -> CommandResult {
+    let Some(holder) = recovery::lock(client, slot).await? else { return Ok(()) };
+    let reason = format!("slot {slot} is being {activity} by {holder}");
+    Err(CommandError::new(exit::TEMPORARY, reason, "let that finish, or end it and run this again"))
+}
+
+/// Waits for `creation`, and reports the open transactions that delay it as `observer` sees them, except `own_pid`'s.
+pub async fn wait_for_creation<T>(
+    name: &str,
+    creation: impl Future<Output = T>,
+    observer: Option<&Client>,
+    own_pid: Option<i32>,
+    mut report: impl FnMut(String),
+) -> CommandResult<T> {
+    let deadline = Instant::now() + CREATION_TIMEOUT;
+    let (mut creation, mut pause) = (std::pin::pin!(creation), FIRST_PROGRESS);
+    loop {
+        if let Ok(created) = timeout(pause, &mut creation).await {
+            return Ok(created);
+        }
+        pause = NEXT_PROGRESS;
+        let mut waiting = "waiting for the transactions that are open to end".to_owned();
+        if let Some(observer) = observer {
+            let open = slot::open_transactions(observer, 5).await?;
+            let others = open.iter().filter(|open| open.pid.is_none() || open.pid != own_pid);
+            waiting.extend(others.map(|open| format!("; {open}")));
+        }
+        if Instant::now() >= deadline {
+            let reason = format!("slot {name} could not be created within {} s: {waiting}", CREATION_TIMEOUT.as_secs());
+            return Err(CommandError::new(exit::TEMPORARY, reason, "end them, or try again"));
+        }
+        report(format!("slot {name}: {waiting}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_creation_that_never_ends_is_reported_and_then_fails() {
+        let mut reports = Vec::new();
+        let waited = wait_for_creation("orders", std::future::pending::<()>(), None, None, |line| reports.push(line));
+        assert_eq!(waited.await.unwrap_err().exit_code(), exit::TEMPORARY);
+        assert!(reports.len() == 40 && reports[0].starts_with("slot orders: waiting"), "{reports:?}");
+    }
+}
