@@ -1,11 +1,10 @@
-//! Commands of Kafka's own tools, with walpost's addresses and principal filled in, for whoever mends a topic.
+//! Command lines for Kafka's own tools, with walpost's brokers and principal filled in, for remedies.
 
 use crate::config::Config;
 
 /// For key, headers and framing, which count, too.
 const HEADROOM: u64 = 16 << 10;
 
-/// See the module.
 #[derive(Clone, Debug, Default)]
 pub struct AdminCommands {
     brokers: String,
@@ -25,25 +24,21 @@ impl AdminCommands {
         AdminCommands { brokers, principal: format!("User:{principal}") }
     }
 
-    pub fn brokers(&self) -> &str {
-        &self.brokers
-    }
-
     /// Grants operations on a topic, or on all whose names begin with it.
     pub fn grant(&self, operations: &[&str], topic: &str, is_prefix: bool) -> String {
         let operations: String = operations.iter().map(|operation| format!(" --operation {operation}")).collect();
         let pattern = if is_prefix { " --resource-pattern-type prefixed" } else { "" };
-        self.of(
+        self.command(
             "kafka-acls.sh",
-            &format!("--add --allow-principal {}{operations} --topic {topic}{pattern}", word(&self.principal)),
+            &format!("--add --allow-principal {}{operations} --topic {topic}{pattern}", quote(&self.principal)),
         )
     }
 
     pub fn create(&self, topic: &str) -> String {
-        self.of("kafka-topics.sh", &format!("--create --topic {topic}"))
+        self.command("kafka-topics.sh", &format!("--create --topic {topic}"))
     }
 
-    /// Lets a topic take a record of so many bytes.
+    /// Lets a topic accept a record of this size.
     pub fn raise_limit(&self, topic: &str, bytes: u64) -> String {
         let limit = (bytes + HEADROOM).next_multiple_of(1 << 20);
         self.set(topic, &format!("max.message.bytes={limit}"))
@@ -51,19 +46,19 @@ impl AdminCommands {
 
     /// Changes a setting of a topic.
     pub fn set(&self, topic: &str, setting: &str) -> String {
-        self.of(
+        self.command(
             "kafka-configs.sh",
             &format!("--alter --entity-type topics --entity-name {topic} --add-config {setting}"),
         )
     }
 
-    fn of(&self, tool: &str, arguments: &str) -> String {
-        format!("{tool} --bootstrap-server {} {arguments}", word(&self.brokers))
+    fn command(&self, tool: &str, arguments: &str) -> String {
+        format!("{tool} --bootstrap-server {} {arguments}", quote(&self.brokers))
     }
 }
 
-/// As a shell takes it for one word.
-fn word(text: &str) -> String {
+/// Quotes a shell argument if necessary.
+fn quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-:,@/+=".contains(c);
     match !text.is_empty() && text.chars().all(plain) {
         true => text.to_owned(),

@@ -1,93 +1,75 @@
-//! What the sink needs of a Kafka client: producers, and somebody to ask. Both answer through the mailbox. The rules of the
-//! sink are tried against scripted ones.
+//! What the sink needs from a Kafka client, so that the simulation can replace librdkafka. No method blocks; results arrive
+//! through the mailbox.
 
+use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::Config;
-use crate::kafka::SettingsRefused;
-use crate::kafka::later_producer::LaterProducer;
-use crate::kafka::metadata_worker::{Ask, MetadataWorker};
-use crate::kafka::producer::{Mailbox, Producer};
-use crate::kafka::properties::Kind;
-use crate::kafka::tail::TailReader;
+use crate::kafka::mailbox::Mailbox;
+use crate::kafka::metadata::MetadataRequest;
+use crate::kafka::metadata_worker;
+use crate::kafka::producer::Producer;
+use crate::kafka::properties::ProducerKind;
+use crate::kafka::tail::{TailReader, TailRequest};
+use crate::kafka::worker::Worker;
 use crate::message::router::Record;
-use crate::units::Lsn;
 
-/// A client of one cluster.
 pub trait Client: Send {
-    /// A new producer, whose reports carry `generation`. Returns at once, but for the first one, which tells whether the settings
-    /// can be used at all.
-    fn producer(&self, kind: Kind, generation: u32) -> Result<Box<dyn Produce>, KafkaError>;
+    /// A new producer, whose reports carry `generation`. Only the first call may block, to validate the settings.
+    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn Produce>>;
 
-    /// Sends a question; the answer comes through the mailbox.
-    fn ask(&self, question: Ask);
+    fn request(&self, request: MetadataRequest);
 
-    /// Asks what partitions hold of our own records from a commit LSN on; the answer comes through the mailbox, with the
-    /// number `asked`.
-    fn read_tails(&self, topic: Arc<str>, partitions: Vec<u32>, from: Lsn, asked: u64);
+    fn read_tails(&self, request: TailRequest);
 }
 
-/// One life of a producer. Each record that it takes comes back in exactly one report.
+/// A producer. Each record that it accepts gets exactly one report.
 pub trait Produce: Send {
-    fn kind(&self) -> Kind;
+    fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code>;
 
-    /// Takes a record, in the order of its partition. Never blocks.
-    fn send(&self, ticket: usize, record: &Record, partition: i32) -> Result<(), KafkaError>;
+    /// After a fatal error nothing more can be sent.
+    fn fatal_error(&self) -> Option<Code>;
 
-    /// The fatal error that has ended it: nothing more can be sent.
-    fn fatal(&self) -> Option<RDKafkaErrorCode>;
-
-    /// Asks for everything back that was not sent yet, and does not wait for it. May have to be repeated: a batch that fails while others are in
-    /// flight is put back on the queue after an earlier purge has passed.
+    /// Fails all records that are not sent yet.
     fn purge_queue(&self);
 
-    /// Ends it without waiting. Whatever is still out comes back as failed before the mailbox says that this generation is
-    /// dropped.
-    fn end(self: Box<Self>);
+    /// Fails all remaining records, then reports its generation as dropped.
+    fn close(self: Box<Self>);
 }
 
-/// The real one.
 pub struct Librdkafka {
     config: Arc<Config>,
-    /// The first producer was made.
-    begun: AtomicBool,
+    has_producer: Cell<bool>,
     mailbox: Arc<Mailbox>,
-    metadata_worker: MetadataWorker,
+    metadata: Worker<MetadataRequest>,
     tails: TailReader,
 }
 
 impl Librdkafka {
-    /// Starts what answers questions; contacts no broker before it returns. Fails on settings that librdkafka refuses.
-    pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> Result<Librdkafka, SettingsRefused> {
-        let refused = |error: KafkaError| SettingsRefused(error.to_string());
-        let metadata_worker = MetadataWorker::start(config, mailbox.clone()).map_err(refused)?;
-        let tails = TailReader::start(config, mailbox.clone()).map_err(refused)?;
+    pub fn start(config: &Arc<Config>, mailbox: &Arc<Mailbox>) -> KafkaResult<Librdkafka> {
         Ok(Librdkafka {
             config: config.clone(),
-            begun: AtomicBool::new(false),
+            has_producer: Cell::new(false),
             mailbox: mailbox.clone(),
-            metadata_worker,
-            tails,
+            metadata: metadata_worker::start(config, mailbox.clone())?,
+            tails: TailReader::start(config, mailbox.clone())?,
         })
     }
 }
 
 impl Client for Librdkafka {
-    fn producer(&self, kind: Kind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
-        match self.begun.swap(true, Ordering::Relaxed) {
-            false => Ok(Box::new(Producer::create(&self.config, kind, generation, &self.mailbox)?)),
-            true => Ok(Box::new(LaterProducer::start(self.config.clone(), kind, generation, self.mailbox.clone())?)),
-        }
+    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn Produce>> {
+        let background = self.has_producer.replace(true);
+        Ok(Box::new(Producer::start(&self.config, kind, generation, &self.mailbox, background)?))
     }
 
-    fn ask(&self, question: Ask) {
-        self.metadata_worker.ask(question);
+    fn request(&self, request: MetadataRequest) {
+        self.metadata.send(request);
     }
 
-    fn read_tails(&self, topic: Arc<str>, partitions: Vec<u32>, from: Lsn, asked: u64) {
-        self.tails.ask(topic, partitions, from, asked);
+    fn read_tails(&self, request: TailRequest) {
+        self.tails.send(request);
     }
 }

@@ -1,114 +1,87 @@
-//! The thread that hands out what a producer has to report. It sleeps until there is something: the crate's own
-//! (`ThreadedProducer`) looks ten times a second, and spins through the last millisecond of each look.
+//! The thread that passes a producer's events to its context. It sleeps until there is one; the crate's `ThreadedProducer`
+//! polls ten times a second, and spins through the last millisecond of each poll.
 
 use std::ffi::c_void;
-use std::io;
 use std::ptr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
 use rdkafka::bindings as native;
+use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
-use rdkafka::types::RDKafka;
 
-/// What is put on the queue wakes the thread. Were a wake-up ever lost, nothing would wait longer than this.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long what was purged may take to come back.
-const PURGED_WITHIN: Duration = Duration::from_millis(500);
+use crate::kafka::ffi::Owned;
+use crate::kafka::worker;
 
-/// A producer whose events are handed to its context as they come.
-pub(super) struct DeliveryPoller<C: ProducerContext + 'static> {
+/// Bounds the delay if a wake-up is ever lost.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// How long purged records may take to return.
+const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub struct DeliveryPoller<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
-    ends: Arc<AtomicBool>,
+    stop_by: Arc<OnceLock<Instant>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<C: ProducerContext + 'static> DeliveryPoller<C> {
-    pub(super) fn start(producer: BaseProducer<C>) -> io::Result<DeliveryPoller<C>> {
-        let (producer, ends) = (Arc::new(producer), Arc::<AtomicBool>::default());
-        let (of, until) = (producer.clone(), ends.clone());
-        let thread = thread::Builder::new().name("kafka-reports".into()).spawn(move || hand_out(&of, &until))?;
-        Ok(DeliveryPoller { producer, ends, thread: Some(thread) })
+    pub fn start(producer: BaseProducer<C>) -> KafkaResult<DeliveryPoller<C>> {
+        let (producer, stop_by) = (Arc::new(producer), Arc::new(OnceLock::new()));
+        let (polled, deadline) = (producer.clone(), stop_by.clone());
+        let thread = worker::spawn("kafka-reports", move || poll(&polled, &deadline))?;
+        Ok(DeliveryPoller { producer, stop_by, thread: Some(thread) })
     }
 
-    pub(super) fn producer(&self) -> &BaseProducer<C> {
+    pub fn producer(&self) -> &BaseProducer<C> {
         &self.producer
     }
 }
 
 impl<C: ProducerContext + 'static> Drop for DeliveryPoller<C> {
-    /// Purges what is still out and hands out its reports. What is left then, the crate hands out as the producer is dropped,
-    /// in slices of 100 ms.
+    /// Purges and reports all remaining records. The crate reports any rest when the producer is dropped, in steps of 100 ms.
     fn drop(&mut self) {
         self.producer.purge(PurgeConfig::default().queue().inflight());
-        self.ends.store(true, Ordering::Release);
+        self.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // Where it has panicked the process is about to end.
+            // After a panic the process is about to end.
             let _ = thread.join();
         }
     }
 }
 
-fn hand_out<C: ProducerContext>(producer: &BaseProducer<C>, ends: &AtomicBool) {
+fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Instant>) {
     let this = thread::current();
-    let queue = Queue::of(producer.client().native_ptr(), &this);
-    let mut ends_at = None;
+    // SAFETY: the queue is dropped before the client and before `this`, and `release` ends the calls of `wake`.
+    let queue = unsafe { Owned::new(native::rd_kafka_queue_get_main(producer.client().native_ptr()), release) };
+    let queue = queue.expect("every client has a main queue");
+    unsafe { native::rd_kafka_queue_cb_event_enable(queue.ptr(), Some(wake), ptr::from_ref(&this).cast_mut().cast()) };
     loop {
-        while queue.holds_something() {
+        // SAFETY: the queue is alive.
+        while unsafe { native::rd_kafka_queue_length(queue.ptr()) } > 0 {
             producer.poll(Duration::ZERO);
         }
-        if ends.load(Ordering::Acquire) {
-            let until = *ends_at.get_or_insert_with(|| Instant::now() + PURGED_WITHIN);
-            if producer.in_flight_count() == 0 || Instant::now() >= until {
-                return;
-            }
-            thread::park_timeout(PURGED_WITHIN / 10);
-        } else {
-            thread::park_timeout(LOOK_EVERY);
+        match stop_by.get() {
+            Some(deadline) if producer.in_flight_count() == 0 || Instant::now() >= *deadline => return,
+            Some(_) => thread::park_timeout(PURGE_TIMEOUT / 10),
+            None => thread::park_timeout(POLL_EVERY),
         }
     }
 }
 
-/// The queue of a producer's events, which wakes a thread when it gets its first one.
-struct Queue<'a> {
-    native: *mut native::rd_kafka_queue_t,
-    _wakes: &'a Thread,
-}
-
-impl<'a> Queue<'a> {
-    fn of(client: *mut RDKafka, wakes: &'a Thread) -> Queue<'a> {
-        // SAFETY: the client is alive, and the reference to its queue is given back in `drop`, which also ends the calls of `wake`
-        // before `wakes` is gone.
-        unsafe {
-            let native = native::rd_kafka_queue_get_main(client);
-            native::rd_kafka_queue_cb_event_enable(native, Some(wake), ptr::from_ref(wakes).cast_mut().cast());
-            Queue { native, _wakes: wakes }
-        }
-    }
-
-    fn holds_something(&self) -> bool {
-        // SAFETY: the queue is ours until `drop`.
-        unsafe { native::rd_kafka_queue_length(self.native) > 0 }
-    }
-}
-
-impl Drop for Queue<'_> {
-    fn drop(&mut self) {
-        // SAFETY: as above; the queue's lock is held while `wake` is called, and taken to change it.
-        unsafe {
-            native::rd_kafka_queue_cb_event_enable(self.native, None, ptr::null_mut());
-            native::rd_kafka_queue_destroy(self.native);
-        }
-    }
-}
-
-/// Called by librdkafka's threads.
-unsafe extern "C" fn wake(_client: *mut RDKafka, thread: *mut c_void) {
-    // SAFETY: what `Queue::of` has handed over, which outlives the calls.
+/// Called by librdkafka's threads when the queue gets its first event.
+unsafe extern "C" fn wake(_client: *mut native::rd_kafka_t, thread: *mut c_void) {
+    // SAFETY: the pointer is the one from `poll`, and outlives the calls.
     unsafe { &*thread.cast::<Thread>() }.unpark();
+}
+
+unsafe extern "C" fn release(queue: *mut native::rd_kafka_queue_t) {
+    // SAFETY: librdkafka holds the queue's lock both while it calls `wake` and while it removes the callback.
+    unsafe {
+        native::rd_kafka_queue_cb_event_enable(queue, None, ptr::null_mut());
+        native::rd_kafka_queue_destroy(queue);
+    }
 }
 
 #[cfg(test)]
@@ -135,38 +108,39 @@ mod tests {
         }
     }
 
-    fn courier(brokers: &str) -> (DeliveryPoller<Reports>, Receiver<(usize, bool)>) {
+    fn poller(brokers: &str) -> (DeliveryPoller<Reports>, Receiver<(usize, bool)>) {
         let (reports, reported) = channel();
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", brokers).set("linger.ms", "0");
         (DeliveryPoller::start(config.create_with_context(Reports(reports)).unwrap()).unwrap(), reported)
     }
 
-    fn send(courier: &DeliveryPoller<Reports>, ticket: usize) {
+    fn send(poller: &DeliveryPoller<Reports>, ticket: usize) {
         let record = BaseRecord::<str, str, usize>::with_opaque_to("topic", ticket).partition(0).key("k").payload("v");
-        assert!(courier.producer().send(record).is_ok());
+        assert!(poller.producer().send(record).is_ok());
     }
 
     #[test]
-    fn a_report_wakes_whoever_sleeps_until_there_is_one() {
+    fn a_report_wakes_the_thread() {
         let broker = StandIn::start().expect("a mock cluster");
-        let (courier, reported) = courier(&broker.brokers());
-        // One after the other, so that the thread sleeps before each; were it not woken, each would take LOOK_EVERY.
+        let (poller, reported) = poller(&broker.brokers());
+        // One after the other, so that the thread sleeps before each; were it not woken, each would take POLL_EVERY.
         let begun = Instant::now();
         for ticket in 0..30 {
-            send(&courier, ticket);
+            send(&poller, ticket);
             assert_eq!(reported.recv_timeout(Duration::from_secs(20)), Ok((ticket, true)));
         }
-        assert!(begun.elapsed() < 15 * LOOK_EVERY, "30 reports took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < 15 * POLL_EVERY, "30 reports took {:?}", begun.elapsed());
     }
 
     #[test]
     fn what_is_still_out_at_the_end_comes_back() {
-        let (courier, reported) = courier("127.0.0.1:1");
+        let broker = StandIn::unreachable();
+        let (poller, reported) = poller(&broker.brokers());
         for ticket in 0..1_000 {
-            send(&courier, ticket);
+            send(&poller, ticket);
         }
-        drop(courier);
+        drop(poller);
         let mut seen: Vec<_> = reported.try_iter().collect();
         seen.sort_unstable();
         assert!(seen.into_iter().eq((0..1_000).map(|ticket| (ticket, false))));

@@ -1,98 +1,83 @@
-//! librdkafka's settings. What a promise rests on is set explicitly, with the reason beside it; what the user passes
-//! through has been checked by `config` not to contradict it.
+//! librdkafka's settings. Those that a guarantee depends on are set explicitly, each with its reason; `config` has checked
+//! that the user's properties do not contradict them.
 
-use rdkafka::config::{FromClientConfigAndContext as _, RDKafkaLogLevel};
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
-use rdkafka::producer::{BaseProducer, DeliveryResult, ProducerContext};
-use rdkafka::{ClientConfig, ClientContext};
+use rdkafka::producer::BaseProducer;
 
 use crate::config::kafka::{self, PROTOCOL};
-use crate::config::{Config, Secret, TopicsCreate};
+use crate::config::{Config, TopicsCreate};
+use crate::kafka::context::QuietContext;
 
-/// A batch of this size at most, unless a topic takes less. A record that is larger travels alone, so that a refusal names
-/// its culprit.
-pub const BATCH_SIZE: usize = 64_000;
-
-/// librdkafka has a second name for it, `max.in.flight`. Of two names for one property either may win.
+/// Unless a topic's limit is lower. A larger record is alone in its batch, so that a rejection identifies it.
+const BATCH_SIZE: usize = 64_000;
+/// Never its alias `max.in.flight`: if both are set, either may win.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
-/// How a producer is to be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// The usual one: a failed batch stops everything behind it, so that a retry never swaps.
+pub enum ProducerKind {
+    /// The normal one: a failed batch stops everything behind it, so that a retry never reorders.
     Gapless { batch_size: usize },
-    /// One record at a time, to find out which one of a batch was refused. Survives a refusal.
+    /// For one record at a time, to identify a rejected one. Survives a rejection.
     Isolating,
 }
 
-/// Whether librdkafka takes each property by itself. No client is made.
-pub fn parse(config: &Config) -> Result<(), Refused> {
-    common(config).create_native_config().map(drop).map_err(Refused::from)
-}
-
-/// Whether librdkafka takes them together, with the files that they name. A client is made for that, which knows no broker and so
-/// connects to nothing.
-pub fn check(config: &Config) -> Result<(), Refused> {
-    let mut client = producer(config, Kind::Gapless { batch_size: wanted_batch_size(config) });
-    client.remove("bootstrap.servers");
-    if client.get("sasl.mechanism").is_some_and(|mechanism| mechanism == "OAUTHBEARER") {
-        // It would ask for a token at once.
-        let protocol = if client.get(PROTOCOL) == Some("sasl_ssl") { "ssl" } else { "plaintext" };
-        client.set(PROTOCOL, protocol).remove("sasl.mechanism");
-    }
-    let made: Result<BaseProducer<Silent>, KafkaError> = BaseProducer::from_config_and_context(&client, Silent);
-    made.map(drop).map_err(Refused::from)
-}
-
-/// librdkafka does not take the configuration.
-#[derive(Debug)]
-pub struct Refused {
-    /// None: it is about several, or what is in a file.
+/// librdkafka rejects the settings, or cannot start.
+#[derive(Debug, thiserror::Error)]
+#[error("could not create the Kafka client: {why}; see kafka.properties")]
+pub struct SettingsRefused {
+    /// None if it concerns several properties, or the content of a file.
     pub property: Option<String>,
     pub why: String,
 }
 
-impl From<KafkaError> for Refused {
-    fn from(error: KafkaError) -> Refused {
+pub use SettingsRefused as Refused;
+
+impl From<KafkaError> for SettingsRefused {
+    fn from(error: KafkaError) -> Self {
         match error {
             KafkaError::ClientConfig(_, why, property, value) => {
-                let why = why.trim().replace(&format!("\"{value}\""), "(not shown)");
-                Refused { property: Some(property), why }
+                Self { property: Some(property), why: why.trim().replace(&format!("\"{value}\""), "(not shown)") }
             }
-            error => Refused { property: None, why: kafka::without_secrets(&error.to_string()) },
+            error => Self { property: None, why: kafka::without_secrets(&error.to_string()) },
         }
     }
 }
 
-/// Of a client whose log nobody needs.
-struct Silent;
-
-impl ClientContext for Silent {
-    fn log(&self, _: RDKafkaLogLevel, _: &str, _: &str) {}
+/// Validates each property on its own, without a client.
+pub fn parse(config: &Config) -> Result<(), SettingsRefused> {
+    Ok(common(config, ClientConfig::new()).create_native_config().map(drop)?)
 }
 
-impl ProducerContext for Silent {
-    type DeliveryOpaque = ();
-    fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
+/// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
+pub fn check(config: &Config) -> Result<(), SettingsRefused> {
+    let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config) });
+    client.remove("bootstrap.servers");
+    if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
+        // It would request a token immediately.
+        let protocol = if client.get(PROTOCOL) == Some("sasl_ssl") { "ssl" } else { "plaintext" };
+        client.set(PROTOCOL, protocol).remove("sasl.mechanism");
+    }
+    Ok(client.create_with_context(QuietContext::default()).map(drop::<BaseProducer<QuietContext>>)?)
 }
 
-/// What producer and metadata_worker share: the address, the user's properties.
-fn common(config: &Config) -> ClientConfig {
-    let mut client = ClientConfig::new();
+/// Adds the defaults of all clients to those in `client`, and then the user's properties.
+fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
     client
         .set("bootstrap.servers", config.kafka.brokers.as_deref().unwrap_or_default())
         .set("client.id", "walpost")
         .set("socket.keepalive.enable", "true")
         .set("reconnect.backoff.max.ms", "5000")
-        // An idle connection that the broker closes is no news.
+        // Brokers close idle connections routinely.
         .set("log.connection.close", "false")
         .set("enable.metrics.push", "false");
     let properties = &config.kafka.properties;
-    if !["https.ca.location", "https.ca.pem"].iter().any(|name| properties.contains_key(*name)) {
-        // Where a token comes from over HTTPS, OpenSSL's own folder may not exist.
+    if !properties.contains_key("https.ca.pem") {
+        // For OIDC token endpoints: OpenSSL's default directory may not exist.
         client.set("https.ca.location", "probe");
     }
-    // What a promise rests on is set below, and only for the client that it belongs to.
+    // Fixed properties are set below, and only for the client that they apply to.
     for (name, value) in properties.iter().filter(|(name, _)| kafka::fixed().all(|(fixed, _, _)| *name != fixed)) {
         client.set(name, value.expose());
     }
@@ -100,93 +85,86 @@ fn common(config: &Config) -> ClientConfig {
     client
 }
 
-/// The settings of a producer of `kind`.
-pub fn producer(config: &Config, kind: Kind) -> ClientConfig {
-    let mut defaults = ClientConfig::new();
-    let in_flight = config.kafka.properties.get(IN_FLIGHT).map_or("5", Secret::expose);
-    // The window decides how much is in flight; the queue only has to be larger, or a full queue would hide a slot of it.
+pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
+    // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
+    let mut defaults = ClientConfig::new();
     defaults
         .set("linger.ms", "1")
-        // The most that idempotence allows; a user may ask for less.
-        .set(IN_FLIGHT, in_flight)
+        // The maximum with idempotence; the user may lower it.
+        .set(IN_FLIGHT, config.kafka.properties.get(IN_FLIGHT).map_or("5", |value| value.expose()))
         .set("batch.num.messages", "10000")
-        // The topic's own limit decides; ours is only there because librdkafka must have one.
+        // librdkafka requires a limit, but the topic's should decide.
         .set("message.max.bytes", "100000000")
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
-    let mut client = common(config);
-    for (name, value) in defaults.config_map() {
-        if client.get(name).is_none() {
-            client.set(name, value);
-        }
-    }
+    let mut client = common(config, defaults);
     client
         // Nothing is lost: confirmed means stored by all in-sync replicas.
         .set("acks", "all")
-        // Retries inside librdkafka neither repeat nor swap.
+        // librdkafka's own retries neither duplicate nor reorder.
         .set("enable.idempotence", "true")
-        // A timeout would fail a record that may have been stored, and let the one behind it pass. Stalls are ours to see.
+        // A timeout would fail a record that may have been stored, and let the next one overtake it. The sink detects stalls.
         .set("message.timeout.ms", "0")
-        // Else a producer re-creates a topic that somebody deleted, with the broker's defaults.
+        // Otherwise a producer recreates a deleted topic, with the broker's defaults.
         .set("allow.auto.create.topics", "false");
     match kind {
-        Kind::Gapless { batch_size } => {
-            client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string());
+        ProducerKind::Gapless { batch_size } => {
+            client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string())
         }
-        Kind::Isolating => {
-            client.set("enable.gapless.guarantee", "false").set("linger.ms", "0");
-        }
-    }
+        ProducerKind::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
+    };
     client
 }
 
-/// The batch size that the user asks for, or ours.
-pub fn wanted_batch_size(config: &Config) -> usize {
-    let asked = config.kafka.properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok());
-    asked.unwrap_or(BATCH_SIZE)
+pub(super) fn batch_size(config: &Config) -> usize {
+    config.kafka.properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok()).unwrap_or(BATCH_SIZE)
 }
 
-/// The settings of the client that asks the cluster about topics. It never produces, so it may be the one whose metadata
-/// request lets the broker create a topic.
-pub fn metadata_worker(config: &Config) -> ClientConfig {
-    let mut client = common(config);
-    let creates = config.topics.create == TopicsCreate::Broker;
-    client.set("allow.auto.create.topics", if creates { "true" } else { "false" });
+/// The admin client never produces, so its metadata requests may create topics.
+pub(super) fn admin(config: &Config) -> ClientConfig {
+    let mut client = common(config, ClientConfig::new());
+    client.set("allow.auto.create.topics", (config.topics.create == TopicsCreate::Broker).to_string());
     client
 }
 
-/// The settings of the consumer that reads back the ends of partitions: it holds little, joins no group and leaves no trace.
-pub fn tail(config: &Config) -> ClientConfig {
-    let mut client = common(config);
-    // The nearest replica may lag behind the leader, and what it lacks would look like the end.
+/// For consumers that join no group and leave no trace in the cluster.
+pub(super) fn consumer(config: &Config) -> ClientConfig {
+    let mut client = common(config, ClientConfig::new());
+    // The nearest replica may lag behind the leader, which would look like the end of the partition.
     client.remove("client.rack").remove("statistics.interval.ms");
     client
-        // librdkafka insists on a name. It asks for the group's coordinator, and whether it may know that does not matter.
+        // librdkafka requires a name. It looks up the group's coordinator, but needs no right to do so.
         .set("group.id", "walpost-tail")
         .set("enable.auto.commit", "false")
         .set("enable.auto.offset.store", "false")
-        // A look at a topic must not make it.
         .set("allow.auto.create.topics", "false")
-        // Ours are not in transactions, and an open one of another writer must not hide what is behind it.
+        // walpost uses no transactions, and an open one of another producer must not hide later records.
         .set("isolation.level", "read_uncommitted")
-        // Where the log's start has moved past the place that was asked for.
+        // In case the start of the log has moved past the requested offset.
         .set("auto.offset.reset", "earliest")
-        // The last offsets may hold no record: markers of transactions, or what was compacted.
+        .set("fetch.error.backoff.ms", "50");
+    client
+}
+
+/// For the consumer that reads the ends of partitions, with little memory.
+pub(super) fn tail(config: &Config) -> ClientConfig {
+    let mut client = consumer(config);
+    client
+        // The last offsets may hold no record: transaction markers, or compacted records.
         .set("enable.partition.eof", "true")
-        // What waits in memory, over all partitions, and what one answer of a broker adds to it.
+        // The queue for all partitions, and what one response adds to it.
         .set("queued.min.messages", "1000")
         .set("queued.max.messages.kbytes", "1024")
         .set("fetch.message.max.bytes", "262144")
         .set("fetch.max.bytes", "2097152")
-        // librdkafka wants it no larger than the former; a larger record comes all the same, alone.
+        // Must not exceed fetch.max.bytes. A larger record is still fetched, alone.
         .set("message.max.bytes", "1000000")
         .set("receive.message.max.bytes", "2147483647")
-        // A full queue is emptied within milliseconds; with the default, small limits cost a second each time.
+        // A full queue is emptied within milliseconds; the default would wait a second each time.
         .set("fetch.queue.backoff.ms", "5")
-        .set("fetch.error.backoff.ms", "50")
-        // A broker that has something answers at once. One that has not would hold up the next chunk.
+        // A fetch that waits for new records would delay the next chunk.
         .set("fetch.wait.max.ms", "2");
     client
 }
@@ -194,6 +172,7 @@ pub fn tail(config: &Config) -> ClientConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Secret;
 
     fn config(properties: &[(&str, &str)]) -> Config {
         let mut config = Config::default();
@@ -204,11 +183,11 @@ mod tests {
 
     #[test]
     fn each_property_is_set_under_its_one_name() {
-        let clients = [producer(&config(&[]), Kind::Isolating), metadata_worker(&config(&[])), tail(&config(&[]))];
+        let clients = [producer(&config(&[]), ProducerKind::Isolating), admin(&config(&[])), tail(&config(&[]))];
         for client in &clients {
             assert!(client.config_map().into_keys().all(|name| kafka::canonical(name) == Some(name)));
         }
-        let one = producer(&config(&[("max.in.flight", "1")]), Kind::Isolating);
+        let one = producer(&config(&[("max.in.flight", "1")]), ProducerKind::Isolating);
         assert_eq!(one.get(IN_FLIGHT), Some("1"));
     }
 
@@ -216,8 +195,8 @@ mod tests {
     fn only_the_producer_of_records_gets_what_its_promises_rest_on() {
         let config = config(&[("enable.gapless.guarantee", "true"), ("enable.idempotence", "true"), ("acks", "all")]);
         check(&config).unwrap();
-        for client in [metadata_worker(&config), tail(&config)] {
-            let _: BaseProducer<Silent> = BaseProducer::from_config_and_context(&client, Silent).unwrap();
+        for client in [admin(&config), tail(&config)] {
+            let _: BaseProducer<QuietContext> = client.create_with_context(QuietContext::default()).unwrap();
         }
     }
 

@@ -1,47 +1,42 @@
-//! A small consumer for commands that show what has arrived: reads all partitions of some topics from their beginning, on
-//! a thread of its own. A topic need not exist yet; it is read as soon as it does. Joins no group and commits nothing, so
-//! it leaves no trace in the cluster.
+//! Consumers for commands that show or check what topics contain.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::collections::HashSet;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
-use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{BorrowedMessage, Message};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::mpsc;
 
-use crate::kafka::tail::headers::Headers;
+use crate::config::Config;
+use crate::kafka::context::QuietContext;
+use crate::kafka::metadata::TopicInfo;
+use crate::kafka::refusal::{code_of, is_missing, is_unreachable};
+use crate::kafka::{ffi, properties, worker};
 
-/// Records that wait for whoever reads; beyond it the thread waits.
 const QUEUE_RECORDS: usize = 1_000;
-/// How long one look at the cluster may take.
-const METADATA_WITHIN: Duration = Duration::from_secs(2);
-/// Between two looks for a topic that is not there yet.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// Limits of [`recent_keys`]: a larger sample adds nothing.
+const SAMPLE_KEYS: i64 = 20;
+const SAMPLE_PARTITIONS: u32 = 32;
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The topics cannot be read.
+pub(super) type Consumer = BaseConsumer<QuietContext>;
+
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("the Kafka client that reads could not be made")]
-    Client(#[source] KafkaError),
-    #[error("the thread that reads could not be started")]
-    Thread(#[source] std::io::Error),
-    #[error("reading failed")]
-    Read(#[source] KafkaError),
-    #[error(
-        "there were more records than a stand-in for a broker keeps (5 MiB or 100,000 in a partition): the first ones are gone"
-    )]
+    #[error("could not read from Kafka")]
+    Kafka(#[from] KafkaError),
+    #[error("the mock broker keeps only 5 MiB or 100,000 records per partition: the first ones are gone")]
     Trimmed,
-    #[error("reading has ended")]
+    #[error("reading from Kafka ended early")]
     Ended,
 }
 
-/// A record as it was read.
+/// A consumed record.
 #[derive(Clone, Debug)]
 pub struct Arrival {
     pub topic: String,
@@ -50,210 +45,158 @@ pub struct Arrival {
     pub key: Option<Vec<u8>>,
     pub value: Option<Vec<u8>>,
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// When it was handed out by the client.
+    /// When it was consumed.
     pub at: Instant,
 }
 
 impl Arrival {
-    /// The first header of this name, as text.
+    fn of(message: &BorrowedMessage<'_>) -> Arrival {
+        // SAFETY: the headers are copied while the message is borrowed.
+        let headers = unsafe { ffi::headers(message.ptr()) };
+        Arrival {
+            topic: message.topic().to_owned(),
+            partition: message.partition(),
+            offset: message.offset(),
+            key: message.key().map(Vec::from),
+            value: message.payload().map(Vec::from),
+            headers: headers
+                .map(|(name, value)| (String::from_utf8_lossy(name).into(), value.map(Vec::from)))
+                .collect(),
+            at: Instant::now(),
+        }
+    }
+
+    /// The first header with this name, as text.
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = self.headers.iter().find(|(header, _)| header == name)?;
         std::str::from_utf8(value.as_deref()?).ok()
     }
 }
 
-/// See the module. Dropped, it waits until its thread has stopped: a moment, or two seconds where no broker answers.
+/// Follows topics from their beginning, on its own thread. Dropping it waits for the thread: two seconds if no broker responds.
 pub struct Reader {
-    records: mpsc::Receiver<Result<Arrival, ReadError>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<thread::JoinHandle<()>>,
+    records: mpsc::Receiver<KafkaResult<Arrival>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Reader {
-    /// Starts to read `topics` of the cluster at `brokers`, which need not answer yet.
+    /// Neither the brokers nor the topics need to exist yet.
     pub fn start(brokers: &str, topics: &[&str]) -> Result<Reader, ReadError> {
-        let consumer = consumer(brokers).map_err(ReadError::Client)?;
-        let (sender, records) = mpsc::channel(QUEUE_RECORDS);
-        let stop = Arc::new(AtomicBool::new(false));
-        let topics = topics.iter().map(|topic| (*topic).to_owned()).collect();
-        let stopped = stop.clone();
-        let read = move || read(&consumer, topics, &sender, &stopped);
-        let thread = thread::Builder::new().name("kafka-reader".into()).spawn(read).map_err(ReadError::Thread)?;
-        Ok(Reader { records, stop, thread: Some(thread) })
+        let (consumer, (sender, records)) = (consumer(brokers)?, mpsc::channel(QUEUE_RECORDS));
+        let mut missing = Vec::from_iter(topics.iter().map(|topic| (*topic).to_owned()));
+        let thread = worker::spawn("kafka-reader", move || {
+            let mut retry_at = Instant::now();
+            while !sender.is_closed() {
+                if Instant::now() >= retry_at {
+                    missing.retain(|topic| assign_if_available(&consumer, topic).is_none());
+                    retry_at = Instant::now() + POLL_EVERY;
+                }
+                let Some(record) = poll(&consumer, POLL_EVERY) else { continue };
+                let failed = record.is_err();
+                if sender.blocking_send(record).is_err() || failed {
+                    return;
+                }
+            }
+        })?;
+        Ok(Reader { records, thread: Some(thread) })
     }
 
-    /// The next record. Cancel-safe.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Result<Arrival, ReadError> {
-        self.records.recv().await.unwrap_or(Err(ReadError::Ended))
+        Ok(self.records.recv().await.ok_or(ReadError::Ended)??)
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        // It may be waiting for room.
         self.records.close();
-        if let Some(thread) = self.thread.take() {
-            // It has panicked, then: its panic was printed, and there is nothing left to stop.
-            let _ = thread.join();
-        }
+        // A panic of the thread has already been printed.
+        let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-/// Every record of every topic there is now, by topic, partition and offset. Blocks until all of it is read.
+/// All records of all topics, by topic, partition and offset. Blocks.
 pub fn everything(brokers: &str) -> Result<Vec<Arrival>, ReadError> {
-    let consumer = consumer(brokers).map_err(ReadError::Client)?;
-    let metadata = consumer.fetch_metadata(None, METADATA_WITHIN).map_err(ReadError::Read)?;
-    let mut records = Vec::new();
-    for topic in metadata.topics() {
+    let (consumer, mut records) = (consumer(brokers)?, Vec::new());
+    for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
         for partition in topic.partitions() {
-            let (low, high) =
-                consumer.fetch_watermarks(topic.name(), partition.id(), METADATA_WITHIN).map_err(ReadError::Read)?;
-            if low > 0 {
+            let (mut next, end) = consumer.fetch_watermarks(topic.name(), partition.id(), REQUEST_TIMEOUT)?;
+            if next > 0 {
                 return Err(ReadError::Trimmed);
             }
-            if low >= high {
-                continue;
+            if next < end {
+                consumer.assign(&positions([(topic.name(), partition.id(), Offset::Offset(next))])?)?;
             }
-            let mut wanted = TopicPartitionList::new();
-            let added = wanted.add_partition_offset(topic.name(), partition.id(), Offset::Offset(low));
-            added.and_then(|()| consumer.assign(&wanted)).map_err(ReadError::Read)?;
-            loop {
-                match consumer.poll(METADATA_WITHIN) {
-                    Some(Ok(message)) => {
-                        records.push(arrival(&message));
-                        if message.offset() + 1 >= high {
-                            break;
-                        }
-                    }
-                    Some(Err(error)) if passes(&error) => {}
-                    Some(Err(error)) => return Err(ReadError::Read(error)),
-                    None => return Err(ReadError::Ended),
-                }
+            while next < end {
+                let record = poll(&consumer, REQUEST_TIMEOUT).ok_or(ReadError::Ended)??;
+                next = record.offset + 1;
+                records.push(record);
             }
         }
     }
     Ok(records)
 }
 
-/// Whether a cluster answers at `brokers`. Blocks for some seconds where none does.
-pub fn answers(brokers: &str) -> bool {
-    let found = consumer(brokers).and_then(|consumer| consumer.fetch_metadata(None, METADATA_WITHIN));
-    found.is_ok_and(|metadata| !metadata.brokers().is_empty())
+/// The distinct keys of each partition's last records, with their partitions. Blocks for at most five seconds.
+pub fn recent_keys(config: &Config, topic: &str, partitions: u32) -> Result<Vec<(u32, Vec<u8>)>, ReadError> {
+    let consumer: Consumer = properties::tail(config).create_with_context(QuietContext::default())?;
+    let mut open: HashSet<i32> = (0..partitions.min(SAMPLE_PARTITIONS).cast_signed()).collect();
+    consumer.assign(&positions(open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(SAMPLE_KEYS))))?)?;
+    let (mut keys, until) = (HashSet::new(), Instant::now() + SAMPLE_TIMEOUT);
+    while !open.is_empty() && Instant::now() < until {
+        match consumer.poll(POLL_EVERY) {
+            None => {}
+            Some(Err(KafkaError::PartitionEOF(partition))) => _ = open.remove(&partition),
+            Some(message) => {
+                let Arrival { partition, key, .. } = Arrival::of(&message?);
+                keys.extend(key.filter(|key| !key.is_empty()).map(|key| (partition.cast_unsigned(), key)));
+            }
+        }
+    }
+    Ok(keys.into_iter().collect())
 }
 
-fn consumer(brokers: &str) -> Result<BaseConsumer<Quiet>, KafkaError> {
-    let mut client = ClientConfig::new();
-    client
+/// Whether a cluster responds at `brokers`. Blocks for a few seconds if none does.
+pub fn answers(brokers: &str) -> bool {
+    let metadata = consumer(brokers).and_then(|consumer| consumer.fetch_metadata(None, REQUEST_TIMEOUT));
+    metadata.is_ok_and(|metadata| !metadata.brokers().is_empty())
+}
+
+pub(super) fn positions<'a>(all: impl IntoIterator<Item = (&'a str, i32, Offset)>) -> KafkaResult<TopicPartitionList> {
+    let mut list = TopicPartitionList::new();
+    all.into_iter().try_for_each(|(topic, partition, offset)| list.add_partition_offset(topic, partition, offset))?;
+    Ok(list)
+}
+
+/// With short waits, to notice a new broker or topic quickly.
+fn consumer(brokers: &str) -> KafkaResult<Consumer> {
+    properties::consumer(&Config::default())
         .set("bootstrap.servers", brokers)
-        .set("client.id", "walpost-reader")
-        // librdkafka insists on a name; without subscribing and committing no group comes into being.
-        .set("group.id", "walpost-reader")
-        .set("enable.auto.commit", "false")
-        // A look at a topic must not make it.
-        .set("allow.auto.create.topics", "false")
-        .set("auto.offset.reset", "earliest")
         .set("reconnect.backoff.ms", "50")
         .set("reconnect.backoff.max.ms", "500")
-        // A broker answers at once when there is something; this is for a broker that has none.
         .set("fetch.wait.max.ms", "100")
-        .set("fetch.error.backoff.ms", "50")
         .set("topic.metadata.refresh.fast.interval.ms", "50")
-        .set("enable.metrics.push", "false");
-    client.set_log_level(RDKafkaLogLevel::Emerg);
-    BaseConsumer::from_config_and_context(&client, Quiet)
+        .create_with_context(QuietContext::default())
 }
 
-fn read(
-    consumer: &BaseConsumer<Quiet>,
-    mut wanted: Vec<String>,
-    sender: &mpsc::Sender<Result<Arrival, ReadError>>,
-    stop: &AtomicBool,
-) {
-    let mut look_at = Instant::now();
-    while !stop.load(Ordering::Relaxed) {
-        if !wanted.is_empty() && Instant::now() >= look_at {
-            wanted.retain(|topic| !assign(consumer, topic));
-            look_at = Instant::now() + LOOK_EVERY;
-        }
-        let read = match consumer.poll(LOOK_EVERY) {
-            None => continue,
-            Some(Ok(message)) => Ok(arrival(&message)),
-            Some(Err(error)) if passes(&error) => continue,
-            Some(Err(error)) => Err(ReadError::Read(error)),
-        };
-        let failed = read.is_err();
-        if sender.blocking_send(read).is_err() || failed {
-            return;
+fn assign_if_available(consumer: &Consumer, topic: &str) -> Option<()> {
+    let metadata = consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT).ok()?;
+    let count = TopicInfo::of(metadata.topics().first()?).ok()?.partitions.cast_signed();
+    consumer.incremental_assign(&positions((0..count).map(|number| (topic, number, Offset::Beginning))).ok()?).ok()
+}
+
+/// Skips the errors that librdkafka retries. None after the timeout.
+fn poll(consumer: &Consumer, timeout: Duration) -> Option<KafkaResult<Arrival>> {
+    let until = Instant::now() + timeout;
+    loop {
+        let polled = consumer.poll(until - Instant::now())?;
+        match polled.as_ref().map_err(code_of) {
+            Err(Code::LeaderNotAvailable | Code::NotLeaderForPartition) => {}
+            Err(code) if is_unreachable(code) || is_missing(code) => {}
+            _ => return Some(polled.map(|message| Arrival::of(&message))),
         }
     }
 }
-
-/// Takes all partitions of `topic`, if it is there with a leader for each.
-fn assign(consumer: &BaseConsumer<Quiet>, topic: &str) -> bool {
-    let Ok(metadata) = consumer.fetch_metadata(Some(topic), METADATA_WITHIN) else {
-        return false;
-    };
-    let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
-        return false;
-    };
-    if found.error().is_some()
-        || found.partitions().is_empty()
-        || found.partitions().iter().any(|part| part.leader() < 0)
-    {
-        return false;
-    }
-    let mut partitions = TopicPartitionList::new();
-    for partition in found.partitions() {
-        if partitions.add_partition_offset(topic, partition.id(), Offset::Beginning).is_err() {
-            return false;
-        }
-    }
-    consumer.incremental_assign(&partitions).is_ok()
-}
-
-/// What librdkafka tries again by itself.
-fn passes(error: &KafkaError) -> bool {
-    use RDKafkaErrorCode as Code;
-    let passing = [
-        Code::AllBrokersDown,
-        Code::BrokerTransportFailure,
-        Code::Resolve,
-        Code::OperationTimedOut,
-        Code::UnknownTopicOrPartition,
-        Code::UnknownPartition,
-        Code::UnknownTopic,
-        Code::LeaderNotAvailable,
-        Code::NotLeaderForPartition,
-        Code::PartitionEOF,
-    ];
-    error.rdkafka_error_code().is_some_and(|code| passing.contains(&code))
-}
-
-fn arrival(message: &BorrowedMessage<'_>) -> Arrival {
-    let headers = Headers::of(message)
-        .map(|(name, value)| (String::from_utf8_lossy(name).into_owned(), value.map(<[u8]>::to_vec)))
-        .collect();
-    Arrival {
-        topic: message.topic().to_owned(),
-        partition: message.partition(),
-        offset: message.offset(),
-        key: message.key().map(<[u8]>::to_vec),
-        value: message.payload().map(<[u8]>::to_vec),
-        headers,
-        at: Instant::now(),
-    }
-}
-
-/// Says nothing: what fails shows in what is read.
-pub(super) struct Quiet;
-
-impl ClientContext for Quiet {
-    fn log(&self, _: RDKafkaLogLevel, _: &str, _: &str) {}
-    fn error(&self, _: KafkaError, _: &str) {}
-}
-
-impl ConsumerContext for Quiet {}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,5 @@
-//! A stand-in for a broker where no Kafka can be had: the mock cluster that librdkafka carries for its own tests. **It is
-//! not Apache Kafka**: it keeps records in memory, has no replicas, no limits and no other implementation behind it than
-//! the client's own idea of a broker. No promise of walpost is tested on it; `walpost demo` falls back to it and says so.
+//! librdkafka's mock cluster, for when no Kafka is available. **It is not Apache Kafka**: it keeps records in memory, and has
+//! no replicas and no limits. No guarantee of walpost rests on tests against it.
 
 use rdkafka::error::KafkaError;
 use rdkafka::mocking::MockCluster;
@@ -11,31 +10,32 @@ pub struct StandIn {
     cluster: MockCluster<'static, DefaultProducerContext>,
 }
 
-/// The stand-in could not be started.
 #[derive(Debug, thiserror::Error)]
-#[error("the stand-in for a broker could not be started")]
+#[error("could not start the mock broker")]
 pub struct StandInError(#[from] KafkaError);
 
 impl StandIn {
-    /// Starts it. A topic comes into being when somebody asks for it, as with a broker's default settings.
+    /// Topics are created on first use, as with a broker's default settings.
     pub fn start() -> Result<StandIn, StandInError> {
         Ok(StandIn { cluster: MockCluster::new(1)? })
     }
 
-    /// Where clients reach it.
+    /// The bootstrap address.
     pub fn brokers(&self) -> String {
         self.cluster.bootstrap_servers()
     }
 
-    /// The next produce requests get these answers, whatever they carry, and nothing of them is stored.
+    /// A broker that accepts no connections.
     #[cfg(test)]
-    pub fn refuse_produce(&self, errors: &[rdkafka::types::RDKafkaRespErr]) {
-        self.cluster.request_errors(rdkafka::types::RDKafkaApiKey::Produce, errors);
+    pub fn unreachable() -> StandIn {
+        let broker = StandIn::start().expect("a mock cluster");
+        broker.cluster.broker_down(1).expect("its only broker");
+        broker
     }
 
-    /// The next requests for a group's coordinator get these answers.
+    /// The next requests of this type fail with these errors, and have no effect.
     #[cfg(test)]
-    pub fn refuse_coordinator(&self, errors: &[rdkafka::types::RDKafkaRespErr]) {
-        self.cluster.request_errors(rdkafka::types::RDKafkaApiKey::FindCoordinator, errors);
+    pub fn refuse(&self, request: rdkafka::types::RDKafkaApiKey, errors: &[rdkafka::types::RDKafkaRespErr]) {
+        self.cluster.request_errors(request, errors);
     }
 }

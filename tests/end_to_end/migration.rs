@@ -130,7 +130,7 @@ fn from_a_polling_relay_and_back_under_load_nothing_is_lost_swapped_or_repeated(
             let doctor = scene.walpost("doctor --topic").arg(topic).env("WALPOST_ROUTE_PARTITIONER", partitioner);
             doctor.output(seconds(60)).stdout
         };
-        assert!(doctor("murmur2").contains("keys lie where murmur2 puts them"), "{}", doctor("murmur2"));
+        assert!(doctor("murmur2").contains("keys are where murmur2 puts them"), "{}", doctor("murmur2"));
         assert!(doctor("crc32").contains("set route.partitioner = \"murmur2\""), "{}", doctor("crc32"));
         let seen = json(&scene.walpost("tail --compare --json --seconds 14").succeeds(seconds(60)));
         println!("{}: {seen}", table.preset());

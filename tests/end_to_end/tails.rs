@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ::walpost::config::{Config, Secret};
-use ::walpost::kafka::producer::{Inbox, Mailbox};
-use ::walpost::kafka::tail::{Cut, Tail, TailAnswer, TailError, TailReader};
+use ::walpost::kafka::mailbox::{Inbox, Mailbox};
+use ::walpost::kafka::tail::{Tail, TailError, TailReader, TailRequest, TailResponse, Truncation};
 use ::walpost::message::router::Token as StreamToken;
 use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
@@ -39,13 +39,18 @@ impl Asking {
     }
 
     #[track_caller]
-    fn answer(&self, topic: &str, partitions: u32, confirmed: u64) -> TailAnswer {
-        self.reader.ask(topic.into(), (0..partitions).collect(), Lsn(confirmed), 1);
+    fn answer(&self, topic: &str, partitions: u32, confirmed: u64) -> TailResponse {
+        self.reader.send(TailRequest {
+            topic: topic.into(),
+            partitions: (0..partitions).collect(),
+            confirmed: Lsn(confirmed),
+            id: 1,
+        });
         self.next()
     }
 
     #[track_caller]
-    fn next(&self) -> TailAnswer {
+    fn next(&self) -> TailResponse {
         let mut inbox = Inbox::default();
         let answer = async {
             loop {
@@ -169,11 +174,11 @@ fn a_long_tail_is_known_whole_among_records_of_others() {
     let asking = Asking::plain(kafka);
     let tail = asking.tail(&topic, 1_000);
     assert_eq!(held(&tail, 6_000), Vec::from_iter(1_000..4_000));
-    assert_eq!((tail.len(), tail.cut()), (3_000, None));
+    assert_eq!((tail.len(), tail.truncation()), (3_000, None));
 
     writer.foreign(&topic, 0, 100_000);
     let tail = asking.tail(&topic, 1_000);
-    assert_eq!(tail.cut(), Some(Cut::Records), "{} records known", tail.len());
+    assert_eq!(tail.truncation(), Some(Truncation::Records), "{} records known", tail.len());
     writer.own(&topic, 0, 4_000..4_003);
     assert_eq!(held(&asking.tail(&topic, 4_001), 6_000), [4_001, 4_002]);
 }
@@ -211,7 +216,7 @@ fn a_log_that_was_cut_or_compacted_is_read_over_its_holes() {
     let held = BTreeSet::from_iter(held(&tail, 20_000));
     let wanted = |offsets: &BTreeSet<u64>| offsets.iter().copied().filter(|lsn| *lsn >= 100).collect::<BTreeSet<_>>();
     assert!(held.is_superset(&wanted(&left)) && held.is_subset(&wanted(&offsets)), "{} of {}", held.len(), left.len());
-    assert_eq!(tail.cut(), None);
+    assert_eq!(tail.truncation(), None);
 }
 
 /// The marker of a transaction has an offset and is no record: behind it the end looks like a place that never comes.
@@ -259,7 +264,7 @@ fn records_larger_than_an_answer_of_the_broker_are_read() {
     let writer = Writer { value: "x".repeat(900_000), ..Writer::new(kafka) };
     writer.own(&topic, 0, 0..50);
     let tail = Asking::plain(kafka).tail(&topic, 5);
-    assert_eq!((held(&tail, 100), tail.cut()), (Vec::from_iter(5..50), None));
+    assert_eq!((held(&tail, 100), tail.truncation()), (Vec::from_iter(5..50), None));
 }
 
 #[test]
@@ -290,13 +295,13 @@ fn hundreds_of_partitions_are_answered_at_once() {
             writer.own(&topic, partition, 0..1_000);
         }
         let tails = ask("10 of 1000 records", 990);
-        assert!(tails.iter().all(|tail| (tail.len(), tail.cut()) == (10, None)));
+        assert!(tails.iter().all(|tail| (tail.len(), tail.truncation()) == (10, None)));
         let tails = ask("100 of 1000 records", 900);
-        assert!(tails.iter().all(|tail| (tail.len(), tail.cut()) == (100, None)));
+        assert!(tails.iter().all(|tail| (tail.len(), tail.truncation()) == (100, None)));
         // More than may be read at all where partitions are many: then some are whole, and the others say that they are not.
         let tails = ask("1000 of 1000 records", 0);
-        let whole = |tail: &&Tail| (tail.len(), tail.cut()) == (1_000, None);
-        assert!(tails.iter().all(|tail| whole(&tail) || tail.cut().is_some()));
+        let whole = |tail: &&Tail| (tail.len(), tail.truncation()) == (1_000, None);
+        assert!(tails.iter().all(|tail| whole(&tail) || tail.truncation().is_some()));
         assert!(grown.get() < 24 << 10, "{} KiB", grown.get());
     }
 }
@@ -356,7 +361,7 @@ fn who_may_only_write_gets_a_reason_and_who_may_read_needs_no_group() {
         let begun = Instant::now();
         let error = asking.answer(topic, 2, 1).tails.expect_err("no tails");
         assert!(matches!(&error, TailError::NotAllowed { topic: named, .. } if **named == *topic), "{error:?}");
-        assert!(error.to_string().contains("READ") && error.lasts(), "{error}");
+        assert!(error.to_string().contains("READ") && error.is_permanent(), "{error}");
         assert!(begun.elapsed() < seconds(5), "{:?}", begun.elapsed());
     };
     refused("orders");
@@ -378,7 +383,7 @@ fn a_broker_that_freezes_holds_the_reader_up_for_a_bounded_time() {
     // First by the client that was connected, then by one that never was.
     for _ in 0..2 {
         let error = asking.answer("orders", 1, 0).tails.expect_err("nobody answers");
-        assert!(matches!(&error, TailError::NoAnswer { .. }) && !error.lasts(), "{error:?}");
+        assert!(matches!(&error, TailError::NoAnswer { .. }) && !error.is_permanent(), "{error:?}");
     }
     kafka.resume();
     wait_for(seconds(60), "the broker to answer", || {
@@ -387,10 +392,10 @@ fn a_broker_that_freezes_holds_the_reader_up_for_a_bounded_time() {
     });
     // In the middle of an answer, or before or after: that is luck.
     for moment in [30, 80, 150] {
-        asking.reader.ask("orders".into(), vec![0], Lsn(0), 2);
+        asking.reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(0), id: 2 });
         pace(Instant::now() + Duration::from_millis(moment));
         kafka.pause();
-        let tails = asking.next().tails.map(|tails| (tails[0].1.len(), tails[0].1.cut()));
+        let tails = asking.next().tails.map(|tails| (tails[0].1.len(), tails[0].1.truncation()));
         eprintln!("frozen after {moment} ms: {tails:?}");
         kafka.resume();
         wait_for(seconds(60), "the broker to answer", || {

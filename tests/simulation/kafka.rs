@@ -33,7 +33,7 @@ pub struct Kafka {
     pub requests: BTreeMap<u64, Request>,
     pub requests_made: u64,
     /// By process.
-    pub librarians: Vec<MetadataWorker>,
+    pub metadata_workers: Vec<MetadataWorker>,
     pub tails: Vec<Tails>,
 }
 
@@ -51,9 +51,9 @@ pub enum Event {
     Answered(u64),
     /// A producer that was ended is gone.
     Gone(usize),
-    /// A metadata_worker has its answer.
+    /// A metadata worker has its answer.
     Asked(usize),
-    /// A metadata_worker looks at partition counts by itself.
+    /// A metadata worker looks at partition counts by itself.
     Refreshed(usize),
     TailsRead(usize),
     BrokerUp(usize),
@@ -70,7 +70,7 @@ impl Kafka {
             producers: Vec::new(),
             requests: BTreeMap::new(),
             requests_made: 0,
-            librarians: Vec::new(),
+            metadata_workers: Vec::new(),
             tails: Vec::new(),
         }
     }

@@ -1,46 +1,48 @@
-//! Kafka: do the brokers answer, and will the topics take what comes and keep it?
+//! Checks that the brokers respond, and that the topics accept records and store them durably.
 
 use std::sync::Arc;
 
 use crate::commands::doctor::{Check, Findings};
 use crate::config::{Config, TopicsCreate};
-use crate::kafka::admin_client::{AdminClient, ClusterFacts, Refused, TopicFacts};
+use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::kafka::placement;
-use crate::kafka::rights::Access;
+use crate::kafka::metadata::TopicInfo;
+use crate::kafka::reader;
+use crate::kafka::refusal::TopicProblem;
+use crate::kafka::rights::TopicAccess;
 use crate::units::counted;
 
 mod access;
 
-use access::Names;
+use access::TopicPattern;
 
-/// More topics than this are not looked at one by one.
+/// Further topics are not checked.
 const TOPICS_MAX: usize = 20;
-/// One producer writes to all of them, so a few tell how it places keys.
+/// One producer writes to all of them, so a few show how it places keys.
 const READ_MAX: usize = 3;
 
-/// Asks the brokers, on a thread of its own, because each answer blocks.
+/// Runs on its own thread, because each request blocks.
 pub async fn look(config: &Config) -> Findings {
     let config = config.clone();
-    let looked = tokio::task::spawn_blocking(move || ask(&config)).await;
+    let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
-        vec![Check::skip("kafka.reach", format!("the look at Kafka broke off: {error}"))].into()
+        vec![Check::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
     })
 }
 
-fn ask(config: &Config) -> Findings {
+fn check_cluster(config: &Config) -> Findings {
     let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
-    // A look must not make a topic.
+    // A check must not create a topic.
     let mut asked = config.clone();
     asked.topics.create = TopicsCreate::Never;
-    let desk = match AdminClient::alone(&asked) {
-        Ok(desk) => desk,
+    let admin = match AdminClient::alone(&asked) {
+        Ok(admin) => admin,
         Err(refused) => {
             let why = "no record can be published";
-            return vec![Check::fail("kafka.settings", refused.to_string(), why, "mend kafka.properties")].into();
+            return vec![Check::fail("kafka.settings", refused.to_string(), why, "fix kafka.properties")].into();
         }
     };
-    let cluster = match desk.all() {
+    let cluster = match admin.overview() {
         Ok(cluster) => cluster,
         Err(error) => {
             return vec![
@@ -48,7 +50,7 @@ fn ask(config: &Config) -> Findings {
                     "kafka.reach",
                     format!("no broker of {brokers} answers: {error}"),
                     "rows wait in Postgres, and hold its write-ahead log, until a broker answers",
-                    "start the brokers, or mend kafka.brokers (--brokers); security.protocol, sasl.* and ssl.* are set with \
+                    "start the brokers, or fix kafka.brokers (--brokers); security.protocol, sasl.* and ssl.* are set with \
                      --kafka name=value or in [kafka.properties]",
                 ),
                 Check::skip("kafka.topics", "no broker answers"),
@@ -58,25 +60,25 @@ fn ask(config: &Config) -> Findings {
     };
     let mut checks = vec![Check::ok(
         "kafka.reach",
-        format!("{}, cluster {}", counted(cluster.brokers as u64, "broker"), cluster.id),
+        format!("{}, cluster {}", counted(cluster.identity.brokers as u64, "broker"), cluster.identity.id),
     )];
     if !cluster.unreachable.is_empty() {
         checks.push(Check::fail(
             "kafka.advertised",
             format!(
-                "{brokers} answers and leads to addresses where nobody answers from here: {}",
+                "{brokers} answers, but advertises addresses that are unreachable from here: {}",
                 cluster.unreachable.join("; ")
             ),
             "records go to the address that the leader of their partition advertises; rows for these brokers wait",
-            "mend advertised.listeners of these brokers, or open the way to them from here",
+            "fix advertised.listeners of these brokers, or make them reachable from here",
         ));
     }
-    checks.extend(topics(config, &cluster, &Brokers { config, desk: &desk }));
+    checks.extend(topics(config, &cluster.topics, &admin));
     // Some compatible brokers have no id.
-    Findings { checks, kafka_cluster_id: Some(cluster.id).filter(|id| !id.is_empty()) }
+    Findings { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
 }
 
-/// Whether the brokers are those that the slot's record names. None where one of the two is not known.
+/// Whether the brokers are those that the checkpoint names. None if either is unknown.
 pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option<Check> {
     let (recorded, answering) = (postgres.kafka_cluster_id.as_ref()?, kafka.kafka_cluster_id.as_ref()?);
     let name = "kafka.cluster";
@@ -88,69 +90,68 @@ pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option
         format!(
             "the slot {slot} publishes to Kafka cluster {recorded}, and these brokers belong to cluster {answering}"
         ),
-        "what was published so far is not there; `walpost run` refuses to go on",
-        "mend kafka.brokers (--brokers); or, if the old cluster is retired: walpost setup --adopt",
+        "what was published so far is in the other cluster; `walpost run` refuses to continue",
+        "fix kafka.brokers (--brokers); or, if the old cluster is retired: walpost setup --adopt",
     ))
 }
 
-/// What is asked about a topic.
-trait Ask {
-    fn facts(&self, topic: &str) -> Result<TopicFacts, String>;
-    /// Where its keys lie. A topic that may not be read tells nothing.
-    fn keys(&self, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)>;
-    fn access(&self, topic: &str) -> Access;
-    fn would_create(&self, topic: &str) -> Result<(), Refused>;
+/// The requests that the topic checks need; tests replace it.
+trait TopicInspector {
+    fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
+    /// Empty if the topic cannot be read.
+    fn recent_keys(&self, config: &Config, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)>;
+    fn access(&self, topic: &str) -> TopicAccess;
+    fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
 }
 
-struct Brokers<'a> {
-    config: &'a Config,
-    desk: &'a AdminClient,
-}
-
-impl Ask for Brokers<'_> {
-    fn facts(&self, topic: &str) -> Result<TopicFacts, String> {
-        self.desk.facts(topic)
+impl TopicInspector for AdminClient {
+    fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem> {
+        AdminClient::describe(self, topic)
     }
 
-    fn keys(&self, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)> {
-        placement::keys(self.config, topic, partitions).unwrap_or_default()
+    fn recent_keys(&self, config: &Config, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)> {
+        reader::recent_keys(config, topic, partitions).unwrap_or_default()
     }
 
-    fn access(&self, topic: &str) -> Access {
-        self.desk.access(topic)
+    fn access(&self, topic: &str) -> TopicAccess {
+        AdminClient::access(self, topic)
     }
 
-    fn would_create(&self, topic: &str) -> Result<(), Refused> {
-        self.desk.would_create(topic, self.config.topics.create)
+    fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
+        AdminClient::validate_creation(self, topic, shape)
     }
 }
 
-fn topics(config: &Config, cluster: &ClusterFacts, brokers: &impl Ask) -> Vec<Check> {
+fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector) -> Vec<Check> {
     let template = config.route.topic.as_str();
     let prefix = template.split_once('{').map_or(template, |(before, _)| before);
-    let names = Names { prefix, whole: prefix.len() == template.len() };
+    let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
     let fits = |topic: &&Arc<str>| {
-        if names.whole { &***topic == prefix } else { topic.starts_with(prefix) && !prefix.is_empty() }
+        if names.is_literal { &***topic == prefix } else { topic.starts_with(prefix) && !prefix.is_empty() }
     };
-    let ours: Vec<&Arc<str>> = cluster.topics.iter().filter(fits).collect();
-    let to_come = if names.whole { prefix.to_owned() } else { format!("{prefix}{}", access::SAMPLE) };
-    let may_come = config.topics.create != TopicsCreate::Never && (!names.whole || ours.is_empty());
-    let uncreated = || access::to_create(config, &names, brokers.would_create(&to_come)).filter(|_| may_come);
+    let ours: Vec<&Arc<str>> = existing.iter().filter(fits).collect();
+    let future = if names.is_literal { prefix.to_owned() } else { format!("{prefix}{}", access::SAMPLE) };
+    let may_be_created = config.topics.create != TopicsCreate::Never && (!names.is_literal || ours.is_empty());
+    let obstacle = || brokers.validate_creation(&future, config.topics.create).err();
+    let uncreated = || access::to_create(config, &names, &obstacle()?).filter(|_| may_be_created);
     if ours.is_empty() {
-        if let Some(check) = access::of_none(config, &names, brokers.access(&to_come)).or_else(uncreated) {
+        if let Some(check) = access::of_none(config, &names, brokers.access(&future)).or_else(uncreated) {
             return vec![check];
         }
-        let saw = format!("no topic that walpost's principal may see fits {template} yet");
+        let saw = format!("no topic that walpost's principal can see matches {template} yet");
         return vec![match config.topics.create {
             TopicsCreate::Create { partitions, replication } => Check::ok(
                 "kafka.topics",
-                format!("{saw}; walpost creates each with {partitions} partitions and replication {replication}"),
+                format!(
+                    "{saw}; walpost creates each with {} and replication {replication}",
+                    counted(partitions.into(), "partition")
+                ),
             ),
             TopicsCreate::Broker => Check::warn(
                 "kafka.topics",
                 saw,
                 "a missing topic is created by the broker with its defaults, if it allows that (auto.create.topics.enable); \
-                 else its rows wait",
+                 otherwise its rows wait",
                 "create the topics, or let walpost do it: topics.create = { partitions = 6, replication = 3 }",
             ),
             TopicsCreate::Never => Check::warn(
@@ -164,85 +165,69 @@ fn topics(config: &Config, cluster: &ClusterFacts, brokers: &impl Ask) -> Vec<Ch
     let mut checks = Vec::new();
     let own = config.route.partitioner;
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
-        match brokers.facts(topic) {
-            Ok(facts) => {
-                checks.push(topic_check(topic, &facts, &AdminCommands::new(config)));
+        match brokers.describe(topic) {
+            Ok(info) => {
+                checks.push(topic_check(topic, &info, &AdminCommands::new(config)));
                 if index < READ_MAX {
-                    let keys = brokers.keys(topic, facts.partitions);
-                    checks.extend(super::placement::check(topic, facts.partitions, &keys, own));
+                    let keys = brokers.recent_keys(config, topic, info.partitions);
+                    checks.extend(super::placement::check(topic, info.partitions, &keys, own));
                 }
             }
             Err(problem) => checks.push(Check::fail(
                 "kafka.topic",
-                format!("{topic}: {problem}"),
+                format!("{topic}: {}", problem.text),
                 "its rows wait, and every row behind them",
                 format!(
-                    "see that all partitions of {topic} have a leader (kafka-topics.sh --describe --topic {topic})"
+                    "make sure that all partitions of {topic} have a leader (kafka-topics.sh --describe --topic {topic})"
                 ),
             )),
         }
     }
-    let seen: Vec<(Arc<str>, Access)> =
+    let seen: Vec<(Arc<str>, TopicAccess)> =
         ours.iter().take(TOPICS_MAX).map(|topic| ((*topic).clone(), brokers.access(topic))).collect();
     checks.extend(access::of_topics(config, &names, &seen));
     checks.extend(uncreated());
     if ours.len() > TOPICS_MAX {
-        let rest = ours.len() - TOPICS_MAX;
-        checks.push(Check::skip("kafka.topics", format!("{rest} more topics fit {template}")));
+        let rest = counted((ours.len() - TOPICS_MAX) as u64, "more topic");
+        checks.push(Check::skip("kafka.topics", format!("{rest} matching {template}")));
     }
     checks
 }
 
-fn topic_check(topic: &str, facts: &TopicFacts, commands: &AdminCommands) -> Check {
+fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check {
     let known = |number: Option<usize>| number.map_or_else(|| "unknown".to_owned(), |number| number.to_string());
     let saw = format!(
         "{topic}: {}, replication {}, min.insync.replicas {}, max.message.bytes {}",
-        counted(facts.partitions.into(), "partition"),
-        facts.replication,
-        known(facts.min_insync_replicas),
-        known(facts.max_message_bytes)
+        counted(info.partitions.into(), "partition"),
+        info.replication,
+        known(info.min_insync_replicas),
+        known(info.max_message_bytes)
     );
-    if let Some(least) = facts.min_insync_replicas.filter(|least| *least > facts.replication) {
-        let setting = format!("min.insync.replicas={}", facts.replication.saturating_sub(1).max(1));
-        return Check::warn(
-            "kafka.topic",
-            saw,
+    let (why, remedy) = match info.min_insync_replicas {
+        Some(min) if min > info.replication => (
+            "it has fewer replicas than min.insync.replicas: brokers before Kafka 3.7 refuse every record",
             format!(
-                "it has fewer replicas than the {least} of min.insync.replicas: brokers before Kafka 3.7 refuse every record"
+                "raise its replication above {min} (kafka-reassign-partitions.sh), or: {}",
+                commands.set(topic, &format!("min.insync.replicas={}", info.replication.saturating_sub(1).max(1)))
             ),
-            format!(
-                "raise its replication above {least} (kafka-reassign-partitions.sh), or: {}",
-                commands.set(topic, &setting)
-            ),
-        );
-    }
-    if facts.replication < 2 {
-        return Check::warn(
-            "kafka.topic",
-            saw,
-            "with a single replica, what its broker has confirmed is lost with that broker's disk",
+        ),
+        _ if info.replication < 2 => (
+            "with a single replica, a disk failure loses confirmed records",
             format!(
                 "give {topic} replication 3 and min.insync.replicas 2 (kafka-reassign-partitions.sh, kafka-configs.sh)"
             ),
-        );
-    }
-    if facts.min_insync_replicas.is_some_and(|least| least < 2) {
-        return Check::warn(
-            "kafka.topic",
-            saw,
+        ),
+        Some(..2) => (
             "with min.insync.replicas 1 a record counts as confirmed while a single broker has it",
             commands.set(topic, "min.insync.replicas=2"),
-        );
-    }
-    if facts.min_insync_replicas.is_some_and(|least| least >= facts.replication) {
-        return Check::warn(
-            "kafka.topic",
-            saw,
-            "min.insync.replicas equals the replication: one broker down, and nothing can be published",
+        ),
+        Some(min) if min == info.replication => (
+            "min.insync.replicas equals the replication: nothing can be published while one broker is down",
             format!("raise the replication of {topic} above its min.insync.replicas"),
-        );
-    }
-    Check::ok("kafka.topic", saw)
+        ),
+        _ => return Check::ok("kafka.topic", saw),
+    };
+    Check::warn("kafka.topic", saw, why, remedy)
 }
 
 #[cfg(test)]
@@ -250,63 +235,58 @@ mod tests {
     use super::*;
     use crate::commands::doctor::Outcome;
 
-    fn facts(replication: usize, least: Option<usize>) -> TopicFacts {
-        TopicFacts { partitions: 6, replication, max_message_bytes: Some(1_048_588), min_insync_replicas: least }
+    fn info(replication: usize, least: Option<usize>) -> TopicInfo {
+        TopicInfo { partitions: 6, replication, max_message_bytes: Some(1_048_588), min_insync_replicas: least }
     }
 
     /// The same for each topic.
     struct Scripted {
-        facts: TopicFacts,
-        access: Access,
-        creates: Result<(), Refused>,
+        info: TopicInfo,
+        access: TopicAccess,
+        creates: Result<(), TopicProblem>,
     }
 
-    impl Ask for Scripted {
-        fn facts(&self, _: &str) -> Result<TopicFacts, String> {
-            Ok(self.facts.clone())
+    impl TopicInspector for Scripted {
+        fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
+            Ok(self.info)
         }
 
-        fn keys(&self, _: &str, _: u32) -> Vec<(u32, Vec<u8>)> {
+        fn recent_keys(&self, _: &Config, _: &str, _: u32) -> Vec<(u32, Vec<u8>)> {
             Vec::new()
         }
 
-        fn access(&self, _: &str) -> Access {
+        fn access(&self, _: &str) -> TopicAccess {
             self.access
         }
 
-        fn would_create(&self, _: &str) -> Result<(), Refused> {
+        fn validate_creation(&self, _: &str, _: TopicsCreate) -> Result<(), TopicProblem> {
             self.creates.clone()
         }
     }
 
-    fn brokers(access: Access) -> Scripted {
-        Scripted { facts: facts(3, Some(2)), access, creates: Ok(()) }
+    fn brokers(access: TopicAccess) -> Scripted {
+        Scripted { info: info(3, Some(2)), access, creates: Ok(()) }
     }
 
-    fn cluster(topics: &[&str]) -> ClusterFacts {
-        ClusterFacts {
-            id: "c".into(),
-            brokers: 3,
-            topics: topics.iter().map(|topic| (*topic).into()).collect(),
-            unreachable: Vec::new(),
-        }
+    fn cluster(topics: &[&str]) -> Vec<Arc<str>> {
+        topics.iter().map(|topic| (*topic).into()).collect()
     }
 
     #[test]
     fn a_topic_that_would_lose_what_it_confirmed_is_a_warning_with_its_remedy() {
-        for weak in [facts(1, Some(1)), facts(1, Some(2)), facts(3, Some(1)), facts(2, Some(2))] {
+        for weak in [info(1, Some(1)), info(1, Some(2)), info(3, Some(1)), info(2, Some(2))] {
             let check = topic_check("orders", &weak, &AdminCommands::default());
             assert_eq!(check.outcome, Outcome::Warn, "{weak:?}");
             assert!(check.remedy.contains("orders"), "{check:?}");
         }
-        assert_eq!(topic_check("orders", &facts(3, Some(2)), &AdminCommands::default()).outcome, Outcome::Ok);
+        assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, Outcome::Ok);
     }
 
     #[test]
     fn only_topics_that_the_template_can_name_are_looked_at() {
         let config = Config::default();
         let there = cluster(&["outbox.event.order", "payments", "__consumer_offsets"]);
-        let checks = topics(&config, &there, &brokers(Access::Unknown));
+        let checks = topics(&config, &there, &brokers(TopicAccess::Unknown));
         assert_eq!(checks.len(), 1);
         assert!(checks.iter().all(|check| check.saw.starts_with("outbox.event.order")), "{checks:?}");
     }
@@ -316,7 +296,7 @@ mod tests {
         let mut config = Config::default();
         for template in ["orders", "orders.{aggregate_type}"] {
             config.route.topic = template.into();
-            let checks = topics(&config, &cluster(&[]), &brokers(Access::Hidden));
+            let checks = topics(&config, &cluster(&[]), &brokers(TopicAccess::Hidden));
             assert_eq!(checks.len(), 1, "{checks:?}");
             assert_eq!(checks[0].outcome, Outcome::Fail);
             assert!(checks[0].remedy.contains("--operation Write"), "{checks:?}");
@@ -338,7 +318,7 @@ mod tests {
     #[test]
     fn a_missing_topic_says_who_would_create_it() {
         let mut config = Config::default();
-        let outcome = |config: &Config| topics(config, &cluster(&[]), &brokers(Access::Missing)).remove(0).outcome;
+        let outcome = |config: &Config| topics(config, &cluster(&[]), &brokers(TopicAccess::Missing)).remove(0).outcome;
         assert_eq!(outcome(&config), Outcome::Warn);
         config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
         assert_eq!(outcome(&config), Outcome::Ok);

@@ -1,5 +1,5 @@
-//! Whether walpost would put keys where an earlier producer has put them. If not, the next record of a key lies in another partition, and
-//! may be read before those that are there.
+//! Checks that walpost assigns keys to the same partitions as the previous producer. Otherwise a key's next record may be
+//! consumed before its earlier ones.
 
 use super::Check;
 use crate::config::Partitioner;
@@ -7,13 +7,13 @@ use crate::message::router::partition::hash;
 use crate::units::counted;
 
 const NAME: &str = "kafka.partitioner";
-/// Fewer keys lie right by chance.
+/// Fewer keys could match by chance.
 const KEYS_MIN: usize = 5;
 
 const PARTITIONERS: [(Partitioner, &str); 3] =
     [(Partitioner::Murmur2, "murmur2"), (Partitioner::Crc32, "crc32"), (Partitioner::Fnv1a, "fnv1a")];
 
-/// What keys and their partitions tell; None: nothing.
+/// None if the sample is too small.
 pub(super) fn check(topic: &str, partitions: u32, keys: &[(u32, Vec<u8>)], own: Partitioner) -> Option<Check> {
     if partitions < 2 || keys.len() < KEYS_MIN {
         return None;
@@ -24,12 +24,12 @@ pub(super) fn check(topic: &str, partitions: u32, keys: &[(u32, Vec<u8>)], own: 
     if right(own) == all {
         return Some(Check::ok(
             NAME,
-            format!("{topic}: {} lie where {} puts them", counted(all as u64, "key"), name(own)),
+            format!("{topic}: {} are where {} puts them", counted(all as u64, "key"), name(own)),
         ));
     }
     let why = "the next record of a key would go to another partition than those before it, and may overtake them";
     let saw =
-        format!("{topic}: only {} of {} lie where {} puts them", right(own), counted(all as u64, "key"), name(own));
+        format!("{topic}: only {} of {} are where {} puts them", right(own), counted(all as u64, "key"), name(own));
     Some(match PARTITIONERS.iter().find(|(partitioner, _)| right(*partitioner) == all) {
         Some((_, other)) => Check::fail(
             NAME,
@@ -42,7 +42,7 @@ pub(super) fn check(topic: &str, partitions: u32, keys: &[(u32, Vec<u8>)], own: 
             saw,
             why,
             "find out how the earlier producer chose partitions (murmur2, crc32 and fnv1a are known here), and whether partitions were \
-             added since; else let consumers catch up before walpost takes over",
+             added since; otherwise let consumers catch up before walpost takes over",
         ),
     })
 }

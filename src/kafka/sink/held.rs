@@ -1,76 +1,172 @@
-//! What the relay decides on records that are held: given back, replaced, or frozen with all that is behind them.
+//! Records that wait to be produced, in ticket order. Pure.
+//!
+//! A record in the *main queue* has failed, or its topic has: all later records wait for it. A record in a *topic queue* waits
+//! for metadata, a tail or the first delivery to its partition: only later records of that topic wait, which keeps the order
+//! of each key while other topics continue.
 
-use super::*;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
-impl KafkaSink {
-    /// This ticket never comes here: its message is set aside.
-    pub fn pass(&mut self, ticket: Ticket) {
-        // With nothing out or held the next record begins anew.
-        if !self.sent.is_empty() {
-            debug_assert_eq!(ticket.0, self.first_ticket + self.sent.len(), "tickets come without a gap");
-            let (topic, at) = (TopicId(0), Instant::now());
-            self.sent.push_back(Sent { topic, partition: 0, partition_hash: 0, bytes: 0, at, place: Place::Settled });
+use tokio::time::Instant;
+
+use crate::kafka::TopicId;
+use crate::message::router::Record;
+
+/// For topic queues that nothing has woken.
+const RETRY_EVERY: Duration = Duration::from_millis(20);
+
+#[derive(Default)]
+pub struct HeldRecords {
+    /// Boxed: after an outage the whole window is here, and the nodes of a tree are half empty.
+    records: BTreeMap<usize, (TopicId, Box<Record>)>,
+    main: BTreeSet<usize>,
+    by_topic: HashMap<TopicId, BTreeSet<usize>>,
+    woken: BTreeSet<TopicId>,
+    retry_at: Option<Instant>,
+}
+
+impl HeldRecords {
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    pub fn get(&self, ticket: usize) -> Option<&Record> {
+        self.records.get(&ticket).map(|(_, record)| &**record)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {
+        self.records.iter().map(|(ticket, (_, record))| (*ticket, &**record))
+    }
+
+    pub fn push_main(&mut self, ticket: usize, topic: TopicId, record: Record) {
+        self.remove(ticket);
+        self.main.insert(ticket);
+        self.records.insert(ticket, (topic, Box::new(record)));
+    }
+
+    pub fn push_for_topic(&mut self, ticket: usize, topic: TopicId, record: Record) {
+        self.remove(ticket);
+        self.by_topic.entry(topic).or_default().insert(ticket);
+        self.records.insert(ticket, (topic, Box::new(record)));
+    }
+
+    pub fn remove(&mut self, ticket: usize) -> Option<(TopicId, Record)> {
+        let (topic, record) = self.records.remove(&ticket)?;
+        self.main.remove(&ticket);
+        if self.by_topic.get_mut(&topic).is_some_and(|queue| queue.remove(&ticket) && queue.is_empty()) {
+            self.by_topic.remove(&topic);
+        }
+        Some((topic, *record))
+    }
+
+    pub fn first_in_main(&self) -> Option<usize> {
+        self.main.first().copied()
+    }
+
+    pub fn has_topic_queue(&self, topic: TopicId) -> bool {
+        self.by_topic.contains_key(&topic)
+    }
+
+    pub fn first_for_topic(&self, topic: TopicId) -> Option<usize> {
+        self.by_topic.get(&topic)?.first().copied()
+    }
+
+    /// The topic may have become ready.
+    pub fn wake(&mut self, topic: TopicId) {
+        if self.has_topic_queue(topic) {
+            self.woken.insert(topic);
         }
     }
 
-    /// Gives a held record back. It counts as settled.
-    pub fn take(&mut self, ticket: Ticket) -> Option<Record> {
-        self.undecided.remove(&ticket.0);
-        let record = self.held.remove(ticket.0);
-        if let Some(sent) = self.place(ticket.0) {
-            sent.place = Place::Settled;
+    /// The topics whose queues should be retried.
+    pub fn take_woken(&mut self, now: Instant) -> BTreeSet<TopicId> {
+        if !self.by_topic.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
+            self.retry_at = Some(now + RETRY_EVERY);
+            self.woken.extend(self.by_topic.keys());
         }
-        self.forget_settled();
-        record
+        std::mem::take(&mut self.woken)
     }
 
-    /// A record that is held: poison, or what waits to be fed again.
-    pub fn held(&self, ticket: Ticket) -> Option<&Record> {
-        self.held.get(ticket.0)
+    pub fn move_to_main(&mut self, topic: TopicId) {
+        self.main.extend(self.by_topic.remove(&topic).unwrap_or_default());
     }
 
-    pub fn all_held(&self) -> impl Iterator<Item = (Ticket, &Record)> {
-        self.held.iter().map(|(ticket, record)| (Ticket(ticket), record))
+    pub fn move_all_to_main(&mut self) {
+        self.main.extend(self.by_topic.drain().flat_map(|(_, queue)| queue));
+        self.woken.clear();
     }
+}
 
-    /// Whether an earlier record than `ticket`, of this topic and of a key with this hash, is out or held.
-    pub fn waits_before(&mut self, ticket: Ticket, topic: &Arc<str>, partition_hash: u32) -> bool {
-        let (topic, earlier) = (self.topics.id(topic), ticket.0.saturating_sub(self.first_ticket));
-        let is_of = |sent: &Sent| sent.topic == topic && sent.partition_hash == partition_hash;
-        self.sent.iter().take(earlier).any(|sent| sent.place != Place::Settled && is_of(sent))
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
 
-    /// Gives all held records back that are `wanted`, in their order. They count as settled.
-    pub fn take_held(&mut self, wanted: impl Fn(Ticket, &Record) -> bool) -> Vec<(Ticket, Record)> {
-        let tickets: Vec<Ticket> =
-            self.all_held().filter(|(ticket, record)| wanted(*ticket, record)).map(|(ticket, _)| ticket).collect();
-        tickets.into_iter().filter_map(|ticket| Some((ticket, self.take(ticket)?))).collect()
-    }
-
-    /// Another record goes in the place of one that was refused.
-    pub fn replace(&mut self, ticket: Ticket, record: Record) {
-        self.undecided.remove(&ticket.0);
-        let (topic, bytes) = (self.topics.id(&record.topic), weight(&record));
-        if let Some(sent) = self.place(ticket.0) {
-            (sent.topic, sent.bytes, sent.partition_hash) = (topic, bytes, record.partition_hash);
+    fn record(number: usize) -> Record {
+        let text = |text: String| Some(bytes::Bytes::from(text.into_bytes()));
+        Record {
+            topic: "t".into(),
+            key: text(format!("k{number}")),
+            partition_hash: 0,
+            value: text(number.to_string()),
+            headers: Vec::new(),
         }
-        self.held.put_in_line(ticket.0, topic, record);
     }
 
-    /// The relay stops at a poison record: what lies before it is still delivered, nothing from it on.
-    pub fn freeze(&mut self, ticket: Ticket) {
-        self.undecided.remove(&ticket.0);
-        self.frozen_at = Some(self.frozen_at.map_or(ticket.0, |earlier| earlier.min(ticket.0)));
+    #[test]
+    fn a_topic_queue_is_retried_when_woken_and_periodically() {
+        let (mut held, mut now) = (HeldRecords::default(), Instant::now());
+        held.push_for_topic(1, TopicId(1), record(1));
+        held.push_for_topic(2, TopicId(2), record(2));
+        assert_eq!(held.take_woken(now), BTreeSet::from([TopicId(1), TopicId(2)]));
+        assert_eq!(held.take_woken(now), BTreeSet::new());
+        held.wake(TopicId(2));
+        held.wake(TopicId(3));
+        assert_eq!(held.take_woken(now), BTreeSet::from([TopicId(2)]));
+        now += RETRY_EVERY;
+        assert_eq!(held.take_woken(now).len(), 2);
     }
 
-    /// Nothing is fed any more, whatever is held or comes.
-    pub fn freeze_all(&mut self) {
-        self.frozen_at = Some(0);
+    #[test]
+    fn records_moved_to_the_main_queue_keep_their_order() {
+        let mut held = HeldRecords::default();
+        for ticket in [4, 6, 9] {
+            held.push_for_topic(ticket, TopicId(1), record(ticket));
+        }
+        held.push_main(5, TopicId(2), record(5));
+        assert!(held.has_topic_queue(TopicId(1)) && !held.has_topic_queue(TopicId(2)));
+        held.move_to_main(TopicId(1));
+        assert!(!held.has_topic_queue(TopicId(1)));
+        let order: Vec<usize> =
+            std::iter::from_fn(|| held.first_in_main().and_then(|first| held.remove(first).map(|_| first))).collect();
+        assert_eq!(order, [4, 5, 6, 9]);
+        assert!(held.is_empty());
     }
 
-    /// After a freeze: everything before the frozen record is delivered.
-    pub fn only_frozen_left(&self) -> bool {
-        self.outstanding == 0
-            && self.frozen_at.is_some_and(|frozen| self.first_ticket >= frozen || self.sent.is_empty())
+    proptest! {
+        /// Whatever is put, moved and taken: each record is in one place, and comes out once.
+        #[test]
+        fn every_record_is_in_exactly_one_queue(
+            steps in proptest::collection::vec((0..6u8, 0..12usize, 0..3u32), 0..80)
+        ) {
+            let (mut held, mut expected) = (HeldRecords::default(), BTreeSet::new());
+            for (step, ticket, topic) in steps {
+                // A ticket has one topic.
+                let of = TopicId(ticket as u32 % 3);
+                match step {
+                    0 => { held.push_main(ticket, of, record(ticket)); expected.insert(ticket); }
+                    1 | 2 => { held.push_for_topic(ticket, of, record(ticket)); expected.insert(ticket); }
+                    3 => prop_assert_eq!(held.remove(ticket).is_some(), expected.remove(&ticket)),
+                    4 => held.move_to_main(TopicId(topic)),
+                    _ => held.move_all_to_main(),
+                }
+                prop_assert_eq!(held.iter().map(|(ticket, _)| ticket).collect::<Vec<_>>(), Vec::from_iter(expected.iter().copied()));
+                let mut placed: Vec<usize> = held.main.iter().copied().collect();
+                placed.extend(held.by_topic.values().flatten());
+                placed.sort_unstable();
+                prop_assert_eq!(placed, Vec::from_iter(expected.iter().copied()));
+                prop_assert!(held.by_topic.values().all(|queue| !queue.is_empty()));
+            }
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rdkafka::bindings::rd_kafka_resp_err_t as Refused;
+use rdkafka::types::RDKafkaApiKey::Produce;
 use tokio::time::timeout;
 
 use super::*;
@@ -91,7 +92,7 @@ fn record(number: usize) -> Record {
 #[tokio::test]
 async fn no_row_is_lost_or_passed_where_a_new_partition_refuses_its_first_batch() {
     let mut script = Script::new();
-    script.broker.refuse_produce(&[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
+    script.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
     script.deliver(20).await;
     assert_eq!(script.stored(20).await, Vec::from_iter(0..20));
     assert_eq!(script.sink.take_rebuilds(), [""; 0], "librdkafka's own retry is enough");
@@ -104,7 +105,7 @@ const NOT_STORED: Refused = Refused::RD_KAFKA_RESP_ERR_DUPLICATE_SEQUENCE_NUMBER
 async fn no_row_is_lost_that_is_acknowledged_without_an_offset() {
     let mut script = Script::new();
     script.deliver(5).await;
-    script.broker.refuse_produce(&[NOT_STORED]);
+    script.broker.refuse(Produce, &[NOT_STORED]);
     script.deliver(1).await;
     assert_eq!(script.stored(6).await, Vec::from_iter(0..6));
 }
@@ -114,7 +115,7 @@ async fn no_row_is_lost_that_is_acknowledged_without_an_offset() {
 async fn no_row_is_lost_in_a_batch_that_is_acknowledged_without_an_offset() {
     let mut script = Script::with("100000", "50");
     script.deliver(5).await;
-    script.broker.refuse_produce(&[NOT_STORED]);
+    script.broker.refuse(Produce, &[NOT_STORED]);
     script.deliver(20).await;
     assert_eq!(script.stored(25).await, Vec::from_iter(0..25));
 }
@@ -129,7 +130,7 @@ async fn a_row_that_later_ones_of_its_partition_have_passed_is_never_fed_behind_
             // On a busy machine the refusal may be back before the next record is sent: then nothing has passed, and once more.
             if left == 0 {
                 (refused, left) = (script.next, 20);
-                script.broker.refuse_produce(&[NOT_STORED]);
+                script.broker.refuse(Produce, &[NOT_STORED]);
             }
             while script.next < refused + 20
                 && script.sink.send(Ticket(script.next), record(script.next), Instant::now()).is_ok()
@@ -149,11 +150,11 @@ async fn a_row_that_later_ones_of_its_partition_have_passed_is_never_fed_behind_
 }
 
 #[tokio::test]
-async fn a_partition_is_opened_anew_by_each_producer() {
+async fn a_partition_is_reopened_by_each_producer() {
     let mut script = Script::new();
     script.deliver(5).await;
     script.sink.release(&mut Vec::new()).await;
-    script.broker.refuse_produce(&[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
+    script.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
     script.deliver(20).await;
     assert_eq!(script.stored(25).await, Vec::from_iter(0..25));
 }
@@ -166,7 +167,7 @@ async fn a_producer_that_is_fenced_or_out_of_sequence_is_replaced_and_nothing_is
         let mut script = Script::new();
         script.deliver(5).await;
         // As many as are under way: the cluster that is scripted does not refuse those behind by itself.
-        script.broker.refuse_produce(&[error; 5]);
+        script.broker.refuse(Produce, &[error; 5]);
         script.deliver(20).await;
         let mut stored = script.stored(25).await;
         let mut seen = BTreeSet::new();

@@ -1,29 +1,28 @@
-//! What to read of one partition: chunks of offsets, each before the last and larger, each read forwards. Pure.
+//! Plans the read of one partition: chunks of offsets, each earlier and larger than the last, each read forwards. Pure.
 //!
-//! Reading ends with the chunk whose *oldest own record* lies below the confirmed LSN. One relay writes a partition in the
-//! order of commit, so nothing of interest is before that record. The smallest LSN of the chunk would not do as well: an
-//! outdated process may append a few old records at the very end, and behind them would be all that counts.
+//! Reading ends with the chunk whose *first* walpost record is below the confirmed LSN. One relay writes a partition in commit
+//! order, so nothing before that record matters. The chunk's lowest LSN would not work: an outdated process may append a few
+//! old records at the very end, which would hide everything before them.
 
-use crate::kafka::tail::own::Own;
-use crate::kafka::tail::{Cut, Tail, digest};
+use crate::kafka::tail::identity::RowIdentity;
+use crate::kafka::tail::{Tail, Truncation, digest};
 use crate::units::Lsn;
 
-/// Of the first chunk, for a few partitions. Most tails are short, and the first answer tells how large records are.
+/// Of the first chunk, for a few partitions. Most tails are short, and the first response shows how large records are.
 const FIRST_CHUNK: i64 = 32;
 /// Of the first chunks of all partitions together.
 const FIRST_CHUNKS: i64 = 16_384;
-/// A later chunk is so many times as long as the one before it. What was read already is read again where it is in the same
-/// answer of the broker, so the factor bounds the waste to a third.
+/// A later chunk is this many times as long as the one before it. What was read already is read again where it is in the same
+/// fetch response, so the factor bounds the waste to a third.
 const GROWTH: i64 = 4;
 
 /// The reading of one partition, and what was found.
 #[derive(Debug)]
-pub struct Backwards {
+pub struct BackwardScan {
     /// The log's start.
     low: i64,
-    /// The chunk: from here,
+    /// The current chunk is `from..until`.
     from: i64,
-    /// until before here.
     until: i64,
     confirmed: Lsn,
     /// Records that may still be read.
@@ -38,7 +37,7 @@ pub struct Backwards {
 enum State {
     Reading,
     Done,
-    Cut(Cut),
+    Truncated(Truncation),
 }
 
 /// Offsets to be read, the second excluded.
@@ -62,31 +61,31 @@ pub enum Progress {
     Complete,
 }
 
-impl Backwards {
+impl BackwardScan {
     /// A partition with offsets from `low` until before `high`, one of `partitions` that are read together.
-    pub fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> Backwards {
+    pub fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> BackwardScan {
         let share = FIRST_CHUNKS / i64::try_from(partitions).unwrap_or(i64::MAX).max(1);
         let from = high.saturating_sub(share.clamp(1, FIRST_CHUNK)).max(low);
         let state = if low < high { State::Reading } else { State::Done };
-        Backwards { low, from, until: high, confirmed, allowed: records_max, oldest: None, known: Vec::new(), state }
+        BackwardScan { low, from, until: high, confirmed, allowed: records_max, oldest: None, known: Vec::new(), state }
     }
 
-    /// What is to be read now; None: nothing more.
+    /// None when the read is finished.
     pub fn chunk(&self) -> Option<Chunk> {
         (self.state == State::Reading).then_some(Chunk { from: self.from, until: self.until })
     }
 
     /// A record of the partition, after the ones with smaller offsets.
-    pub fn record(&mut self, offset: i64, own: Option<Own<'_>>) -> Progress {
+    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> Progress {
         if self.state != State::Reading {
             return Progress::Complete;
         }
         if offset < self.from {
-            // The log ended before the place that was asked for, so it is not the one whose end was looked up.
+            // The log ended before the requested offset, so it is not the one whose end was looked up.
             self.replaced();
             return Progress::Complete;
         }
-        // What is behind the chunk was read before, or came after the end was looked up.
+        // A record after the chunk was already read, or came after the end was looked up.
         if offset < self.until {
             self.allowed = self.allowed.saturating_sub(1);
             if let Some(own) = own {
@@ -108,7 +107,7 @@ impl Backwards {
         if below || self.from <= self.low {
             self.state = State::Done;
         } else if self.allowed == 0 {
-            self.state = State::Cut(Cut::Records);
+            self.state = State::Truncated(Truncation::Records);
         } else {
             let most = i64::try_from(self.allowed.min(affordable)).unwrap_or(i64::MAX).max(1);
             let len = self.until.saturating_sub(self.from).saturating_mul(GROWTH).clamp(1, most);
@@ -117,25 +116,25 @@ impl Backwards {
         }
     }
 
-    /// Nothing more is to be read, for this reason, if there was anything left.
-    pub fn cut(&mut self, cut: Cut) {
+    /// Stops an unfinished read.
+    pub fn truncate(&mut self, reason: Truncation) {
         if self.state == State::Reading {
-            self.state = State::Cut(cut);
+            self.state = State::Truncated(reason);
         }
     }
 
-    /// What was read is no more, or may be of another log.
+    /// Discards what was read: it is deleted, or may belong to another log.
     pub fn replaced(&mut self) {
         self.known.clear();
-        self.state = State::Cut(Cut::Replaced);
+        self.state = State::Truncated(Truncation::Replaced);
     }
 
     pub fn into_tail(self) -> Tail {
         let cut = match self.state {
-            State::Cut(cut) => Some(cut),
+            State::Truncated(cut) => Some(cut),
             State::Done => None,
-            // Not read to its end by whoever had it.
-            State::Reading => Some(Cut::Time),
+            // The read was abandoned.
+            State::Reading => Some(Truncation::Time),
         };
         Tail::new(self.known, cut)
     }
@@ -157,14 +156,14 @@ mod tests {
     }
 
     /// Reads `log` as a broker serves it, and counts chunks.
-    fn read(log: &Log, low: i64, high: i64, mut plan: Backwards, affordable: u64) -> (Tail, usize) {
+    fn read(log: &Log, low: i64, high: i64, mut plan: BackwardScan, affordable: u64) -> (Tail, usize) {
         let mut chunks = 0;
         while let Some(chunk) = plan.chunk() {
             chunks += 1;
             assert!(low <= chunk.from && chunk.from < chunk.until && chunk.until <= high, "{chunk:?}");
             for (offset, lsn) in log.iter().filter(|(offset, _)| *offset >= chunk.from) {
                 let id = id(*offset);
-                let own = lsn.map(|lsn| Own { message_id: id.as_bytes(), commit_lsn: Lsn(lsn) });
+                let own = lsn.map(|lsn| RowIdentity { message_id: id.as_bytes(), commit_lsn: Lsn(lsn) });
                 if plan.record(*offset, own) == Progress::Complete {
                     break;
                 }
@@ -180,7 +179,7 @@ mod tests {
 
     fn whole(log: &Log, confirmed: u64) -> (Tail, usize) {
         let high = log.last().map_or(0, |(offset, _)| offset + 1);
-        read(log, 0, high, Backwards::new(0, high, 1, ALL, Lsn(confirmed)), ALL)
+        read(log, 0, high, BackwardScan::new(0, high, 1, ALL, Lsn(confirmed)), ALL)
     }
 
     /// Offsets of the records that the tail holds.
@@ -194,7 +193,7 @@ mod tests {
     #[test]
     fn an_empty_partition_has_nothing_to_read() {
         for high in [0, 7] {
-            let plan = Backwards::new(high, high, 1, ALL, Lsn(1));
+            let plan = BackwardScan::new(high, high, 1, ALL, Lsn(1));
             assert_eq!(plan.chunk(), None);
             assert_eq!(plan.into_tail(), Tail::default());
         }
@@ -204,15 +203,15 @@ mod tests {
     fn a_short_tail_needs_one_chunk_and_a_long_one_few() {
         let log = dense(0..100_000);
         let (tail, chunks) = whole(&log, 99_990);
-        assert_eq!((tail.len(), tail.cut(), chunks), (10, None, 1));
+        assert_eq!((tail.len(), tail.truncation(), chunks), (10, None, 1));
         let (tail, chunks) = whole(&log, 50_000);
-        assert_eq!((tail.len(), tail.cut()), (50_000, None));
+        assert_eq!((tail.len(), tail.truncation()), (50_000, None));
         assert!(chunks <= 8, "{chunks} chunks");
     }
 
     #[test]
     fn among_many_partitions_each_begins_with_a_small_chunk() {
-        let first = |partitions| Backwards::new(0, 1_000, partitions, ALL, Lsn(1)).chunk().map(Chunk::len);
+        let first = |partitions| BackwardScan::new(0, 1_000, partitions, ALL, Lsn(1)).chunk().map(Chunk::len);
         assert_eq!(first(1), Some(32));
         assert_eq!(first(400), Some(32));
         assert_eq!(first(4_000), Some(4));
@@ -240,41 +239,41 @@ mod tests {
         let mut log = dense(0..10);
         log.extend((10..1_000).map(|offset| (offset, None)));
         assert_eq!(whole(&log, 5).0.len(), 5);
-        let (tail, _) = read(&log, 0, 1_000, Backwards::new(0, 1_000, 1, 100, Lsn(5)), ALL);
-        assert_eq!((tail.len(), tail.cut()), (0, Some(Cut::Records)));
+        let (tail, _) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, 100, Lsn(5)), ALL);
+        assert_eq!((tail.len(), tail.truncation()), (0, Some(Truncation::Records)));
     }
 
     #[test]
     fn what_was_read_before_a_limit_is_kept() {
         let log = dense(0..1_000);
-        let (tail, _) = read(&log, 0, 1_000, Backwards::new(0, 1_000, 1, 100, Lsn(0)), ALL);
+        let (tail, _) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, 100, Lsn(0)), ALL);
         assert_eq!(held(&log, &tail), Vec::from_iter(900..1_000));
-        assert_eq!(tail.cut(), Some(Cut::Records));
+        assert_eq!(tail.truncation(), Some(Truncation::Records));
     }
 
     #[test]
     fn a_log_that_was_replaced_meanwhile_is_not_believed() {
-        let mut plan = Backwards::new(0, 100, 1, ALL, Lsn(0));
-        assert_eq!(plan.record(84, Some(Own { message_id: b"m", commit_lsn: Lsn(5) })), Progress::More);
-        assert_eq!(plan.record(0, Some(Own { message_id: b"n", commit_lsn: Lsn(5) })), Progress::Complete);
+        let mut plan = BackwardScan::new(0, 100, 1, ALL, Lsn(0));
+        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), Progress::More);
+        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), Progress::Complete);
         plan.next_chunk(ALL);
         assert_eq!(plan.chunk(), None);
-        assert_eq!(plan.into_tail(), Tail { known: Box::default(), cut: Some(Cut::Replaced) });
+        assert_eq!(plan.into_tail(), Tail { known: Box::default(), truncation: Some(Truncation::Replaced) });
     }
 
     #[test]
     fn a_start_that_moved_only_leaves_less_to_read() {
         // 0 to 99 were there when the ends were looked up; then the log was cut to 90 to 99.
         let log: Log = (90..100).map(|offset| (offset, Some(7))).collect();
-        let (tail, chunks) = read(&log, 0, 100, Backwards::new(0, 100, 1, ALL, Lsn(0)), ALL);
-        assert_eq!((tail.len(), tail.cut()), (10, None));
+        let (tail, chunks) = read(&log, 0, 100, BackwardScan::new(0, 100, 1, ALL, Lsn(0)), ALL);
+        assert_eq!((tail.len(), tail.truncation()), (10, None));
         assert!(chunks <= 4, "{chunks} chunks");
     }
 
     #[test]
     fn large_records_make_small_chunks() {
         let log = dense(0..1_000);
-        let (tail, chunks) = read(&log, 0, 1_000, Backwards::new(0, 1_000, 1, ALL, Lsn(900)), 20);
+        let (tail, chunks) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, ALL, Lsn(900)), 20);
         assert_eq!((tail.len(), chunks), (100, 5));
     }
 
@@ -302,10 +301,10 @@ mod tests {
             let mut ordered = ordered.into_iter();
             log.iter_mut().filter(|(_, lsn)| lsn.is_some()).for_each(|(_, lsn)| *lsn = ordered.next());
             let high = log.last().map_or(0, |(offset, _)| offset + 1) + gap;
-            let (tail, _) = read(&log, 0, high, Backwards::new(0, high, partitions, ALL, Lsn(confirmed)), affordable);
+            let (tail, _) = read(&log, 0, high, BackwardScan::new(0, high, partitions, ALL, Lsn(confirmed)), affordable);
             let wanted = log.iter().filter(|(_, lsn)| lsn.is_some_and(|lsn| lsn >= confirmed));
             prop_assert_eq!(held(&log, &tail), wanted.map(|(offset, _)| *offset).collect::<Vec<_>>());
-            prop_assert_eq!(tail.cut(), None);
+            prop_assert_eq!(tail.truncation(), None);
         }
 
         #[test]
@@ -313,7 +312,7 @@ mod tests {
             log in log(), confirmed in 0..1_000u64, records_max in 0..500u64, affordable: u64,
         ) {
             let high = log.last().map_or(0, |(offset, _)| offset + 1);
-            let (tail, _) = read(&log, 0, high, Backwards::new(0, high, 1, records_max, Lsn(confirmed)), affordable);
+            let (tail, _) = read(&log, 0, high, BackwardScan::new(0, high, 1, records_max, Lsn(confirmed)), affordable);
             let held = held(&log, &tail);
             prop_assert_eq!(tail.len(), held.len());
             for (offset, lsn) in log.iter().filter(|(offset, _)| held.contains(offset)) {

@@ -2,14 +2,16 @@
 //! What is promised is tested on a real one.
 
 use std::ffi::CString;
+use std::thread;
 
 use rdkafka::bindings::{self as native, rd_kafka_resp_err_t as Error, rd_kafka_vtype_t as Part};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use rdkafka::types::RDKafkaApiKey::FindCoordinator;
 
 use super::*;
 use crate::config::{Secret, kafka};
-use crate::kafka::producer::Inbox;
+use crate::kafka::mailbox::Inbox;
 use crate::kafka::stand_in::StandIn;
 use crate::message::router::Token;
 
@@ -58,7 +60,12 @@ impl Script {
     }
 
     fn tails(&self, reader: &TailReader, topic: &str, partitions: &[u32], confirmed: u64) -> Vec<(u32, Tail)> {
-        reader.ask(topic.into(), partitions.to_vec(), Lsn(confirmed), 1);
+        reader.send(TailRequest {
+            topic: topic.into(),
+            partitions: partitions.to_vec(),
+            confirmed: Lsn(confirmed),
+            id: 1,
+        });
         answer(&self.mailbox).tails.expect("tails")
     }
 }
@@ -75,11 +82,11 @@ fn held(tail: &Tail, below: u64) -> Vec<u64> {
 const LIMITS: Limits = Limits { records: 100_000, bytes: 1 << 30, within: Duration::from_secs(10) };
 
 /// Waits for one answer.
-pub fn answer(mailbox: &Mailbox) -> TailAnswer {
+pub fn answer(mailbox: &Mailbox) -> TailResponse {
     answers(mailbox, 1).pop().expect("one")
 }
 
-fn answers(mailbox: &Mailbox, count: usize) -> Vec<TailAnswer> {
+fn answers(mailbox: &Mailbox, count: usize) -> Vec<TailResponse> {
     let (mut inbox, mut answers, until) = (Inbox::default(), Vec::new(), Instant::now() + WITHIN);
     while answers.len() < count {
         assert!(Instant::now() < until, "{} of {count} answers within {WITHIN:?}", answers.len());
@@ -123,27 +130,25 @@ fn an_answer_carries_the_number_of_its_ask() {
     script.append("orders", 0, Some(0), 3, "x");
     let reader = script.reader(None);
     for asked in [5, 9] {
-        reader.ask("orders".into(), vec![0], Lsn(0), asked);
-        assert_eq!(answer(&script.mailbox).asked, asked);
+        reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(0), id: asked });
+        assert_eq!(answer(&script.mailbox).id, asked);
     }
 }
 
 /// What a client tells of topics that are read together: the LSNs below 10,000 whose records are there, for each partition.
-fn together(script: &Script, questions: &[(&str, &[u32])], limits: Limits) -> Vec<Option<Vec<Vec<u64>>>> {
-    let client = Client::open(&properties::tail(&script.config)).expect("a client");
-    let names = OwnNames::of(&script.config.headers).expect("both headers are on");
-    let question = |(topic, partitions): &(&str, &[u32])| Question {
+fn together(script: &Script, requests: &[(&str, &[u32])], limits: Limits) -> Vec<Option<Vec<Vec<u64>>>> {
+    let consumer: Consumer =
+        properties::tail(&script.config).create_with_context(QuietContext::default()).expect("a client");
+    let names = IdentityHeaders::of(&script.config.headers).expect("both headers are on");
+    let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
         topic: (*topic).into(),
         partitions: partitions.to_vec(),
         confirmed: Lsn(0),
-        asked: 1,
+        id: 1,
     };
-    let questions: Vec<Question> = questions.iter().map(question).collect();
-    let told = |outcome| match outcome {
-        Outcome::Told(tails) => Some(tails.expect("tails").iter().map(|(_, tail)| held(tail, 10_000)).collect()),
-        Outcome::AskAlone => None,
-    };
-    client.tails(&questions, &names, limits, &AtomicBool::new(false)).into_iter().map(told).collect()
+    let requests: Vec<TailRequest> = requests.iter().map(request).collect();
+    let lsns = |tails: TailResult| tails.expect("tails").iter().map(|(_, tail)| held(tail, 10_000)).collect();
+    scan::read_tails(&consumer, &requests, &names, limits, &|| false).into_iter().map(|tails| tails.map(lsns)).collect()
 }
 
 #[test]
@@ -154,9 +159,9 @@ fn topics_that_are_read_together_are_told_apart() {
     script.append("invoices", 0, Some(100), 700, "x");
     script.append("invoices", 1, None, 50, "x");
     script.append("returns", 3, Some(9_000), 1, "x");
-    let questions: [(&str, &[u32]); 4] =
+    let requests: [(&str, &[u32]); 4] =
         [("orders", &[0, 1]), ("nowhere", &[0]), ("invoices", &[1, 0, 99]), ("returns", &[0, 3])];
-    let tails = together(&script, &questions, LIMITS);
+    let tails = together(&script, &requests, LIMITS);
     assert_eq!(tails[0], Some(vec![Vec::from_iter(0..5), Vec::from_iter(5_000..7_000)]));
     assert_eq!(tails[1], None, "one that is not among all topics is asked for alone: it may be forbidden");
     assert_eq!(tails[2], Some(vec![vec![], Vec::from_iter(100..800), vec![]]));
@@ -171,15 +176,15 @@ fn a_tail_that_is_cut_by_a_limit_which_topics_share_is_read_again_alone() {
         script.append(topic, 0, Some(0), 300, &"x".repeat(1_000));
     }
     let limits = Limits { bytes: 700_000, ..LIMITS };
-    let questions = topics.map(|topic| (topic, &[0][..]));
-    assert!(together(&script, &questions, limits).contains(&None), "the limit is wide enough for all");
+    let requests = topics.map(|topic| (topic, &[0][..]));
+    assert!(together(&script, &requests, limits).contains(&None), "the limit is wide enough for all");
     let reader = script.reader(Some(limits));
     for topic in topics {
-        reader.ask(topic.into(), vec![0], Lsn(0), 1);
+        reader.send(TailRequest { topic: topic.into(), partitions: vec![0], confirmed: Lsn(0), id: 1 });
     }
     for answer in answers(&script.mailbox, topics.len()) {
         let tails = answer.tails.expect("tails");
-        assert_eq!((tails[0].1.len(), tails[0].1.cut()), (300, None), "{}", answer.topic);
+        assert_eq!((tails[0].1.len(), tails[0].1.truncation()), (300, None), "{}", answer.topic);
     }
 }
 
@@ -190,31 +195,32 @@ fn reading_ends_at_each_limit_and_says_so() {
     let cut = |limits| {
         let reader = script.reader(Some(limits));
         let tails = script.tails(&reader, "orders", &[0], 0);
-        (tails[0].1.len(), tails[0].1.cut())
+        (tails[0].1.len(), tails[0].1.truncation())
     };
     assert_eq!(cut(LIMITS), (2_000, None));
-    assert_eq!(cut(Limits { records: 150, ..LIMITS }), (150, Some(Cut::Records)));
+    assert_eq!(cut(Limits { records: 150, ..LIMITS }), (150, Some(Truncation::Records)));
     let (len, why) = cut(Limits { bytes: 500_000, ..LIMITS });
-    assert!((100..500).contains(&len) && why == Some(Cut::Bytes), "{len} {why:?}");
+    assert!((100..500).contains(&len) && why == Some(Truncation::Bytes), "{len} {why:?}");
 }
 
 #[test]
 fn where_no_broker_answers_the_ask_ends_in_time_with_the_reason() {
     let mut script = Script::new();
-    script.config.kafka.brokers = Some("127.0.0.1:1".into());
+    let down = StandIn::unreachable();
+    script.config.kafka.brokers = Some(down.brokers());
     let reader = script.reader(Some(Limits { within: Duration::from_secs(1), ..LIMITS }));
     let begun = Instant::now();
-    reader.ask("orders".into(), vec![0], Lsn(1), 1);
+    reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
     let error = answer(&script.mailbox).tails.expect_err("no tails");
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
-    assert!(error.to_string().contains("127.0.0.1:1") && !error.lasts(), "{error}");
+    assert!(error.to_string().contains(&down.brokers()) && !error.is_permanent(), "{error}");
 }
 
 #[test]
 fn a_group_that_may_not_be_used_does_not_matter() {
     let script = Script::new();
     script.append("orders", 0, Some(0), 100, "x");
-    script.broker.refuse_coordinator(&[Error::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 20]);
+    script.broker.refuse(FindCoordinator, &[Error::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 20]);
     let reader = script.reader(None);
     assert_eq!(script.tails(&reader, "orders", &[0], 50)[0].1.len(), 50);
 }

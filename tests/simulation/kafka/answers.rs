@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
-use walpost::kafka::properties::Kind;
+use walpost::kafka::properties::ProducerKind;
 
 use super::broker::Answer;
 use super::producer::{Message, Request};
@@ -127,15 +127,15 @@ impl State {
     fn refused(&mut self, request: Request, code: Code, culprit: Option<usize>) {
         let number = request.producer;
         for (index, message) in request.messages.into_iter().enumerate() {
-            let sentence = culprit.map(|culprit| if culprit == index { CULPRIT } else { INNOCENT }.to_owned());
-            self.report_failure(number, message, code, sentence);
+            let detail = culprit.map(|culprit| if culprit == index { CULPRIT } else { INNOCENT }.to_owned());
+            self.report_failure(number, message, code, detail);
         }
         if code == Code::TopicAuthorizationFailed {
             self.kafka.producers[number].bad_topics.insert(request.topic);
         }
         match self.kafka.producers[number].kind {
-            Kind::Gapless { .. } => self.dies(number, "it cannot keep its numbers without a gap"),
-            Kind::Isolating => self.kafka.producers[number].bumping = true,
+            ProducerKind::Gapless { .. } => self.dies(number, "it cannot keep its numbers without a gap"),
+            ProducerKind::Isolating => self.kafka.producers[number].bumping = true,
         }
     }
 

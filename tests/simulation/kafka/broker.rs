@@ -311,7 +311,7 @@ impl State {
         let topic = self.any_topic();
         self.note(|| format!("topic {topic} gets one more partition"));
         self.kafka.topics[topic].partitions.push(Partition::default());
-        for process in 0..self.kafka.librarians.len() {
+        for process in 0..self.kafka.metadata_workers.len() {
             let seen_after = Duration::from_millis(self.dice.within(0..=10_000));
             self.kafka.after(seen_after, Event::Refreshed(process));
         }

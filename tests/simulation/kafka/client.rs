@@ -1,4 +1,4 @@
-//! What the relay's sink holds of the scripted Kafka: producers, and a metadata_worker that answers one question after the other.
+//! What the relay's sink holds of the scripted Kafka: producers, and a metadata worker that answers one request after the other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::kafka::admin_client::{ClusterIdentity, Probed, TopicFacts, TopicProblem};
 use walpost::kafka::client::{Client, Produce};
-use walpost::kafka::metadata_worker::{Answer, Ask};
-use walpost::kafka::producer::Mailbox;
-use walpost::kafka::properties::Kind;
-use walpost::kafka::refusal::Cause;
+use walpost::kafka::mailbox::Mailbox;
+use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, ProbeResult, TopicInfo};
+use walpost::kafka::properties::ProducerKind;
+use walpost::kafka::refusal::TopicProblem;
+use walpost::kafka::tail::TailRequest;
 use walpost::message::router::{Record, Token};
-use walpost::units::Lsn;
 
 use super::Event;
 use super::producer::{Message, Part};
-use super::tails::{Question, Tails};
+use super::tails::Tails;
 use crate::world::{Shared, State};
 
 /// How long the real one waits for an answer, and for a topic to come into being.
@@ -31,10 +30,10 @@ pub struct Scripted {
     mailbox: Arc<Mailbox>,
 }
 
-/// The questions of a process.
+/// The requests of a process.
 pub struct MetadataWorker {
     mailbox: Arc<Mailbox>,
-    questions: VecDeque<Ask>,
+    requests: VecDeque<MetadataRequest>,
     /// Topics, with the counts that the relay was told.
     known: BTreeMap<usize, u32>,
 }
@@ -42,9 +41,9 @@ pub struct MetadataWorker {
 impl Scripted {
     pub fn new(world: &Shared, process: u32, mailbox: &Arc<Mailbox>) -> Scripted {
         let metadata_worker =
-            MetadataWorker { mailbox: mailbox.clone(), questions: VecDeque::new(), known: BTreeMap::new() };
+            MetadataWorker { mailbox: mailbox.clone(), requests: VecDeque::new(), known: BTreeMap::new() };
         let mut state = world.lock();
-        state.kafka.librarians.push(metadata_worker);
+        state.kafka.metadata_workers.push(metadata_worker);
         state.kafka.tails.push(Tails::new(mailbox));
         drop(state);
         Scripted { world: world.clone(), process, mailbox: mailbox.clone() }
@@ -52,24 +51,24 @@ impl Scripted {
 }
 
 impl Client for Scripted {
-    fn producer(&self, kind: Kind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
+    fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
         let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
         self.world.kafka_work.notify_one();
-        Ok(Box::new(Handle { world: self.world.clone(), number, kind }))
+        Ok(Box::new(Handle { world: self.world.clone(), number }))
     }
 
-    fn ask(&self, question: Ask) {
+    fn request(&self, request: MetadataRequest) {
         let mut state = self.world.lock();
-        let metadata_worker = &mut state.kafka.librarians[self.process as usize];
-        metadata_worker.questions.push_back(question);
-        if metadata_worker.questions.len() == 1 {
+        let metadata_worker = &mut state.kafka.metadata_workers[self.process as usize];
+        metadata_worker.requests.push_back(request);
+        if metadata_worker.requests.len() == 1 {
             state.take_question(self.process as usize, Instant::now());
         }
         self.world.kafka_work.notify_one();
     }
 
-    fn read_tails(&self, topic: Arc<str>, partitions: Vec<u32>, from: Lsn, asked: u64) {
-        self.world.lock().ask_tails(self.process as usize, Question { topic, partitions, from, asked });
+    fn read_tails(&self, request: TailRequest) {
+        self.world.lock().ask_tails(self.process as usize, request);
         self.world.kafka_work.notify_one();
     }
 }
@@ -78,21 +77,16 @@ impl Client for Scripted {
 struct Handle {
     world: Shared,
     number: usize,
-    kind: Kind,
 }
 
 impl Produce for Handle {
-    fn kind(&self) -> Kind {
-        self.kind
-    }
-
-    fn send(&self, ticket: usize, record: &Record, partition: i32) -> Result<(), KafkaError> {
+    fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         let sent = self.world.lock().take_record(self.number, ticket, record, partition as usize);
         self.world.kafka_work.notify_one();
-        sent.map_err(KafkaError::MessageProduction)
+        sent
     }
 
-    fn fatal(&self) -> Option<Code> {
+    fn fatal_error(&self) -> Option<Code> {
         self.world.lock().kafka.producers[self.number].dead.then_some(Code::GaplessGuarantee)
     }
 
@@ -100,7 +94,7 @@ impl Produce for Handle {
         self.world.lock().purge_queue(self.number);
     }
 
-    fn end(self: Box<Self>) {
+    fn close(self: Box<Self>) {
         self.world.lock().end_producer(self.number, true);
         self.world.kafka_work.notify_one();
     }
@@ -199,14 +193,14 @@ impl State {
         Some((row, token))
     }
 
-    /// The metadata_worker takes its next question.
+    /// The metadata worker takes its next request.
     fn take_question(&mut self, process: usize, now: Instant) {
         let quick = self.dice.delay(1..=60);
         let calm = self.brokers_answer(now);
-        let Some(question) = self.kafka.librarians[process].questions.front() else { return };
-        let takes = match question {
+        let Some(request) = self.kafka.metadata_workers[process].requests.front() else { return };
+        let takes = match request {
             _ if !calm => self.dice.millis(100..=ANSWER_WITHIN.as_millis() as u64),
-            Ask::Topic(name) => {
+            MetadataRequest::Topic(name) => {
                 let topic = self.kafka.topics.iter_mut().find(|topic| *topic.name == **name);
                 let created = topic.map(|topic| {
                     // Who asks makes the broker create it.
@@ -216,42 +210,46 @@ impl State {
                 let wait = created.map_or(CREATED_WITHIN, |at| at.saturating_duration_since(now));
                 quick + wait.min(CREATED_WITHIN)
             }
-            Ask::Cluster | Ask::Probe(_) => quick,
+            MetadataRequest::Cluster | MetadataRequest::Probe(_) => quick,
         };
         self.kafka.after(takes, Event::Asked(process));
     }
 
     pub fn answer_question(&mut self, process: usize, now: Instant) {
         let well = self.brokers_answer(now);
-        let Some(question) = self.kafka.librarians[process].questions.pop_front() else { return };
-        let answer = match question {
-            Ask::Cluster if well => {
+        let Some(request) = self.kafka.metadata_workers[process].requests.pop_front() else { return };
+        let answer = match request {
+            MetadataRequest::Cluster if well => {
                 let brokers = self.kafka.brokers.len();
-                Answer::Cluster(Ok(ClusterIdentity { id: "kafka".to_owned(), brokers }))
+                MetadataResponse::Cluster(Ok(ClusterIdentity { id: "kafka".to_owned(), brokers }))
             }
-            Ask::Cluster => Answer::Cluster(Err("Local: Broker transport failure".to_owned())),
-            Ask::Probe(names) => {
+            MetadataRequest::Cluster => MetadataResponse::Cluster(Err("Local: Broker transport failure".to_owned())),
+            MetadataRequest::Probe(names) => {
                 let exists =
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
                 let missing = names.iter().find(|name| well && !exists(name)).cloned();
-                Answer::Probe(Probed { healthy: well && missing.is_none(), missing, short: None })
+                MetadataResponse::Probe(ProbeResult {
+                    healthy: well && missing.is_none(),
+                    missing,
+                    under_min_isr: None,
+                })
             }
-            Ask::Topic(name) => {
-                let facts = self.topic_facts(&name, well, now);
-                if let Ok((number, facts)) = &facts {
-                    self.kafka.librarians[process].known.insert(*number, facts.partitions);
+            MetadataRequest::Topic(name) => {
+                let info = self.topic_facts(&name, well, now);
+                if let Ok((number, info)) = &info {
+                    self.kafka.metadata_workers[process].known.insert(*number, info.partitions);
                 }
-                Answer::Topic { name, facts: facts.map(|(_, facts)| facts) }
+                MetadataResponse::Topic { name, info: info.map(|(_, info)| info) }
             }
         };
         self.note(|| format!("relay {process}: hears {answer:?}"));
-        let metadata_worker = &mut self.kafka.librarians[process];
-        metadata_worker.mailbox.put(|inbox| inbox.answers.push(answer));
+        let metadata_worker = &mut self.kafka.metadata_workers[process];
+        metadata_worker.mailbox.put(|inbox| inbox.metadata.push(answer));
         self.take_question(process, now);
     }
 
-    fn topic_facts(&mut self, name: &str, well: bool, now: Instant) -> Result<(usize, TopicFacts), TopicProblem> {
-        let problem = |code: Code| Err(TopicProblem { code, cause: Cause::Code, text: code.to_string() });
+    fn topic_facts(&mut self, name: &str, well: bool, now: Instant) -> Result<(usize, TopicInfo), TopicProblem> {
+        let problem = |code: Code| Err(code.into());
         let Some(number) = self.kafka.topics.iter().position(|topic| topic.name == name) else {
             return problem(Code::UnknownTopic);
         };
@@ -267,7 +265,7 @@ impl State {
         } else if topic.partitions.iter().any(no_leader) {
             problem(Code::LeaderNotAvailable)
         } else {
-            let facts = TopicFacts {
+            let info = TopicInfo {
                 partitions: topic.partitions.len() as u32,
                 replication: 3,
                 max_message_bytes: Some(topic.limit_bytes),
@@ -277,21 +275,21 @@ impl State {
                 // New metadata clear a topic's bad name.
                 producer.bad_topics.remove(&number);
             }
-            Ok((number, facts))
+            Ok((number, info))
         }
     }
 
-    /// The metadata_worker has noticed new counts by itself.
+    /// The metadata worker has noticed new counts by itself.
     pub fn refresh_counts(&mut self, process: usize) {
         let now = Instant::now();
-        for (number, before) in self.kafka.librarians[process].known.clone() {
+        for (number, before) in self.kafka.metadata_workers[process].known.clone() {
             let name: Arc<str> = self.kafka.topics[number].name.as_str().into();
-            let facts = self.topic_facts(&name, self.brokers_answer(now), now).ok();
-            let Some((_, facts)) = facts.filter(|(_, facts)| facts.partitions != before) else { continue };
-            self.note(|| format!("relay {process}: hears that topic {number} has {} partitions", facts.partitions));
-            let metadata_worker = &mut self.kafka.librarians[process];
-            metadata_worker.known.insert(number, facts.partitions);
-            metadata_worker.mailbox.put(|inbox| inbox.answers.push(Answer::Topic { name, facts: Ok(facts) }));
+            let info = self.topic_facts(&name, self.brokers_answer(now), now).ok();
+            let Some((_, info)) = info.filter(|(_, info)| info.partitions != before) else { continue };
+            self.note(|| format!("relay {process}: hears that topic {number} has {} partitions", info.partitions));
+            let metadata_worker = &mut self.kafka.metadata_workers[process];
+            metadata_worker.known.insert(number, info.partitions);
+            metadata_worker.mailbox.put(|inbox| inbox.metadata.push(MetadataResponse::Topic { name, info: Ok(info) }));
         }
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
-use walpost::kafka::producer::{FailedReport, Mailbox};
-use walpost::kafka::properties::Kind;
+use walpost::kafka::mailbox::{FailedReport, Mailbox};
+use walpost::kafka::properties::ProducerKind;
 use walpost::message::router::Record;
 
 use super::Event;
@@ -25,7 +25,7 @@ pub struct Producer {
     /// The session of its process that feeds it.
     pub session: u64,
     pub generation: u32,
-    pub kind: Kind,
+    pub kind: ProducerKind,
     pub mailbox: Arc<Mailbox>,
     pub identified: bool,
     pub epoch: u16,
@@ -127,7 +127,7 @@ pub struct Request {
 }
 
 impl State {
-    pub fn new_producer(&mut self, process: u32, kind: Kind, generation: u32, mailbox: Arc<Mailbox>) -> usize {
+    pub fn new_producer(&mut self, process: u32, kind: ProducerKind, generation: u32, mailbox: Arc<Mailbox>) -> usize {
         let number = self.kafka.producers.len();
         let now = Instant::now();
         let link = || Link { up: false, connecting: false, in_flight: 0, arrives_at: now, answers_at: now };
@@ -237,8 +237,8 @@ impl State {
     /// The next request to a partition, if there may be one more.
     fn next_batch(&mut self, number: usize, topic: usize, partition: usize, broker: usize) -> Option<Request> {
         let wanted = match self.kafka.producers[number].kind {
-            Kind::Gapless { batch_size } => batch_size,
-            Kind::Isolating => 1_000_000,
+            ProducerKind::Gapless { batch_size } => batch_size,
+            ProducerKind::Isolating => 1_000_000,
         };
         // A batch is often sent before it is full.
         let most = if self.dice.percent(50) { self.dice.within(1..=6) as usize } else { 10_000 };
@@ -398,7 +398,7 @@ impl State {
     }
 
     /// A report of failure. The record comes back as librdkafka hands it over: without its hash.
-    pub fn report_failure(&mut self, number: usize, message: Message, code: Code, sentence: Option<String>) {
+    pub fn report_failure(&mut self, number: usize, message: Message, code: Code, detail: Option<String>) {
         let producer = &self.kafka.producers[number];
         let Message { ticket, possibly_stored, mut record, row, .. } = message;
         record.partition_hash = 0;
@@ -406,9 +406,9 @@ impl State {
             generation: producer.generation,
             ticket,
             code,
-            sentence,
+            detail,
             possibly_persisted: possibly_stored,
-            inferred: false,
+            without_offset: false,
             record,
         };
         let lost = self.plan.odds.lost_reports;

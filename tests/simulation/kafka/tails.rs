@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::kafka::producer::Mailbox;
-use walpost::kafka::tail::{Cut, Tail, TailAnswer, TailError};
+use walpost::kafka::mailbox::Mailbox;
+use walpost::kafka::tail::{Tail, TailError, TailRequest, TailResponse, Truncation};
 use walpost::units::Lsn;
 
 use super::Event;
@@ -18,21 +18,14 @@ const READ_WITHIN: Duration = Duration::from_secs(10);
 /// The reader of one process.
 pub struct Tails {
     mailbox: Arc<Mailbox>,
-    questions: VecDeque<Question>,
-    /// By topic and partition: the newest question, and what a whole answer to it has told, until the first row is fed.
+    requests: VecDeque<TailRequest>,
+    /// By topic and partition: the newest request, and what a whole answer to it has told, until the first row is fed.
     told: BTreeMap<(usize, usize), (u64, BTreeSet<RowId>)>,
-}
-
-pub struct Question {
-    pub topic: Arc<str>,
-    pub partitions: Vec<u32>,
-    pub from: Lsn,
-    pub asked: u64,
 }
 
 impl Tails {
     pub fn new(mailbox: &Arc<Mailbox>) -> Tails {
-        Tails { mailbox: mailbox.clone(), questions: VecDeque::new(), told: BTreeMap::new() }
+        Tails { mailbox: mailbox.clone(), requests: VecDeque::new(), told: BTreeMap::new() }
     }
 
     /// A session begins.
@@ -42,22 +35,24 @@ impl Tails {
 }
 
 impl State {
-    pub fn ask_tails(&mut self, process: usize, question: Question) {
-        let topic = self.kafka.topics.iter().position(|topic| *topic.name == *question.topic);
+    pub fn ask_tails(&mut self, process: usize, request: TailRequest) {
+        let topic = self.kafka.topics.iter().position(|topic| *topic.name == *request.topic);
         let tails = &mut self.kafka.tails[process];
-        for partition in topic.iter().flat_map(|topic| question.partitions.iter().map(move |at| (*topic, *at as usize)))
+        for partition in topic.iter().flat_map(|topic| request.partitions.iter().map(move |at| (*topic, *at as usize)))
         {
-            tails.told.insert(partition, (question.asked, BTreeSet::new()));
+            tails.told.insert(partition, (request.id, BTreeSet::new()));
         }
-        tails.questions.push_back(question);
-        if tails.questions.len() == 1 {
+        tails.requests.push_back(request);
+        if tails.requests.len() == 1 {
             let takes = self.dice.delay(1..=300);
             self.kafka.after(takes, Event::TailsRead(process));
         }
     }
 
     pub fn answer_tails(&mut self, process: usize, now: Instant) {
-        let Some(Question { topic, partitions, from, asked }) = self.kafka.tails[process].questions.pop_front() else {
+        let Some(TailRequest { topic, partitions, confirmed: from, id: asked }) =
+            self.kafka.tails[process].requests.pop_front()
+        else {
             return;
         };
         let (fails, cuts) = (self.plan.odds.tail_fails, self.plan.odds.tail_cut);
@@ -79,8 +74,8 @@ impl State {
             format!("relay {process}: reads {topic} back from {from}: {known:?}")
         });
         let reader = &mut self.kafka.tails[process];
-        reader.mailbox.put(|inbox| inbox.tails.push(TailAnswer { topic, asked, tails }));
-        if !reader.questions.is_empty() {
+        reader.mailbox.put(|inbox| inbox.tails.push(TailResponse { topic, id: asked, tails }));
+        if !reader.requests.is_empty() {
             let takes = self.dice.delay(1..=300);
             self.kafka.after(takes, Event::TailsRead(process));
         }
@@ -104,7 +99,7 @@ impl State {
             self.relays[process].window.elsewhere(*row);
         }
         let ids: Vec<(String, Lsn)> = rows.iter().map(|row| (row.to_string(), log.rows[*row].commit_lsn)).collect();
-        Tail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(Cut::Records))
+        Tail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(Truncation::Records))
     }
 
     /// The first row that is fed to a partition must not be one that was read there.

@@ -1,16 +1,16 @@
-//! What walpost's principal may do with its topics. A right that lacks shows only when it is needed: at the first row, after a
-//! crash, or with the first row of a new kind.
+//! Checks the rights of walpost's principal on its topics. Otherwise a missing right shows only when it is needed: at the
+//! first row, after a crash, or for a new topic.
 
 use std::sync::Arc;
 
 use crate::commands::doctor::{Check, Outcome};
 use crate::config::{Config, TopicsCreate};
-use crate::kafka::admin_client::Refused;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::kafka::rights::{Access, Rights};
+use crate::kafka::refusal::{TopicProblem, is_denied};
+use crate::kafka::rights::{Rights, TopicAccess};
 
 const NAME: &str = "kafka.rights";
-/// Stands for a topic that is still to come. It is never created.
+/// Represents a future topic. It is never created.
 pub const SAMPLE: &str = "walpost-doctor";
 
 struct Right {
@@ -31,7 +31,7 @@ const RIGHTS: [Right; 3] = [
         operation: "Read",
         has: |rights| rights.read,
         outcome: Outcome::Warn,
-        why: "after a crash walpost cannot see what is there already, and repeats it",
+        why: "after a crash walpost cannot detect rows that are already published, and repeats them",
     },
     Right {
         operation: "DescribeConfigs",
@@ -41,20 +41,20 @@ const RIGHTS: [Right; 3] = [
     },
 ];
 
-/// What the settings name topics with.
-pub struct Names<'a> {
+/// The topic names that `route.topic` can produce.
+pub struct TopicPattern<'a> {
     /// The template up to its first column.
     pub prefix: &'a str,
     /// There is no column in it.
-    pub whole: bool,
+    pub is_literal: bool,
 }
 
 /// Of topics that exist.
-pub fn of_topics(config: &Config, names: &Names<'_>, topics: &[(Arc<str>, Access)]) -> Vec<Check> {
+pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<Check> {
     let commands = AdminCommands::new(config);
     let lacks = |right: &Right| {
         let lacking =
-            topics.iter().filter(|(_, access)| matches!(access, Access::Exists(rights) if !(right.has)(rights)));
+            topics.iter().filter(|(_, access)| matches!(access, TopicAccess::Exists(rights) if !(right.has)(rights)));
         let lacking: Vec<&str> = lacking.map(|(topic, _)| &**topic).collect();
         let needed = right.operation != "Read" || config.read_back;
         (needed && !lacking.is_empty()).then(|| Check {
@@ -62,42 +62,40 @@ pub fn of_topics(config: &Config, names: &Names<'_>, topics: &[(Arc<str>, Access
             outcome: right.outcome,
             saw: format!("walpost's principal has no right to {} on {}", right.operation, lacking.join(", ")),
             why: right.why.to_owned(),
-            remedy: commands.grant(&[right.operation], names.prefix, !names.whole),
+            remedy: commands.grant(&[right.operation], names.prefix, !names.is_literal),
         })
     };
     RIGHTS.iter().filter_map(lacks).collect()
 }
 
-/// Where no topic fits that the principal may see: those that it may not see are in no list. `sample`: one that does not exist.
-pub fn of_none(config: &Config, names: &Names<'_>, sample: Access) -> Option<Check> {
+/// If no topic matches: topics without any right are not listed. `sample`: one that does not exist.
+pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<Check> {
     let template = &config.route.topic;
-    (sample == Access::Hidden && !names.prefix.is_empty()).then(|| {
+    (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         Check::fail(
-            if names.whole { "kafka.topic" } else { "kafka.topics" },
-            format!("walpost's principal has no right to any topic of {template}, so it sees none, whether there are some or not"),
+            if names.is_literal { "kafka.topic" } else { "kafka.topics" },
+            format!("walpost's principal has no right to any topic of {template}, so it cannot see whether any exist"),
             "rows wait",
-            AdminCommands::new(config).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.whole),
+            AdminCommands::new(config).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.is_literal),
         )
     })
 }
 
-/// Of topics that are still to come. `created`: whether the brokers would create one.
-pub fn to_create(config: &Config, names: &Names<'_>, created: Result<(), Refused>) -> Option<Check> {
-    let Err(refused) = created else { return None };
-    let why =
-        "a row for a topic that does not exist waits, and every row behind it, until somebody else creates the topic";
+/// For future topics, which the brokers would not create.
+pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<Check> {
+    let why = "a row for a topic that does not exist waits, and every row behind it, until the topic is created";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });
     let outcome = if asked { Outcome::Fail } else { Outcome::Warn };
-    let (saw, remedy) = match refused {
-        Refused::NotAllowed => (
+    let (saw, remedy) = match is_denied(problem.code) {
+        true => (
             "walpost's principal has no right to Create topics".to_owned(),
-            AdminCommands::new(config).grant(&["Create"], names.prefix, !names.whole),
+            AdminCommands::new(config).grant(&["Create"], names.prefix, !names.is_literal),
         ),
-        Refused::Otherwise(text) if asked => (
-            format!("the brokers would create no topic as topics.create asks: {text}"),
+        false if asked => (
+            format!("the brokers reject topics as specified by topics.create: {}", problem.text),
             "change topics.create".to_owned(),
         ),
-        Refused::Otherwise(_) => return None,
+        false => return None,
     };
     Some(Check { name: NAME, outcome, saw, why: why.to_owned(), remedy })
 }

@@ -1,5 +1,5 @@
-//! The way of a record into librdkafka: its bytes are copied once, into the message that is sent, and its topic is found
-//! through a handle that is kept. The crate's own `send` looks the topic up by name, under a lock, for each record.
+//! Passes records to librdkafka with one copy, through cached topic handles. The crate's own `send` looks up the topic by
+//! name, under a lock, for each record.
 
 use std::collections::HashMap;
 use std::ffi::{CString, c_void};
@@ -7,32 +7,33 @@ use std::ptr;
 use std::sync::Arc;
 
 use rdkafka::bindings as native;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::types::RDKafka;
 
+use crate::kafka::ffi::Owned;
 use crate::message::router::{Header, Record};
 
-/// Handles of the topics that one client was fed for. Must be dropped before the client.
-pub(super) struct Handles {
+/// Must be dropped before the client. Queued records keep their topics alive.
+pub struct TopicHandles {
     client: *mut RDKafka,
-    /// Most records go where the one before went.
+    /// Most records have the same topic as the previous one.
     last: Option<(Arc<str>, *mut native::rd_kafka_topic_t)>,
-    by_name: HashMap<Arc<str>, *mut native::rd_kafka_topic_t>,
+    by_name: HashMap<Arc<str>, Owned<native::rd_kafka_topic_t>>,
 }
 
 // SAFETY: a client and its topics may be used from any thread; the map is owned.
-unsafe impl Send for Handles {}
+unsafe impl Send for TopicHandles {}
 
-impl Handles {
+impl TopicHandles {
     /// # Safety
     ///
     /// `client` must be a producer, and must outlive the handles.
-    pub(super) unsafe fn of(client: *mut RDKafka) -> Handles {
-        Handles { client, last: None, by_name: HashMap::new() }
+    pub unsafe fn of(client: *mut RDKafka) -> TopicHandles {
+        TopicHandles { client, last: None, by_name: HashMap::new() }
     }
 
     /// Puts a copy of the record on the producer's queue for the partition. Its report carries `ticket`.
-    pub(super) fn feed(&mut self, ticket: usize, record: &Record, partition: i32) -> Result<(), KafkaError> {
+    pub fn produce(&mut self, ticket: usize, record: &Record, partition: i32) -> Result<(), Code> {
         let topic = self.topic(&record.topic)?;
         let headers = headers_of(&record.headers);
         let (value, key) = (memory(record.value.as_deref()), memory(record.key.as_deref()));
@@ -52,53 +53,33 @@ impl Handles {
         // SAFETY: the client is alive, by the contract of `of`; every argument has the member of the union that its type
         // asks for; key and value are copied before the call returns, as the flag asks.
         let error = unsafe { native::rd_kafka_produceva(self.client, arguments.as_ptr(), count) };
-        if error.is_null() {
-            return Ok(());
+        // SAFETY: we own the error, and after a failure the headers too.
+        unsafe {
+            let Some(error) = Owned::new(error, native::rd_kafka_error_destroy) else { return Ok(()) };
+            drop(Owned::new(headers, native::rd_kafka_headers_destroy));
+            Err(native::rd_kafka_error_code(error.ptr()).into())
         }
-        // SAFETY: the error is ours to free; after a failure the headers still are, too.
-        let code = unsafe {
-            let code = native::rd_kafka_error_code(error);
-            native::rd_kafka_error_destroy(error);
-            if !headers.is_null() {
-                native::rd_kafka_headers_destroy(headers);
-            }
-            code
-        };
-        Err(KafkaError::MessageProduction(code.into()))
     }
 
-    fn topic(&mut self, name: &Arc<str>) -> Result<*mut native::rd_kafka_topic_t, KafkaError> {
+    fn topic(&mut self, name: &Arc<str>) -> Result<*mut native::rd_kafka_topic_t, Code> {
         if let Some((last, handle)) = &self.last
             && Arc::ptr_eq(last, name)
         {
             return Ok(*handle);
         }
         let handle = match self.by_name.get(name) {
-            Some(handle) => *handle,
-            None => {
-                let text = CString::new(&**name)?;
-                // SAFETY: the client is alive; the name is copied; no configuration means the client's own.
-                let handle = unsafe { native::rd_kafka_topic_new(self.client, text.as_ptr(), ptr::null_mut()) };
-                if handle.is_null() {
-                    // SAFETY: reads a number of this thread.
-                    let code = unsafe { native::rd_kafka_last_error() };
-                    return Err(KafkaError::MessageProduction(RDKafkaErrorCode::from(code)));
-                }
-                self.by_name.insert(name.clone(), handle);
+            Some(handle) => handle.ptr(),
+            // SAFETY: the client outlives the handle; the name is copied; the last error is per thread.
+            None => unsafe {
+                let text = CString::new(&**name).map_err(|_| Code::Unknown)?;
+                let handle = native::rd_kafka_topic_new(self.client, text.as_ptr(), ptr::null_mut());
+                let owned = Owned::new(handle, native::rd_kafka_topic_destroy);
+                self.by_name.insert(name.clone(), owned.ok_or_else(|| native::rd_kafka_last_error())?);
                 handle
-            }
+            },
         };
         self.last = Some((name.clone(), handle));
         Ok(handle)
-    }
-}
-
-impl Drop for Handles {
-    fn drop(&mut self) {
-        for handle in self.by_name.values() {
-            // SAFETY: each was made once, is freed once, and its client is alive. What is fed already keeps its topic.
-            unsafe { native::rd_kafka_topic_destroy(*handle) };
-        }
     }
 }
 
@@ -117,7 +98,7 @@ fn memory(bytes: Option<&[u8]>) -> Memory {
     }
 }
 
-/// Null where there are none.
+/// Null if there are none.
 fn headers_of(headers: &[Header]) -> *mut native::rd_kafka_headers_t {
     if headers.is_empty() {
         return ptr::null_mut();
@@ -128,7 +109,7 @@ fn headers_of(headers: &[Header]) -> *mut native::rd_kafka_headers_t {
         for header in headers {
             let value = memory(header.value.as_deref());
             let (name, length) = (header.name.as_ptr().cast(), header.name.len().cast_signed());
-            // Fails for a list of somebody else only.
+            // Fails only for a read-only list.
             native::rd_kafka_header_add(list, name, length, value.ptr, value.size.cast_signed());
         }
         list

@@ -1,40 +1,39 @@
-//! Which records are ours. Pure. A record counts only if it carries exactly one token, in the form that walpost writes,
-//! exactly one message id, and no mark that it was republished from the table: those go by `id`, not in commit order.
-//! Whatever else is in the topic is passed over.
+//! Recognises walpost's streamed records: exactly one valid token, exactly one message id, and no origin header, because
+//! republished rows are not in commit order. Pure.
 
 use crate::config::Headers;
 use crate::message::router::Token;
 use crate::units::Lsn;
 
-/// The headers by which a record of ours is told.
+/// The names of the headers that identify a row.
 #[derive(Clone, Debug)]
-pub struct OwnNames {
+pub struct IdentityHeaders {
     id: String,
     token: String,
-    /// Marks a record that was not published as it was committed; empty: none is marked.
+    /// Marks republished rows. Empty if switched off.
     origin: String,
 }
 
-/// A record that walpost streamed.
+/// Identifies a streamed row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own<'a> {
+pub struct RowIdentity<'a> {
     pub message_id: &'a [u8],
     pub commit_lsn: Lsn,
 }
 
-impl OwnNames {
+impl IdentityHeaders {
     /// The error is the header that is switched off: `id` or `token`.
-    pub fn of(headers: &Headers) -> Result<OwnNames, &'static str> {
+    pub fn of(headers: &Headers) -> Result<IdentityHeaders, &'static str> {
         for (setting, name) in [("id", &headers.id), ("token", &headers.token)] {
             if name.is_empty() {
                 return Err(setting);
             }
         }
-        Ok(OwnNames { id: headers.id.clone(), token: headers.token.clone(), origin: headers.origin.clone() })
+        Ok(IdentityHeaders { id: headers.id.clone(), token: headers.token.clone(), origin: headers.origin.clone() })
     }
 
-    /// None: another writer's record, or one that was republished. Names are bytes, as other writers may write any.
-    pub fn own<'a>(&self, headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Option<Own<'a>> {
+    /// None for a republished row or another producer's record, whose header names may be any bytes.
+    pub fn identify<'a>(&self, headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Option<RowIdentity<'a>> {
         let (mut id, mut token) = (None, None);
         for (name, value) in headers {
             if name == self.origin.as_bytes() && !self.origin.is_empty() {
@@ -51,7 +50,7 @@ impl OwnNames {
             }
         }
         let token: Token = std::str::from_utf8(token?).ok()?.parse().ok()?;
-        Some(Own { message_id: id?, commit_lsn: token.commit_lsn })
+        Some(RowIdentity { message_id: id?, commit_lsn: token.commit_lsn })
     }
 }
 
@@ -63,9 +62,9 @@ mod tests {
     const TOKEN: &str = "1750000000-00000016B374D848-000000FF";
 
     fn own(headers: &[(&str, Option<&str>)]) -> Option<(String, Lsn)> {
-        let names = OwnNames { id: "id".into(), token: "token".into(), origin: "origin".into() };
+        let names = IdentityHeaders { id: "id".into(), token: "token".into(), origin: "origin".into() };
         let headers = headers.iter().map(|(name, value)| (name.as_bytes(), value.map(str::as_bytes)));
-        let own = names.own(headers)?;
+        let own = names.identify(headers)?;
         Some((String::from_utf8_lossy(own.message_id).into_owned(), own.commit_lsn))
     }
 
@@ -104,12 +103,12 @@ mod tests {
         let mut headers = crate::config::Config::default().headers;
         headers.id = "message_id".into();
         headers.token = "stream-token".into();
-        let names = OwnNames::of(&headers).expect("both are on");
+        let names = IdentityHeaders::of(&headers).expect("both are on");
         let written: [(&[u8], Option<&[u8]>); 2] =
             [(b"message_id", Some(b"m1")), (b"stream-token", Some(TOKEN.as_bytes()))];
-        assert!(names.own(written.into_iter()).is_some());
+        assert!(names.identify(written.into_iter()).is_some());
         headers.id = String::new();
-        assert_eq!(OwnNames::of(&headers).err(), Some("id"));
+        assert_eq!(IdentityHeaders::of(&headers).err(), Some("id"));
     }
 
     proptest! {
@@ -128,8 +127,8 @@ mod tests {
                 0..5,
             ),
         ) {
-            let names = OwnNames { id: "id".into(), token: "token".into(), origin: "origin".into() };
-            names.own(headers.iter().map(|(name, value)| (name.as_slice(), value.as_deref())));
+            let names = IdentityHeaders { id: "id".into(), token: "token".into(), origin: "origin".into() };
+            names.identify(headers.iter().map(|(name, value)| (name.as_slice(), value.as_deref())));
         }
     }
 }

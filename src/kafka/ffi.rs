@@ -1,0 +1,76 @@
+//! Shared helpers for the parts of librdkafka that the `rdkafka` crate does not wrap.
+
+use std::ffi::{CStr, c_char};
+use std::ptr;
+use std::time::Duration;
+
+use rdkafka::bindings as native;
+
+/// A librdkafka object that is destroyed on drop.
+pub struct Owned<T> {
+    pointer: *mut T,
+    destroy: unsafe extern "C" fn(*mut T),
+}
+
+impl<T> Owned<T> {
+    /// None for a null pointer.
+    ///
+    /// # Safety
+    ///
+    /// The caller must own the object, pass its destructor, and drop it before the client that it belongs to.
+    pub unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> Option<Owned<T>> {
+        if pointer.is_null() { None } else { Some(Owned { pointer, destroy }) }
+    }
+
+    pub fn ptr(&self) -> *mut T {
+        self.pointer
+    }
+}
+
+impl<T> Drop for Owned<T> {
+    fn drop(&mut self) {
+        // SAFETY: by the contract of `new`.
+        unsafe { (self.destroy)(self.pointer) }
+    }
+}
+
+impl Owned<native::rd_kafka_queue_t> {
+    /// # Safety
+    ///
+    /// The event must be dropped before the queue's client.
+    pub unsafe fn poll(&self, timeout: Duration) -> Option<Owned<native::rd_kafka_event_t>> {
+        unsafe { Owned::new(native::rd_kafka_queue_poll(self.ptr(), millis(timeout)), native::rd_kafka_event_destroy) }
+    }
+}
+
+pub fn millis(duration: Duration) -> i32 {
+    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
+}
+
+/// # Safety
+///
+/// `text` must be null or null-terminated.
+pub unsafe fn string(text: *const c_char) -> Option<String> {
+    (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned())
+}
+
+/// A header's name and value.
+pub type RawHeader<'m> = (&'m [u8], Option<&'m [u8]>);
+
+/// The crate's own iterator panics on a name that is not UTF-8, which other producers may write.
+///
+/// # Safety
+///
+/// The message must be alive for 'm.
+pub unsafe fn headers<'m>(message: *const native::rd_kafka_message_t) -> impl Iterator<Item = RawHeader<'m>> + Clone {
+    let mut list = ptr::null_mut();
+    // SAFETY: the list belongs to the message. It stays null if there are no readable headers.
+    let _ = unsafe { native::rd_kafka_message_headers(message, &mut list) };
+    // SAFETY: past the end nothing is set. A name is null-terminated, and a value that is not null has `size` bytes.
+    (0..).map_while(move |index| unsafe {
+        let (mut name, mut value, mut size) = (ptr::null(), ptr::null(), 0);
+        native::rd_kafka_header_get_all(ptr::NonNull::new(list)?.as_ptr(), index, &mut name, &mut value, &mut size);
+        let value = (!value.is_null()).then(|| std::slice::from_raw_parts(value.cast::<u8>(), size));
+        (!name.is_null()).then(|| (CStr::from_ptr(name).to_bytes(), value))
+    })
+}

@@ -1,0 +1,134 @@
+//! The only state that Kafka's threads share with the relay's loop: they add results and wake it, and it takes them all.
+
+use std::mem;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rdkafka::error::RDKafkaErrorCode as Code;
+use tokio::sync::Notify;
+
+use crate::kafka::metadata::MetadataResponse;
+use crate::kafka::tail::TailResponse;
+use crate::message::router::Record;
+
+#[derive(Default)]
+pub struct Mailbox {
+    inbox: Mutex<Inbox>,
+    woken: Notify,
+}
+
+/// What has arrived since the last [`Mailbox::take`].
+#[derive(Default)]
+pub struct Inbox {
+    pub delivered: Vec<DeliveredReport>,
+    pub failed: Vec<FailedReport>,
+    /// Generations whose producer has closed, after all its reports.
+    pub dropped: Vec<u32>,
+    pub metadata: Vec<MetadataResponse>,
+    pub tails: Vec<TailResponse>,
+    /// The latest connection error.
+    pub error: Option<String>,
+    pub all_brokers_down: bool,
+    notified: bool,
+}
+
+impl Mailbox {
+    fn lock(&self) -> MutexGuard<'_, Inbox> {
+        // A panic cannot leave the vectors inconsistent.
+        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds to the inbox and wakes the loop.
+    pub fn put(&self, add: impl FnOnce(&mut Inbox)) {
+        let mut inbox = self.lock();
+        // Reports come in hundreds; one wake-up is enough.
+        let first = !mem::replace(&mut inbox.notified, true);
+        add(&mut inbox);
+        drop(inbox);
+        if first {
+            self.woken.notify_one();
+        }
+    }
+
+    /// Adds a successful report, or a failed one if it has no offset (a negative one).
+    ///
+    /// librdkafka treats "out of sequence" as "already stored" if a later batch of the partition was acknowledged first. A
+    /// broker that has just created the partition accepts that later batch, so the record may be missing. A duplicate does
+    /// less harm.
+    pub fn acknowledged(&self, generation: u32, ticket: usize, offset: i64, record: impl FnOnce() -> Record) {
+        if offset >= 0 || injected_bug!(TrustsNoOffset) {
+            return self.put(|inbox| inbox.delivered.push(DeliveredReport { generation, ticket, offset }));
+        }
+        let report = FailedReport {
+            detail: Some("it was acknowledged without an offset, so it may not be stored".to_owned()),
+            possibly_persisted: true,
+            without_offset: true,
+            ..FailedReport::new(generation, ticket, Code::OutOfOrderSequenceNumber, record())
+        };
+        self.put(|inbox| inbox.failed.push(report));
+    }
+
+    /// Replaces `into` by the inbox, and reuses its allocation for deliveries.
+    pub fn take(&self, into: &mut Inbox) {
+        into.delivered.clear();
+        *into = Inbox { delivered: mem::take(&mut into.delivered), ..Inbox::default() };
+        mem::swap(&mut *self.lock(), into);
+    }
+
+    /// Resolves when something was added since the last wake-up. Cancel-safe.
+    pub async fn woken(&self) {
+        self.woken.notified().await;
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeliveredReport {
+    /// Of the record's producer.
+    pub generation: u32,
+    pub ticket: usize,
+    pub offset: i64,
+}
+
+/// Returns the whole record, so that the sink needs no copy of it.
+pub struct FailedReport {
+    pub generation: u32,
+    pub ticket: usize,
+    pub code: Code,
+    /// The broker's message about this record.
+    pub detail: Option<String>,
+    pub possibly_persisted: bool,
+    /// See [`Mailbox::acknowledged`]. Later records of its partition may have been stored without it.
+    pub without_offset: bool,
+    pub record: Record,
+}
+
+impl FailedReport {
+    pub fn new(generation: u32, ticket: usize, code: Code, record: Record) -> Self {
+        Self { generation, ticket, code, detail: None, possibly_persisted: false, without_offset: false, record }
+    }
+
+    pub fn text(&self) -> String {
+        self.detail.clone().unwrap_or_else(|| self.code.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_put_after_a_look_wakes_again_and_nothing_between_is_left_behind() {
+        let (mailbox, mut inbox) = (Mailbox::default(), Inbox::default());
+        let report = |ticket| DeliveredReport { generation: 1, ticket, offset: 0 };
+        for ticket in [1, 2, 3] {
+            for more in [0, 10] {
+                mailbox.put(|inbox| inbox.delivered.push(report(ticket + more)));
+            }
+            let woken = tokio::time::timeout(Duration::from_secs(5), mailbox.woken()).await;
+            assert!(woken.is_ok(), "report {ticket} woke nobody");
+            mailbox.take(&mut inbox);
+            assert_eq!(inbox.delivered, [report(ticket), report(ticket + 10)]);
+        }
+    }
+}

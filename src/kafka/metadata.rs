@@ -1,0 +1,100 @@
+//! What walpost needs to know about the cluster and its topics, and the requests for it. Pure.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::metadata::{Metadata, MetadataTopic};
+
+use crate::kafka::refusal::TopicProblem;
+
+#[derive(Debug)]
+pub enum MetadataRequest {
+    Cluster,
+    /// May create the topic, according to `topics.create`.
+    Topic(Arc<str>),
+    /// Checks these topics with a *new* client: existing ones can hang while the broker is healthy.
+    Probe(Vec<Arc<str>>),
+}
+
+#[derive(Debug)]
+pub enum MetadataResponse {
+    Cluster(Result<ClusterIdentity, String>),
+    Topic { name: Arc<str>, info: Result<TopicInfo, TopicProblem> },
+    Probe(ProbeResult),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterIdentity {
+    /// Empty for compatible brokers that have none.
+    pub id: String,
+    pub brokers: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TopicInfo {
+    pub partitions: u32,
+    /// The lowest of all partitions.
+    pub replication: usize,
+    /// None if the topic's settings cannot be read.
+    pub max_message_bytes: Option<usize>,
+    pub min_insync_replicas: Option<usize>,
+}
+
+impl TopicInfo {
+    /// Fails unless every partition has a leader. Metadata does not include the settings.
+    pub(super) fn of(topic: &MetadataTopic) -> Result<TopicInfo, TopicProblem> {
+        if let Some(error) = topic.error() {
+            return Err(Code::from(error).into());
+        }
+        if topic.partitions().is_empty() || topic.partitions().iter().any(|partition| partition.leader() < 0) {
+            return Err(TopicProblem::new(Code::LeaderNotAvailable, "a partition has no leader"));
+        }
+        Ok(TopicInfo {
+            partitions: u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX),
+            replication: topic.partitions().iter().map(|partition| partition.replicas().len()).min().unwrap_or(0),
+            max_message_bytes: None,
+            min_insync_replicas: None,
+        })
+    }
+}
+
+/// The default means that no broker responded.
+#[derive(Debug, Default)]
+pub struct ProbeResult {
+    /// All topics exist and have leaders.
+    pub healthy: bool,
+    pub missing: Option<Arc<str>>,
+    pub under_min_isr: Option<Short>,
+}
+
+/// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them with
+/// everything behind them on the connection, and the producer retries silently.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Short {
+    pub topic: Arc<str>,
+    pub partition: i32,
+    pub in_sync: usize,
+    pub wanted: usize,
+    pub replicas: usize,
+}
+
+impl Short {
+    /// The first such partition, preferring a certain one.
+    pub(super) fn find(topic: &MetadataTopic, wanted: usize) -> Option<Self> {
+        let found = topic.partitions().iter().filter(|partition| partition.isr().len() < wanted).map(|partition| {
+            let (in_sync, replicas) = (partition.isr().len(), partition.replicas().len());
+            Self { topic: topic.name().into(), partition: partition.id(), in_sync, wanted, replicas }
+        });
+        found.min_by_key(|partition| !partition.is_certain())
+    }
+
+    /// Since Kafka 3.7 (KAFKA-15583) a broker requires no more replicas than exist.
+    pub fn is_certain(&self) -> bool {
+        self.in_sync < self.wanted.min(self.replicas)
+    }
+}
+
+pub(super) fn topics_by_name(metadata: &Metadata) -> HashMap<&str, &MetadataTopic> {
+    metadata.topics().iter().map(|topic| (topic.name(), topic)).collect()
+}

@@ -1,0 +1,86 @@
+//! Whether the brokers respond, and when missing delivery reports mean that the producer hangs. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::kafka::metadata::{ClusterIdentity, Short};
+
+/// A connection error counts once records have waited this long: it may concern only one of several brokers.
+const FAILING_AFTER: Duration = Duration::from_secs(2);
+/// The producer is suspected after this long without a report. Doubles up to the maximum while nothing is delivered.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(300);
+/// A record that is in flight this long triggers a probe: its topic may have been deleted.
+const PROBE_AFTER: Duration = Duration::from_secs(3);
+/// Each probe creates a client.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+
+pub struct BrokerWatch {
+    pub cluster: Option<Result<ClusterIdentity, String>>,
+    /// The latest connection error.
+    pub error: Option<String>,
+    pub under_min_isr: Option<Short>,
+    /// The last report, or the first record after an idle period.
+    pub silent_since: Instant,
+    connected: bool,
+    stall_timeout: Duration,
+    /// None while a probe runs.
+    next_probe: Option<Instant>,
+}
+
+impl BrokerWatch {
+    pub fn new(now: Instant) -> BrokerWatch {
+        BrokerWatch {
+            cluster: None,
+            error: None,
+            under_min_isr: None,
+            silent_since: now,
+            connected: false,
+            stall_timeout: STALL_TIMEOUT,
+            next_probe: Some(now),
+        }
+    }
+
+    pub fn is_connected(&self, idle: bool, now: Instant) -> bool {
+        let timeout = if self.error.is_some() { FAILING_AFTER } else { STALL_TIMEOUT };
+        self.connected && (idle || now <= self.silent_since + timeout)
+    }
+
+    pub fn on_errors(&mut self, error: Option<String>, all_brokers_down: bool) {
+        self.error = error.or(self.error.take());
+        self.connected &= !all_brokers_down;
+    }
+
+    pub fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>) {
+        if identity.is_ok() {
+            (self.connected, self.error) = (true, None);
+        }
+        self.cluster = Some(identity);
+    }
+
+    pub fn on_delivery(&mut self, now: Instant) {
+        (self.connected, self.error) = (true, None);
+        (self.silent_since, self.stall_timeout) = (now, STALL_TIMEOUT);
+    }
+
+    /// Whether to probe now. Goes by the oldest record in flight, because one partition may be stuck while others deliver.
+    pub fn start_probe(&mut self, oldest_sent_at: Instant, now: Instant) -> bool {
+        now > oldest_sent_at + PROBE_AFTER && self.next_probe.take_if(|at| now >= *at).is_some()
+    }
+
+    pub fn finish_probe(&mut self, under_min_isr: Option<Short>, now: Instant) {
+        (self.under_min_isr, self.next_probe) = (under_min_isr, Some(now + PROBE_EVERY));
+    }
+
+    /// How long the producer has been silent, if it should be restarted for that.
+    pub fn take_stall(&mut self, now: Instant) -> Option<Duration> {
+        // Such a partition rejects a new producer too, and what only its leader has stored would be duplicated.
+        let explained = self.under_min_isr.as_ref().is_some_and(Short::is_certain);
+        let timeout = if explained { STALL_TIMEOUT_MAX } else { self.stall_timeout };
+        let silence = Some(now - self.silent_since).filter(|silence| *silence > timeout)?;
+        // A broker that is only slow must not cause a restart every ten seconds.
+        self.stall_timeout = (self.stall_timeout * 2).min(STALL_TIMEOUT_MAX);
+        Some(silence)
+    }
+}

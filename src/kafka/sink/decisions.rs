@@ -1,0 +1,73 @@
+//! What the relay can do with held records: take them back, replace them, or stop at one.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::pending::{Entry, wire_size};
+use crate::kafka::{KafkaSink, Ticket, TopicId};
+use crate::message::router::Record;
+
+impl KafkaSink {
+    /// Skips a ticket whose message is not published.
+    pub fn pass(&mut self, ticket: Ticket) {
+        self.pending.push(ticket.0, Entry::new(TopicId(0), 0, 0, Instant::now()));
+        self.pending.settle(ticket.0);
+    }
+
+    /// Removes a held record, which then counts as settled.
+    pub fn take(&mut self, ticket: Ticket) -> Option<Record> {
+        self.pending.undecided.remove(&ticket.0);
+        self.pending.settle(ticket.0);
+        self.pending.held.remove(ticket.0).map(|(_, record)| record)
+    }
+
+    /// A poison record, or one that waits to be produced.
+    pub fn held(&self, ticket: Ticket) -> Option<&Record> {
+        self.pending.held.get(ticket.0)
+    }
+
+    pub fn all_held(&self) -> impl Iterator<Item = (Ticket, &Record)> {
+        self.pending.held.iter().map(|(ticket, record)| (Ticket(ticket), record))
+    }
+
+    /// Whether a record before `ticket` with this topic and key hash is in flight or held.
+    pub fn waits_before(&mut self, ticket: Ticket, topic: &Arc<str>, partition_hash: u32) -> bool {
+        let key = (self.topics.id(topic), partition_hash);
+        self.pending.unsettled_before(ticket.0).any(|entry| (entry.topic, entry.partition_hash) == key)
+    }
+
+    /// [`KafkaSink::take`] for all held records that match, in ticket order.
+    pub fn take_held(&mut self, wanted: impl Fn(Ticket, &Record) -> bool) -> Vec<(Ticket, Record)> {
+        let tickets: Vec<Ticket> =
+            self.all_held().filter(|(ticket, record)| wanted(*ticket, record)).map(|(ticket, _)| ticket).collect();
+        tickets.into_iter().filter_map(|ticket| Some((ticket, self.take(ticket)?))).collect()
+    }
+
+    /// Publishes another record instead of a rejected one.
+    pub fn replace(&mut self, ticket: Ticket, record: Record) {
+        self.pending.undecided.remove(&ticket.0);
+        let topic = self.topics.id(&record.topic);
+        if let Some(entry) = self.pending.get_mut(ticket.0) {
+            (entry.topic, entry.bytes, entry.partition_hash) = (topic, wire_size(&record), record.partition_hash);
+        }
+        self.pending.held.push_main(ticket.0, topic, record);
+    }
+
+    /// Stops at a poison record: only earlier records are still delivered.
+    pub fn freeze(&mut self, ticket: Ticket) {
+        self.pending.undecided.remove(&ticket.0);
+        self.pending.freeze(ticket.0);
+    }
+
+    /// Stops producing altogether.
+    pub fn freeze_all(&mut self) {
+        self.pending.freeze(0);
+    }
+
+    /// The sink is frozen, and everything before the frozen record is delivered.
+    pub fn only_frozen_left(&self) -> bool {
+        let reached = |frozen| self.pending.unsettled_before(frozen).next().is_none();
+        self.pending.is_idle() && self.pending.frozen_at().is_some_and(reached)
+    }
+}

@@ -1,0 +1,127 @@
+//! Skips rows that their topics already contain. With the first record for a topic in each session, the tails of its
+//! partitions are read back to the confirmed position.
+//!
+//! A row is a duplicate only if a record with **its own message id and commit LSN** was read, and **the first row that is not
+//! found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A higher LSN proves nothing:
+//! LSNs repeat after a failover or a restore, and keys move when partitions are added. So the worst case is a duplicate, never
+//! a lost row.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use crate::config::Config;
+use crate::kafka::TopicId;
+use crate::kafka::client::Client;
+use crate::kafka::tail::{IdentityHeaders, Tail, TailRequest, TailResponse};
+use crate::message::router::Record;
+use crate::units::{Lsn, counted};
+
+pub struct Deduplication {
+    /// None if read-back is off, or a header that it needs.
+    headers: Option<IdentityHeaders>,
+    confirmed: Lsn,
+    last_request: u64,
+    /// A partition without an entry has no more duplicates.
+    topics: HashMap<TopicId, HashMap<u32, TailState>>,
+    warned: bool,
+}
+
+enum TailState {
+    /// With the request's id, because a response may belong to an earlier session.
+    Requested(u64),
+    Loaded(Tail),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    New,
+    /// The partition's tail is being read.
+    Loading,
+    Duplicate,
+}
+
+impl Deduplication {
+    pub fn new(config: &Config) -> Deduplication {
+        let headers = IdentityHeaders::of(&config.headers).ok().filter(|_| config.read_back);
+        Deduplication { headers, confirmed: Lsn::INVALID, last_request: 0, topics: HashMap::new(), warned: false }
+    }
+
+    /// Starts a session. The topics may have grown since they were read.
+    pub fn begin(&mut self, confirmed: Lsn) {
+        self.confirmed = confirmed;
+        self.topics.clear();
+    }
+
+    /// `count` is the topic's number of partitions.
+    pub fn lookup(
+        &mut self,
+        topic: TopicId,
+        partition: u32,
+        count: u32,
+        record: &Record,
+        client: &dyn Client,
+    ) -> Lookup {
+        let Some(names) = &self.headers else { return Lookup::New };
+        let Some(partitions) = self.topics.get_mut(&topic) else {
+            self.request_tails(topic, &record.topic, (0..count).collect(), client);
+            return Lookup::Loading;
+        };
+        let tail = match partitions.get(&partition) {
+            None => return Lookup::New,
+            Some(TailState::Requested(_)) => return Lookup::Loading,
+            Some(TailState::Loaded(tail)) => tail,
+        };
+        let headers = record.headers.iter().map(|header| (header.name.as_bytes(), header.value.as_deref()));
+        // A republished row is outside the commit order, so it does not end skipping.
+        let Some(row) = names.identify(headers) else { return Lookup::New };
+        let found = tail.contains(row.message_id, row.commit_lsn) && !injected_bug!(ReadsNothingBack);
+        if found || injected_bug!(TakesAnythingForTheRow) {
+            return Lookup::Duplicate;
+        }
+        partitions.remove(&partition);
+        Lookup::New
+    }
+
+    /// Also needed after records failed that may have been stored anyway.
+    pub fn request_tails(&mut self, topic: TopicId, name: &Arc<str>, partitions: Vec<u32>, client: &dyn Client) {
+        if self.headers.is_some() {
+            self.last_request += 1;
+            let id = self.last_request;
+            let requested = partitions.iter().map(|partition| (*partition, TailState::Requested(id)));
+            self.topics.entry(topic).or_default().extend(requested);
+            client.read_tails(TailRequest { topic: name.clone(), partitions, confirmed: self.confirmed, id });
+        }
+    }
+
+    pub fn on_response(&mut self, topic: TopicId, response: TailResponse) {
+        let Some(partitions) = self.topics.get_mut(&topic) else { return };
+        let topic = &*response.topic;
+        if let Err(error) = &response.tails
+            && !std::mem::replace(&mut self.warned, true)
+        {
+            tracing::warn!(
+                topic,
+                %error,
+                "topics cannot be read back, so rows that were published but not confirmed before a crash are published \
+                 again: allow READ on the topics, or set read_back = false"
+            );
+        }
+        let awaited = |state: &TailState| matches!(state, TailState::Requested(id) if *id == response.id);
+        let mut records = 0;
+        for (partition, tail) in response.tails.unwrap_or_default() {
+            if !tail.is_empty() && partitions.get(&partition).is_some_and(awaited) {
+                records += tail.len();
+                partitions.insert(partition, TailState::Loaded(tail));
+            }
+        }
+        partitions.retain(|_, state| !awaited(state));
+        if records > 0 {
+            tracing::info!(
+                topic,
+                records,
+                "the topic {topic:?} holds {} from after the confirmed position, which walpost does not publish again",
+                counted(records as u64, "record")
+            );
+        }
+    }
+}

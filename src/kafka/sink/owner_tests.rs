@@ -1,0 +1,174 @@
+//! Each part of the sink on its own, over a client that only records its calls.
+
+use std::cell::RefCell;
+
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
+
+use super::deduplication::Lookup;
+use super::pending::Entry;
+use super::producers::SendResult;
+use super::topics::NotReady;
+use super::*;
+use crate::kafka::client::Produce;
+use crate::kafka::metadata::TopicInfo;
+use crate::kafka::properties::ProducerKind;
+use crate::kafka::refusal::TopicProblem;
+use crate::kafka::tail::{Tail, TailRequest, TailResponse};
+use crate::message::router::{Header, Token};
+
+const TOPIC: TopicId = TopicId(0);
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Calls {
+    producers: RefCell<Vec<ProducerKind>>,
+    metadata: RefCell<Vec<MetadataRequest>>,
+    tails: RefCell<Vec<TailRequest>>,
+}
+
+impl Client for Calls {
+    fn producer(&self, kind: ProducerKind, _: u32) -> KafkaResult<Box<dyn Produce>> {
+        self.producers.borrow_mut().push(kind);
+        Ok(Box::new(AcceptAll))
+    }
+
+    fn request(&self, request: MetadataRequest) {
+        self.metadata.borrow_mut().push(request);
+    }
+
+    fn read_tails(&self, request: TailRequest) {
+        self.tails.borrow_mut().push(request);
+    }
+}
+
+struct AcceptAll;
+
+impl Produce for AcceptAll {
+    fn send(&self, _: usize, _: &Record, _: u32) -> Result<(), Code> {
+        Ok(())
+    }
+
+    fn fatal_error(&self) -> Option<Code> {
+        None
+    }
+
+    fn purge_queue(&self) {}
+
+    fn close(self: Box<Self>) {}
+}
+
+fn record(lsn: u64) -> Record {
+    let token = Token { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
+    let header = |name: &str, value: String| Header { name: name.into(), value: Some(value.into()) };
+    let headers = vec![header("id", "m".to_owned()), header("token", token)];
+    Record { topic: "t".into(), key: None, value: None, headers, partition_hash: 0 }
+}
+
+fn info(partitions: u32) -> TopicInfo {
+    TopicInfo { partitions, replication: 3, max_message_bytes: None, min_insync_replicas: None }
+}
+
+#[test]
+fn pending_records_count_one_report_each_and_only_from_their_producer() {
+    let (mut pending, now) = (PendingRecords::default(), Instant::now());
+    for (ticket, partition) in [(5, 0), (6, 1), (7, 0)] {
+        pending.push(ticket, Entry::new(TOPIC, 0, 1, now));
+        pending.on_produced(ticket, partition, 2, now);
+    }
+    assert!(pending.on_report(7, 1).is_none() && pending.on_report(4, 2).is_none());
+    assert!(pending.on_report(7, 2).is_some());
+    assert!(pending.on_report(7, 2).is_none());
+    pending.settle(7);
+    assert!(pending.was_overtaken(5) && !pending.was_overtaken(6));
+    assert_eq!(Vec::from_iter(pending.in_flight().map(|(ticket, _)| ticket)), [5, 6]);
+    for ticket in [6, 5] {
+        assert_eq!(pending.iter().count(), 3);
+        pending.on_report(ticket, 2);
+        pending.settle(ticket);
+    }
+    assert!(pending.is_idle() && pending.iter().count() == 0);
+}
+
+#[test]
+fn producers_send_nothing_beside_an_oversize_record() {
+    let (mut producers, client) = (Producers::default(), Calls::default());
+    producers.restart(100, &client).unwrap();
+    for ticket in [1, 2] {
+        let sent = producers.send_oversize(ticket, &record(1), 0, &client).unwrap();
+        assert_eq!(sent, SendResult::InFlight { partition: 0, generation: 2 });
+        assert!(!producers.on_oversize_report(ticket, 1) && !producers.have_room(false));
+        assert!(producers.on_oversize_report(ticket, 2) && producers.have_room(false));
+    }
+    assert_eq!(client.producers.take(), [ProducerKind::Gapless { batch_size: 100 }, ProducerKind::Isolating]);
+}
+
+#[test]
+fn producers_isolate_for_a_thousand_deliveries() {
+    let mut producers = Producers::default();
+    producers.set_isolation(true);
+    producers.restart(100, &Calls::default()).unwrap();
+    assert!(producers.survives_poison() && producers.have_room(true) && !producers.have_room(false));
+    assert_eq!(Vec::from_iter((1..2_000).filter(|_| producers.delivery_ends_isolation())), [1_000]);
+    assert!(!producers.survives_poison());
+}
+
+#[test]
+fn topics_change_a_partition_count_only_when_idle() {
+    let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
+    let id = topics.id(&"t".into());
+    assert_eq!(topics.ready(id, false, now, &client), Err(NotReady::Loading));
+    assert!(topics.has_unresolved());
+    topics.on_response(id, Ok(info(2)), false, now);
+    assert_eq!(topics.ready(id, false, now, &client), Ok(info(2)));
+    topics.on_response(id, Ok(info(4)), false, now);
+    assert_eq!(topics.ready(id, false, now, &client), Err(NotReady::Blocked));
+    assert_eq!(topics.ready(id, true, now, &client), Ok(info(4)));
+    assert!(!topics.has_unresolved());
+}
+
+#[test]
+fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
+    let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
+    topics.block(&"t".into(), Code::TopicAuthorizationFailed.into(), now);
+    for (at, requests) in [(now, 0), (now + SECOND, 1), (now + 2 * SECOND, 0)] {
+        assert_eq!(topics.ready(TOPIC, true, at, &client), Err(NotReady::Blocked));
+        assert_eq!(client.metadata.take().len(), requests);
+        assert!(topics.has_unresolved());
+    }
+    topics.on_response(TOPIC, Ok(info(1)), true, now);
+    assert!(topics.blocked().unwrap().diagnosis_with("next").remedy.ends_with("--topic t; next"));
+    topics.on_delivery(TOPIC);
+    assert_eq!(topics.blocked(), None);
+    topics.block(&"t".into(), TopicProblem::new(Code::OperationTimedOut, "no response"), now);
+    assert_eq!(topics.blocked().unwrap().refused_since, None);
+}
+
+#[test]
+fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
+    let (mut deduplication, client) = (Deduplication::new(&Config::default()), Calls::default());
+    for _ in 0..2 {
+        deduplication.begin(Lsn(1));
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), Lookup::Loading);
+    }
+    for TailRequest { topic, id, .. } in client.tails.take() {
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), Lookup::Loading);
+        let tail = Tail::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
+        deduplication.on_response(TOPIC, TailResponse { topic, id, tails: Ok(vec![(0, tail)]) });
+    }
+    let found = [1, 2, 3].map(|lsn| deduplication.lookup(TOPIC, 0, 1, &record(lsn), &client));
+    assert_eq!(found, [Lookup::Duplicate, Lookup::New, Lookup::New]);
+}
+
+#[test]
+fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
+    let start = Instant::now();
+    let (mut watch, at) = (BrokerWatch::new(start), |seconds: u32| start + seconds * SECOND);
+    assert_eq!([2, 4, 20].map(|now| watch.start_probe(start, at(now))), [false, true, false]);
+    watch.finish_probe(None, at(20));
+    assert_eq!([24, 25].map(|now| watch.start_probe(start, at(now))), [false, true]);
+    assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(at(now)).is_some()), [false, true, false, true]);
+    watch.on_delivery(at(30));
+    assert!(watch.is_connected(false, at(35)));
+    watch.on_errors(Some("connection refused".to_owned()), false);
+    assert!(!watch.is_connected(false, at(35)) && watch.is_connected(true, at(35)));
+}

@@ -1,0 +1,140 @@
+//! The records that the sink has accepted and not yet settled, by ticket. Pure.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use tokio::time::Instant;
+
+use super::held::HeldRecords;
+use crate::kafka::mailbox::FailedReport;
+use crate::kafka::{Delivery, Ticket, TopicId};
+use crate::message::router::Record;
+
+/// Each unsettled record is in flight, in `failed`, or in `held`.
+#[derive(Default)]
+pub struct PendingRecords {
+    /// From `first_ticket` on, without gaps. The first one is never settled.
+    entries: VecDeque<Entry>,
+    first_ticket: usize,
+    in_flight: usize,
+    /// Nothing from this ticket on is produced any more.
+    frozen_at: Option<usize>,
+    pub held: HeldRecords,
+    /// Returned during a drain. Boxed, so that each is freed as its record moves to `held`.
+    #[expect(clippy::vec_box, reason = "see above")]
+    pub failed: Vec<Box<FailedReport>>,
+    /// Poison that the relay has not decided on.
+    pub undecided: BTreeSet<usize>,
+    /// Found in their topics; reported with the next turn.
+    pub duplicates: Vec<Ticket>,
+}
+
+/// What the sink keeps of a record while librdkafka has the only copy.
+#[derive(Clone, Copy)]
+pub struct Entry {
+    pub topic: TopicId,
+    pub partition: u32,
+    pub partition_hash: u32,
+    pub bytes: usize,
+    pub sent_at: Instant,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Unsent,
+    /// With the producer of this generation.
+    InFlight(u32),
+    /// Delivered, or taken back by the relay.
+    Settled,
+}
+
+impl Entry {
+    pub fn new(topic: TopicId, partition_hash: u32, bytes: usize, now: Instant) -> Entry {
+        Entry { topic, partition: 0, partition_hash, bytes, sent_at: now, state: State::Unsent }
+    }
+
+    pub fn delivery(&self, ticket: usize, now: Instant) -> Delivery {
+        let publish_latency = now.saturating_duration_since(self.sent_at);
+        Delivery::Delivered { ticket: Ticket(ticket), topic: self.topic, bytes: self.bytes, publish_latency }
+    }
+}
+
+impl PendingRecords {
+    pub fn push(&mut self, ticket: usize, entry: Entry) {
+        if self.entries.is_empty() {
+            self.first_ticket = ticket;
+        }
+        debug_assert_eq!(ticket, self.first_ticket + self.entries.len(), "tickets have no gaps");
+        self.entries.push_back(entry);
+    }
+
+    pub fn get_mut(&mut self, ticket: usize) -> Option<&mut Entry> {
+        self.entries.get_mut(ticket.checked_sub(self.first_ticket)?)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &Entry)> {
+        (self.first_ticket..).zip(&self.entries)
+    }
+
+    pub fn in_flight(&self) -> impl Iterator<Item = (usize, &Entry)> {
+        self.iter().filter(|(_, entry)| matches!(entry.state, State::InFlight(_))).take(self.in_flight)
+    }
+
+    /// No record is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.in_flight == 0
+    }
+
+    pub fn on_produced(&mut self, ticket: usize, partition: u32, generation: u32, now: Instant) {
+        self.in_flight += 1;
+        if let Some(entry) = self.get_mut(ticket) {
+            (entry.sent_at, entry.state, entry.partition) = (now, State::InFlight(generation), partition);
+        }
+    }
+
+    /// The record is no longer in flight. None if the report is from an earlier producer.
+    pub fn on_report(&mut self, ticket: usize, generation: u32) -> Option<Entry> {
+        let entry = self.get_mut(ticket).filter(|entry| entry.state == State::InFlight(generation))?;
+        entry.state = State::Unsent;
+        let entry = *entry;
+        self.in_flight -= 1;
+        Some(entry)
+    }
+
+    pub fn settle(&mut self, ticket: usize) {
+        if let Some(entry) = self.get_mut(ticket) {
+            entry.state = State::Settled;
+        }
+        while self.entries.front().is_some_and(|entry| entry.state == State::Settled) {
+            self.entries.pop_front();
+            self.first_ticket += 1;
+        }
+    }
+
+    /// Whether a later record of the same partition is already settled.
+    pub fn was_overtaken(&self, ticket: usize) -> bool {
+        let Some(index) = ticket.checked_sub(self.first_ticket) else { return false };
+        let mut later = self.entries.iter().skip(index);
+        let own = later.next().map(|own| (own.topic, own.partition));
+        later.any(|entry| entry.state == State::Settled && Some((entry.topic, entry.partition)) == own)
+    }
+
+    pub fn unsettled_before(&self, ticket: usize) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().take(ticket.saturating_sub(self.first_ticket)).filter(|entry| entry.state != State::Settled)
+    }
+
+    pub fn freeze(&mut self, ticket: usize) {
+        self.frozen_at = Some(self.frozen_at.map_or(ticket, |earlier| earlier.min(ticket)));
+    }
+
+    pub fn frozen_at(&self) -> Option<usize> {
+        self.frozen_at
+    }
+}
+
+/// The size of a record in a batch: its bytes and the framing, rounded up.
+pub fn wire_size(record: &Record) -> usize {
+    let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
+    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value) + 4).sum();
+    len(&record.key) + len(&record.value) + headers + 32
+}

@@ -1,0 +1,121 @@
+//! The path of a record to a producer: directly, after it was held, or not at all because it is a duplicate.
+
+use tokio::time::Instant;
+
+use super::deduplication::Lookup;
+use super::pending::{Entry, wire_size};
+use super::producers::SendResult;
+use super::topics::NotReady;
+use super::{Busy, KafkaSink, Mode};
+use crate::kafka::mailbox::FailedReport;
+use crate::kafka::{Ticket, TopicId};
+use crate::message::router::Record;
+
+impl KafkaSink {
+    /// Accepts a record or returns it. Tickets must ascend without gaps.
+    pub fn send(&mut self, ticket: Ticket, record: Record, now: Instant) -> Result<(), Busy> {
+        if !self.may_produce(now) || self.pending.held.first_in_main().is_some() || self.pending.frozen_at().is_some() {
+            return Err(Busy(record));
+        }
+        let topic = self.topics.id(&record.topic);
+        let result = match self.pending.held.has_topic_queue(topic) && !injected_bug!(OvertakesItsTopic) {
+            true => SendResult::TopicNotReady,
+            false => self.produce(ticket.0, topic, &record, now),
+        };
+        if result == SendResult::Blocked {
+            return Err(Busy(record));
+        }
+        self.pending.push(ticket.0, Entry::new(topic, record.partition_hash, wire_size(&record), now));
+        self.apply(result, ticket.0, topic, record, now);
+        Ok(())
+    }
+
+    fn may_produce(&self, now: Instant) -> bool {
+        let Mode::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
+        self.producers.have_room(self.pending.is_idle())
+            && self.pending.undecided.is_empty()
+            && not_before.is_none_or(|at| now >= at)
+    }
+
+    fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
+        let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
+            Ok(info) => info,
+            Err(NotReady::Loading) => return SendResult::TopicNotReady,
+            Err(NotReady::Blocked) => return SendResult::Blocked,
+            Err(NotReady::SmallerBatches) => {
+                self.drain("batch_size", format!("the topic {:?} takes smaller batches", &*record.topic), false, now);
+                return SendResult::Blocked;
+            }
+        };
+        let partition = record.partition_hash % info.partitions.max(1);
+        // A batch has a header of its own.
+        let oversize = info.max_message_bytes.is_some_and(|limit| wire_size(record) + 128 > limit);
+        match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
+            Lookup::Loading => SendResult::TopicNotReady,
+            Lookup::Duplicate => SendResult::Duplicate,
+            Lookup::New if !oversize => self.producers.send(ticket, record, topic, partition, now),
+            Lookup::New if !self.pending.is_idle() => SendResult::Blocked,
+            Lookup::New => {
+                let sent = self.producers.send_oversize(ticket, record, partition, &*self.client);
+                sent.inspect_err(|error| self.on_creation_error(error, now)).unwrap_or(SendResult::Blocked)
+            }
+        }
+    }
+
+    fn apply(&mut self, result: SendResult, ticket: usize, topic: TopicId, record: Record, now: Instant) {
+        match result {
+            SendResult::InFlight { partition, generation } => {
+                if self.pending.is_idle() {
+                    self.brokers.silent_since = now;
+                }
+                self.pending.on_produced(ticket, partition, generation, now);
+            }
+            SendResult::Rejected(code) => {
+                self.queue_failure(FailedReport::new(self.producers.generation, ticket, code, record), now);
+            }
+            SendResult::Duplicate => {
+                self.pending.duplicates.push(Ticket(ticket));
+                self.pending.settle(ticket);
+            }
+            SendResult::TopicNotReady => self.pending.held.push_for_topic(ticket, topic, record),
+            SendResult::Blocked => self.pending.held.push_main(ticket, topic, record),
+        }
+    }
+
+    pub(super) fn produce_main_queue(&mut self, now: Instant) {
+        while let Some(ticket) = self.pending.held.first_in_main()
+            && let Some((topic, record)) = self.take_if_producible(ticket, now)
+        {
+            let result = match self.pending.held.has_topic_queue(topic) {
+                true => SendResult::TopicNotReady,
+                false => self.produce(ticket, topic, &record, now),
+            };
+            self.apply(result, ticket, topic, record, now);
+            if !matches!(result, SendResult::InFlight { .. } | SendResult::TopicNotReady) {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn produce_topic_queues(&mut self, now: Instant) {
+        for topic in self.pending.held.take_woken(now) {
+            while let Some(ticket) = self.pending.held.first_for_topic(topic)
+                && let Some((_, record)) = self.take_if_producible(ticket, now)
+            {
+                let result = self.produce(ticket, topic, &record, now);
+                self.apply(result, ticket, topic, record, now);
+                match result {
+                    SendResult::InFlight { .. } | SendResult::Duplicate => {}
+                    // Leaves the topic's queue empty, which ends the loop.
+                    SendResult::Blocked => self.pending.held.move_to_main(topic),
+                    SendResult::TopicNotReady | SendResult::Rejected(_) => break,
+                }
+            }
+        }
+    }
+
+    fn take_if_producible(&mut self, ticket: usize, now: Instant) -> Option<(TopicId, Record)> {
+        let allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
+        allowed.then(|| self.pending.held.remove(ticket))?
+    }
+}

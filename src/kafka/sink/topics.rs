@@ -1,0 +1,231 @@
+//! The topics in use. Their metadata is requested once, and again with back-off while they reject records. A partition count
+//! changes only while nothing is in flight (`idle`), because keys move with it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::kafka::admin_commands::AdminCommands;
+use crate::kafka::client::Client;
+use crate::kafka::metadata::{MetadataRequest, TopicInfo};
+use crate::kafka::refusal::{Refusal, TopicProblem, classify};
+use crate::kafka::{BlockedTopic, TopicId, properties};
+use crate::units::counted;
+
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+
+#[derive(Default)]
+pub struct Topics {
+    /// Indexed by [`TopicId`]; never shrinks.
+    list: Vec<Topic>,
+    ids: BTreeMap<Arc<str>, TopicId>,
+    /// For the producer: follows the smallest limit of the topics in use.
+    pub batch_size: usize,
+    commands: AdminCommands,
+    /// The topic that the next record waits for.
+    blocked: Option<TopicId>,
+}
+
+#[derive(Default)]
+struct Topic {
+    name: Arc<str>,
+    state: TopicState,
+    logged: bool,
+    /// Metadata with a new partition count.
+    deferred: Option<TopicInfo>,
+    /// Cleared only by a delivery: the cluster may list a topic that it does not let us write to.
+    failure: Option<Failure>,
+}
+
+#[derive(Clone, Copy, Default)]
+enum TopicState {
+    #[default]
+    Unknown,
+    Requested,
+    Known(TopicInfo),
+    RetryAt(Instant),
+}
+
+struct Failure {
+    problem: TopicProblem,
+    since: Instant,
+    /// See [`BlockedTopic::refused_since`].
+    refused_since: Option<Instant>,
+    attempts: u32,
+}
+
+/// Why a topic accepts no record now.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NotReady {
+    /// Its metadata is requested, and no problem is known.
+    Loading,
+    /// It has failed, or its new partition count waits for records in flight.
+    Blocked,
+    /// [`Topics::batch_size`] was lowered to the topic's limit: the producer must restart first.
+    SmallerBatches,
+}
+
+impl Topics {
+    pub fn new(config: &Config) -> Topics {
+        Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
+    }
+
+    pub fn name(&self, id: TopicId) -> Arc<str> {
+        self.list[id.0 as usize].name.clone()
+    }
+
+    pub fn id(&mut self, name: &Arc<str>) -> TopicId {
+        if let Some(id) = self.ids.get(name) {
+            return *id;
+        }
+        let id = TopicId(u32::try_from(self.list.len()).unwrap_or(u32::MAX));
+        self.list.push(Topic { name: name.clone(), ..Topic::default() });
+        self.ids.insert(name.clone(), id);
+        id
+    }
+
+    pub fn max_message_bytes(&self, id: TopicId) -> Option<usize> {
+        self.list[id.0 as usize].info()?.max_message_bytes
+    }
+
+    /// The topic's metadata, if records may go to it now. Requests it if necessary.
+    pub fn ready(&mut self, id: TopicId, idle: bool, now: Instant, client: &dyn Client) -> Result<TopicInfo, NotReady> {
+        let topic = &mut self.list[id.0 as usize];
+        if let Some(info) = topic.deferred.take_if(|_| idle) {
+            topic.update(info);
+        }
+        match topic.state {
+            TopicState::Known(_) if topic.deferred.is_some() => return Err(NotReady::Blocked),
+            TopicState::Known(TopicInfo { max_message_bytes: Some(limit), .. }) if limit < self.batch_size => {
+                // Leaves room for the batch's header.
+                self.batch_size = limit.saturating_sub(512).max(1);
+                return Err(NotReady::SmallerBatches);
+            }
+            TopicState::Known(info) => return Ok(info),
+            TopicState::Requested => {}
+            TopicState::RetryAt(at) if now < at => {}
+            TopicState::Unknown | TopicState::RetryAt(_) => {
+                topic.state = TopicState::Requested;
+                client.request(MetadataRequest::Topic(topic.name.clone()));
+            }
+        }
+        if topic.failure.is_none() {
+            return Err(NotReady::Loading);
+        }
+        self.blocked = Some(id);
+        Err(NotReady::Blocked)
+    }
+
+    pub fn on_delivery(&mut self, id: TopicId) {
+        let topic = &mut self.list[id.0 as usize];
+        if topic.failure.take().is_some() {
+            tracing::info!(topic = &*topic.name, "the topic {:?} takes records again", topic.name);
+        }
+        self.blocked = None;
+    }
+
+    pub fn warn_of_lost_records(&self, id: TopicId, partition: u32, before: i64, offset: i64) {
+        let topic = &*self.name(id);
+        tracing::warn!(
+            topic,
+            partition,
+            "the topic {topic:?} has lost records that it had confirmed: partition {partition} continued at offset {offset} after \
+             {before}. It was deleted and recreated, or a broker without them became its leader. Rows that are still in the \
+             table can be published again: `walpost replay`"
+        );
+    }
+
+    pub fn on_response(&mut self, id: TopicId, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
+        let topic = &mut self.list[id.0 as usize];
+        match (info, topic.info()) {
+            (Ok(info), Some(known)) if known.partitions != info.partitions && !idle => topic.deferred = Some(info),
+            (Ok(info), _) => topic.update(info),
+            (Err(problem), _) => topic.fail(problem, now),
+        }
+    }
+
+    /// A record failed because of its topic.
+    pub fn block(&mut self, name: &Arc<str>, problem: TopicProblem, now: Instant) {
+        let id = self.id(name);
+        self.blocked = Some(id);
+        self.on_response(id, Err(problem), false, now);
+    }
+
+    /// After a whole batch was rejected: the topic's limit may have been lowered.
+    pub fn invalidate(&mut self, id: TopicId) {
+        if let state @ TopicState::Known(_) = &mut self.list[id.0 as usize].state {
+            *state = TopicState::Unknown;
+        }
+    }
+
+    /// Only while nothing is in flight.
+    pub fn apply_partition_counts(&mut self) {
+        for topic in &mut self.list {
+            if let Some(info) = topic.deferred.take() {
+                topic.update(info);
+            }
+        }
+    }
+
+    /// Whether any topic waits for a response or a retry.
+    pub fn has_unresolved(&self) -> bool {
+        self.list.iter().any(|topic| matches!(topic.state, TopicState::Requested | TopicState::RetryAt(_)))
+    }
+
+    pub fn blocked(&self) -> Option<BlockedTopic> {
+        let topic = &self.list[self.blocked?.0 as usize];
+        let failure = topic.failure.as_ref()?;
+        Some(BlockedTopic {
+            topic: topic.name.to_string(),
+            problem: failure.problem.text.clone(),
+            fix: failure.problem.fix(&topic.name, &self.commands),
+            retry_suffices: failure.problem.retry_suffices(),
+            since: failure.since,
+            refused_since: failure.refused_since,
+        })
+    }
+}
+
+impl Topic {
+    fn info(&self) -> Option<TopicInfo> {
+        if let TopicState::Known(info) = self.state { Some(info) } else { None }
+    }
+
+    fn update(&mut self, info: TopicInfo) {
+        let (topic, partitions, count) = (&*self.name, info.partitions, counted(info.partitions.into(), "partition"));
+        if let Some(before) = self.info().map(|known| known.partitions).filter(|before| *before != partitions) {
+            tracing::warn!(
+                topic,
+                before,
+                partitions,
+                "the topic {topic:?} has {count} now, {before} before: keys move, and order per key holds only from here on"
+            );
+        }
+        if !std::mem::replace(&mut self.logged, true) {
+            tracing::info!(topic, partitions, "the topic {topic:?} exists, with {count}");
+            if info.replication == 1 {
+                tracing::warn!(topic, "the topic {topic:?} has a single replica: a disk failure loses its records");
+            }
+        }
+        self.state = TopicState::Known(info);
+    }
+
+    fn fail(&mut self, problem: TopicProblem, now: Instant) {
+        let (since, attempts, refused_since) = match &self.failure {
+            Some(failure) => (failure.since, failure.attempts.saturating_add(1), failure.refused_since),
+            None => {
+                tracing::warn!(topic = &*self.name, "the topic {:?} takes no records: {}", self.name, problem.text);
+                (now, 0, None)
+            }
+        };
+        // The first rejection after an outage resets the back-off: the cluster may still be creating the topic.
+        let refused = classify(problem.code, false, None) == Refusal::Route;
+        let attempts = if refused && refused_since.is_none() { 0 } else { attempts };
+        let refused_since = refused.then(|| refused_since.unwrap_or(now));
+        self.state = TopicState::RetryAt(now + super::backoff(RETRY_BACKOFF, attempts));
+        self.failure = Some(Failure { problem, since, refused_since, attempts });
+    }
+}

@@ -1,0 +1,80 @@
+//! The offset ranges of partitions: one metadata request for all topics, and up to two offset requests to each leader. A
+//! partition that never had a record needs only one.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::time::Instant;
+
+use rdkafka::Offset;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::metadata::MetadataTopic;
+
+use super::TailRequest;
+use crate::kafka::metadata::topics_by_name;
+use crate::kafka::reader::{Consumer, positions};
+use crate::kafka::refusal::{TopicProblem, is_missing};
+
+/// librdkafka searches the whole list for each partition.
+const PARTITIONS_PER_REQUEST: usize = 500;
+
+/// For those of a topic's requested partitions that exist.
+pub type OffsetRanges = Result<Vec<(i32, Range<i64>)>, TopicProblem>;
+
+type Offsets<'a> = HashMap<(&'a str, i32), Result<i64, TopicProblem>>;
+
+/// One result for each request.
+pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> Vec<OffsetRanges> {
+    let only = if let [request] = requests { Some(&*request.topic) } else { None };
+    let metadata = match consumer.fetch_metadata(only, until - Instant::now()) {
+        Ok(metadata) => metadata,
+        Err(error) => return vec![Err(error.into()); requests.len()],
+    };
+    let topics = topics_by_name(&metadata);
+    let existing = Vec::from_iter(requests.iter().map(|request| match topics.get(&*request.topic) {
+        Some(topic) => existing_partitions(topic, &request.partitions),
+        None if only.is_some() => Ok(Vec::new()),
+        // The list of all topics also omits those that the principal may not see.
+        None => Err(Code::UnknownTopic.into()),
+    }));
+    let mut partitions = Vec::from_iter(existing.iter().flatten().flatten().copied());
+    let ends = fetch(consumer, &partitions, Offset::End, until);
+    partitions.retain(|partition| ends[partition] != Ok(0));
+    let starts = fetch(consumer, &partitions, Offset::Beginning, until);
+    let range = |partition @ (_, number)| {
+        let end = ends[&partition].clone()?;
+        Ok((number, starts.get(&partition).cloned().unwrap_or(Ok(0))?..end))
+    };
+    existing.into_iter().map(|partitions| partitions?.into_iter().map(range).collect()).collect()
+}
+
+/// Has an entry for each of the partitions.
+fn fetch<'a>(consumer: &Consumer, partitions: &[(&'a str, i32)], which: Offset, until: Instant) -> Offsets<'a> {
+    let mut offsets = HashMap::new();
+    for chunk in partitions.chunks(PARTITIONS_PER_REQUEST) {
+        let list = positions(chunk.iter().map(|&(topic, partition)| (topic, partition, which)));
+        let response = list.and_then(|list| consumer.offsets_for_times(list, until - Instant::now()));
+        let offset = |topic, partition| {
+            let element = response.as_ref().map_err(Clone::clone)?.find_partition(topic, partition);
+            match element.map(|element| element.error().map(|()| element.offset())).transpose()? {
+                Some(Offset::Offset(offset)) => Ok(offset),
+                _ => Err(TopicProblem::new(Code::NoOffset, "a partition reports no offset")),
+            }
+        };
+        offsets.extend(chunk.iter().map(|&(topic, partition)| ((topic, partition), offset(topic, partition))));
+    }
+    offsets
+}
+
+/// Fails if one of them has no leader.
+fn existing_partitions<'a>(topic: &'a MetadataTopic, requested: &[u32]) -> Result<Vec<(&'a str, i32)>, TopicProblem> {
+    if let Some(code) = topic.error().map(Code::from) {
+        return if is_missing(code) { Ok(Vec::new()) } else { Err(code.into()) };
+    }
+    let existing = topic.partitions().iter().filter(|partition| requested.contains(&partition.id().cast_unsigned()));
+    let checked = existing.map(|partition| match partition.leader() {
+        0.. => Ok((topic.name(), partition.id())),
+        _ => Err(TopicProblem::new(Code::LeaderNotAvailable, format!("partition {} has no leader", partition.id()))),
+    });
+    checked.collect()
+}

@@ -1,0 +1,238 @@
+//! Reads the tails of several topics with one consumer. One at a time, a thousand topics would take half a minute.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rdkafka::Offset;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::error::RDKafkaErrorCode as Code;
+
+use super::backwards::{BackwardScan, Progress};
+use super::events::{ConsumerEvent, EventQueue};
+use super::{IdentityHeaders, Limits, Tail, TailError, TailRequest, TailResult, Truncation, offsets};
+use crate::kafka::reader::{Consumer, positions};
+use crate::kafka::refusal::{TopicProblem, is_missing};
+
+/// The least that a record counts for: librdkafka's overhead.
+const RECORD_BYTES: u64 = 256;
+/// Limits of one assignment.
+const OFFSETS_AT_ONCE: i64 = 32_768;
+const PARTITIONS_AT_ONCE: usize = 1_000;
+/// A partition with a chunk this long goes first. If there is too much to read, some tails are then complete; an incomplete
+/// one is of little use.
+const LONG_CHUNK: i64 = 256;
+const CANCELLATION_CHECK_EVERY: Duration = Duration::from_millis(100);
+const RETRY_EVERY: Duration = Duration::from_millis(50);
+/// Topics that are not read by then are retried on their own.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reason of a failed connection arrives separately, and slightly later.
+const CONNECTION_ERROR_TIMEOUT: Duration = Duration::from_millis(300);
+const DENIED: Code = Code::TopicAuthorizationFailed;
+
+/// The index of the topic's request, and the partition number.
+type PartitionKey = (usize, i32);
+
+struct TailScan<'a> {
+    consumer: &'a Consumer,
+    requests: &'a [TailRequest],
+    headers: &'a IdentityHeaders,
+    cancelled: &'a dyn Fn() -> bool,
+    limits: Limits,
+    until: Instant,
+    bytes: u64,
+    /// Records and partition ends received.
+    events: u64,
+    indexes: HashMap<&'a [u8], usize>,
+    partitions: BTreeMap<PartitionKey, BackwardScan>,
+    /// The partitions whose current chunk is incomplete.
+    open: HashSet<PartitionKey>,
+    problems: HashMap<usize, TopicProblem>,
+}
+
+/// One result for each request; their topics must differ. None means that the topic must be retried on its own, and is never
+/// returned for a single request. Blocks within the time limit.
+pub(super) fn read_tails(
+    consumer: &Consumer,
+    requests: &[TailRequest],
+    headers: &IdentityHeaders,
+    limits: Limits,
+    cancelled: &dyn Fn() -> bool,
+) -> Vec<Option<TailResult>> {
+    let mut scan = TailScan {
+        consumer,
+        requests,
+        headers,
+        cancelled,
+        limits,
+        until: Instant::now() + if requests.len() == 1 { limits.within } else { limits.within.min(BATCH_TIMEOUT) },
+        bytes: 0,
+        events: 0,
+        indexes: requests.iter().enumerate().map(|(index, request)| (request.topic.as_bytes(), index)).collect(),
+        partitions: BTreeMap::new(),
+        open: HashSet::new(),
+        problems: HashMap::new(),
+    };
+    if scan.plan() > 0 {
+        // In a batch, the topics that were complete before an error still count.
+        if let (Err(problem), [_]) = (scan.read(), requests) {
+            scan.problems.entry(0).or_insert(problem);
+        }
+        // Stops fetching.
+        let _ = consumer.unassign();
+    }
+    (0..requests.len()).map(|index| scan.result(index)).collect()
+}
+
+impl TailScan<'_> {
+    /// Returns the number of partitions with records. A single topic is retried until all its leaders respond.
+    fn plan(&mut self) -> usize {
+        let mut ranges = offsets::ranges(self.consumer, self.requests, self.until);
+        while matches!(&ranges[..], [Err(problem)] if problem.code != DENIED)
+            && Instant::now() + RETRY_EVERY < self.until
+            && !(self.cancelled)()
+        {
+            thread::sleep(RETRY_EVERY);
+            ranges = offsets::ranges(self.consumer, self.requests, self.until);
+        }
+        let filled = ranges.iter().flatten().flatten().filter(|(_, range)| !range.is_empty()).count();
+        for (index, ranges) in ranges.into_iter().enumerate() {
+            let (records, confirmed) = (self.limits.records, self.requests[index].confirmed);
+            match ranges {
+                Ok(ranges) => self.partitions.extend(ranges.into_iter().map(|(partition, range)| {
+                    ((index, partition), BackwardScan::new(range.start, range.end, filled, records, confirmed))
+                })),
+                Err(problem) => _ = self.problems.insert(index, problem),
+            }
+        }
+        filled
+    }
+
+    fn read(&mut self) -> Result<(), TopicProblem> {
+        let mut events = EventQueue::of(self.consumer).ok_or(Code::State)?;
+        let mut waiting = VecDeque::from_iter(self.partitions.keys().copied());
+        loop {
+            let (mut group, mut offsets) = (Vec::new(), 0);
+            while let Some(&key) = waiting.front().filter(|_| group.len() < PARTITIONS_AT_ONCE) {
+                if let Some(chunk) = self.partitions[&key].chunk() {
+                    if offsets > 0 && offsets + chunk.len() > OFFSETS_AT_ONCE {
+                        break;
+                    }
+                    offsets += chunk.len();
+                    group.push((key, Offset::Offset(chunk.from)));
+                }
+                waiting.pop_front();
+            }
+            if group.is_empty() {
+                return Ok(());
+            }
+            self.read_chunks(&mut events, &group)?;
+            for (key, _) in group.into_iter().rev() {
+                match self.partitions[&key].chunk() {
+                    Some(chunk) if chunk.len() >= LONG_CHUNK => waiting.push_front(key),
+                    Some(_) => waiting.push_back(key),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    /// Reads one chunk of each of these partitions.
+    fn read_chunks(&mut self, events: &mut EventQueue, group: &[(PartitionKey, Offset)]) -> Result<(), TopicProblem> {
+        let named = group.iter().map(|&((index, partition), from)| (&*self.requests[index].topic, partition, from));
+        self.consumer.assign(&positions(named)?)?;
+        self.open = group.iter().map(|(key, _)| *key).collect();
+        while !self.open.is_empty() {
+            let left = self.until - Instant::now();
+            // No event at all does not mean a long tail, but an unreachable broker or a hanging client.
+            if left.is_zero() && self.events == 0 || (self.cancelled)() {
+                return Err(TopicProblem::new(Code::OperationTimedOut, "no broker answered"));
+            }
+            if left.is_zero() || self.bytes >= self.limits.bytes {
+                let reason = if left.is_zero() { Truncation::Time } else { Truncation::Bytes };
+                self.partitions.values_mut().for_each(|scan| scan.truncate(reason));
+                break;
+            }
+            if let Some(event) = events.poll(left.min(CANCELLATION_CHECK_EVERY), self.headers) {
+                self.handle(event)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, event: ConsumerEvent<'_>) -> Result<(), TopicProblem> {
+        match event {
+            ConsumerEvent::Record { topic, partition, offset, bytes, row } => {
+                self.events += 1;
+                self.bytes = self.bytes.saturating_add((bytes as u64).max(RECORD_BYTES));
+                if let Some(key) = self.indexes.get(topic).map(|index| (*index, partition))
+                    && let Some(scan) = self.partitions.get_mut(&key).filter(|_| self.open.contains(&key))
+                    && scan.record(offset, row) == Progress::Complete
+                {
+                    self.finish_chunk(key);
+                }
+            }
+            ConsumerEvent::Error { code, partition } => {
+                let key = partition.and_then(|(topic, number)| Some((*self.indexes.get(topic.as_bytes())?, number)));
+                match (code, key) {
+                    (Code::PartitionEOF, Some(key)) => {
+                        self.events += 1;
+                        self.finish_chunk(key);
+                    }
+                    // An unreachable broker returns or time runs out, and the group coordinator is not needed.
+                    _ if code != DENIED && !is_missing(code) => {}
+                    (_, Some((index, _))) => self.abandon_topic(index, code),
+                    (_, None) if self.requests.len() == 1 => self.abandon_topic(0, code),
+                    (_, None) => return Err(code.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// It may not be read, or was deleted: librdkafka reports it as missing only once that is certain.
+    fn abandon_topic(&mut self, index: usize, code: Code) {
+        if code == DENIED {
+            self.problems.insert(index, code.into());
+        }
+        self.partitions.range_mut((index, 0)..(index + 1, 0)).for_each(|(_, scan)| scan.replaced());
+        self.open.retain(|key| key.0 != index);
+    }
+
+    fn finish_chunk(&mut self, key: PartitionKey) {
+        // Sized so that the remaining bytes last for two chunks of average records.
+        let average = (self.bytes / self.events.max(1)).max(RECORD_BYTES);
+        let affordable = self.limits.bytes.saturating_sub(self.bytes) / average / 2;
+        if self.open.remove(&key) {
+            self.partitions.entry(key).and_modify(|scan| scan.next_chunk(affordable));
+        }
+    }
+
+    fn result(&mut self, index: usize) -> Option<TailResult> {
+        let (request, alone) = (&self.requests[index], self.requests.len() == 1);
+        if let Some(TopicProblem { code, text, .. }) = self.problems.remove(&index) {
+            let (topic, within) = (request.topic.clone(), self.limits.within);
+            return alone.then(|| match code {
+                DENIED => Err(TailError::NotAllowed { topic, code }),
+                _ => Err(TailError::NoAnswer { topic, within, reason: self.connection_error().unwrap_or(text) }),
+            });
+        }
+        let tails = Vec::from_iter(request.partitions.iter().map(|&number| {
+            let scan = self.partitions.remove(&(index, number.cast_signed()));
+            (number, scan.map_or_else(Tail::default, BackwardScan::into_tail))
+        }));
+        // The topics of a batch share these two limits.
+        let starved = |(_, tail): &(u32, Tail)| matches!(tail.truncation, Some(Truncation::Time | Truncation::Bytes));
+        (alone || !tails.iter().any(starved)).then_some(Ok(tails))
+    }
+
+    /// The error of a request often says only that it timed out.
+    fn connection_error(&self) -> Option<String> {
+        let until = Instant::now() + CONNECTION_ERROR_TIMEOUT;
+        while self.consumer.context().last_error().is_none() && Instant::now() < until {
+            // Records are no longer needed.
+            let _ = self.consumer.poll(CONNECTION_ERROR_TIMEOUT / 10);
+        }
+        self.consumer.context().last_error()
+    }
+}

@@ -1,0 +1,93 @@
+//! A thread that serves blocking requests in batches, so that the relay's loop never waits for librdkafka.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rdkafka::error::{KafkaError, KafkaResult};
+
+/// A session requests all its topics at once. The limit keeps the first responses from waiting for the last.
+const BATCH_MAX: usize = 1_000;
+
+/// The sending end. Dropping it stops the thread.
+pub struct Worker<R> {
+    sender: mpsc::Sender<R>,
+    _alive: Arc<()>,
+}
+
+/// The thread's end.
+pub struct Requests<R> {
+    receiver: mpsc::Receiver<R>,
+    /// Did not fit into the previous batch.
+    next: Option<R>,
+    worker: Weak<()>,
+}
+
+impl<R: Send + 'static> Worker<R> {
+    pub(super) fn spawn(name: &str, serve: impl FnOnce(Requests<R>) + Send + 'static) -> KafkaResult<Worker<R>> {
+        let ((sender, receiver), alive) = (mpsc::channel(), Arc::new(()));
+        let requests = Requests { receiver, next: None, worker: Arc::downgrade(&alive) };
+        spawn(name, move || serve(requests))?;
+        Ok(Worker { sender, _alive: alive })
+    }
+
+    pub fn send(&self, request: R) {
+        // The thread outlives this handle unless it panics, which ends the process.
+        let _ = self.sender.send(request);
+    }
+}
+
+impl<R> Requests<R> {
+    /// The next request, and those queued behind it as long as each `fits` the batch. Empty after a timeout, None once the
+    /// worker is dropped.
+    pub fn next_batch(&mut self, timeout: Duration, fits: impl Fn(&[R], &R) -> bool) -> Option<Vec<R>> {
+        let mut batch = match self.next.take().map_or_else(|| self.receiver.recv_timeout(timeout), Ok) {
+            Ok(first) if !self.is_cancelled() => vec![first],
+            Err(RecvTimeoutError::Timeout) => return Some(Vec::new()),
+            _ => return None,
+        };
+        for request in self.receiver.try_iter().take(BATCH_MAX - 1) {
+            if !fits(&batch, &request) {
+                self.next = Some(request);
+                break;
+            }
+            batch.push(request);
+        }
+        Some(batch)
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.worker.strong_count() == 0
+    }
+}
+
+pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> KafkaResult<JoinHandle<()>> {
+    let spawned = thread::Builder::new().name(name.into()).spawn(work);
+    spawned.map_err(|error| KafkaError::ClientCreation(format!("could not start a thread: {error}")))
+}
+
+/// Dropping a client takes up to half a second. If no thread can be started, the caller waits for it.
+pub fn close_in_background(close: impl FnOnce() + Send + 'static) {
+    if let Err(error) = spawn("kafka-drop", close) {
+        tracing::warn!(%error, "could not close a Kafka client in the background: the process is out of threads");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_keep_the_order_and_end_with_the_worker() {
+        let (sender, receiver) = mpsc::channel();
+        let worker = Worker::<u8>::spawn("test", move |requests| sender.send(requests).unwrap()).unwrap();
+        let mut requests = receiver.recv().unwrap();
+        let mut next = || requests.next_batch(Duration::ZERO, |batch, request| batch[0] == *request);
+        [1, 1, 2, 1].into_iter().for_each(|request| worker.send(request));
+        assert_eq!([next(), next(), next(), next()], [vec![1, 1], vec![2], vec![1], vec![]].map(Some));
+        worker.send(3);
+        drop(worker);
+        assert_eq!(next(), None);
+    }
+}
