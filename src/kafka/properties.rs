@@ -75,7 +75,10 @@ fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
     let properties = &config.kafka.properties;
     if !properties.contains_key("https.ca.pem") {
         // For OIDC token endpoints: OpenSSL's default directory may not exist.
-        client.set("https.ca.location", "probe");
+        // "probe" searches the usual locations, but ignores OpenSSL's variables.
+        let variable = |name| std::env::var(name).ok().filter(|path| !path.is_empty());
+        let location = variable("SSL_CERT_FILE").or_else(|| variable("SSL_CERT_DIR"));
+        client.set("https.ca.location", location.as_deref().unwrap_or("probe"));
     }
     // Fixed properties are set below, and only for the client that they apply to.
     for (name, value) in properties.iter().filter(|(name, _)| kafka::fixed().all(|(fixed, _, _)| *name != fixed)) {

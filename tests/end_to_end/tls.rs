@@ -7,6 +7,11 @@ const PASSWORD: &str = "p@ss wörd/#%";
 /// As it stands in a URL.
 const PASSWORD_IN_URL: &str = "p%40ss%20w%C3%B6rd%2F%23%25";
 
+/// Broker properties with which the TLS listener accepts unsigned tokens.
+const OAUTHBEARER: &str = "sasl.enabled.mechanisms=OAUTHBEARER\n\
+    listener.name.secure.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
+    required unsecuredLoginStringClaim_sub=\"broker\";";
+
 struct Secured {
     postgres: Postgres,
     authority: Authority,
@@ -128,11 +133,7 @@ fn certificates_and_tokens_do_in_place_of_passwords() {
     let kafka = Kafka::builder()
         .secure(authority.issue(&["localhost"]), &authority)
         .property("listener.name.secure.ssl.client.auth=required")
-        .property("sasl.enabled.mechanisms=OAUTHBEARER")
-        .property(
-            "listener.name.secure.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
-             required unsecuredLoginStringClaim_sub=\"broker\";",
-        )
+        .property(OAUTHBEARER)
         .start();
     let scene = Scene::without_setup(&postgres, &kafka, Table::Walpost);
     scene.sql().execute("create role relay login superuser");
@@ -142,14 +143,7 @@ fn certificates_and_tokens_do_in_place_of_passwords() {
     let tokens = serve(|request| {
         let body = String::from_utf8_lossy(&request.body);
         assert!(request.line.starts_with("POST /token") && body.contains("grant_type=client_credentials"));
-        let now = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
-        let part = |json: String| {
-            let text = openssl::base64::encode_block(json.as_bytes());
-            text.trim_end_matches('=').replace('+', "-").replace('/', "_")
-        };
-        let claims = format!("{{\"sub\":\"relay\",\"iat\":{now},\"exp\":{}}}", now + 300);
-        let token = format!("{}.{}.", part("{\"alg\":\"none\"}".to_owned()), part(claims));
-        format!("{{\"access_token\":\"{token}\",\"token_type\":\"Bearer\",\"expires_in\":300}}")
+        token_response()
     });
     let address = format!(
         "postgres://relay@localhost:{}/{}?sslmode=verify-full&sslrootcert={root}&sslcert={chain}&sslkey={key}",
@@ -171,4 +165,50 @@ fn certificates_and_tokens_do_in_place_of_passwords() {
     let output = run.succeeds(seconds(60));
     assert!(!output.stderr.contains("planted-secret"), "a secret was shown");
     kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+fn token_response() -> String {
+    let now = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
+    let part = |json: String| {
+        let text = openssl::base64::encode_block(json.as_bytes());
+        text.trim_end_matches('=').replace('+', "-").replace('/', "_")
+    };
+    let claims = format!("{{\"sub\":\"relay\",\"iat\":{now},\"exp\":{}}}", now + 300);
+    let token = format!("{}.{}.", part("{\"alg\":\"none\"}".to_owned()), part(claims));
+    format!("{{\"access_token\":\"{token}\",\"token_type\":\"Bearer\",\"expires_in\":300}}")
+}
+
+#[test]
+fn a_token_endpoint_is_verified_against_the_system_authorities_or_the_configured_ones() {
+    let authority = Authority::new("walpost tests");
+    let root = authority.path.to_str().expect("a path");
+    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(OAUTHBEARER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let case = Case::new(&postgres, &kafka);
+    let run = || {
+        let endpoint = serve_tls(&authority.issue(&["localhost"]), |_| token_response());
+        case.scene
+            .walpost("run --until-caught-up")
+            .env("WALPOST_BROKERS", kafka.secure_bootstrap())
+            .env("WALPOST_KAFKA_SECURITY_PROTOCOL", "SASL_SSL")
+            .env("WALPOST_KAFKA_SSL_CA_LOCATION", root)
+            .env("WALPOST_KAFKA_SASL_MECHANISM", "OAUTHBEARER")
+            .env("WALPOST_KAFKA_SASL_OAUTHBEARER_METHOD", "oidc")
+            .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_ID", "walpost")
+            .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET", "secret")
+            .env("WALPOST_KAFKA_SASL_OAUTHBEARER_TOKEN_ENDPOINT_URL", format!("{endpoint}/token"))
+    };
+
+    // The system's authorities are found (otherwise the error is another), and the test's is not among them.
+    case.insert([0]);
+    let distrusting = run().spawn();
+    distrusting.wait_log("unable to get local issuer certificate", seconds(30));
+    distrusting.kill9();
+    assert!(case.arrived().is_empty());
+
+    for (row, variable) in [(1, "WALPOST_KAFKA_HTTPS_CA_LOCATION"), (2, "SSL_CERT_FILE")] {
+        case.insert([row]);
+        run().env(variable, root).succeeds(seconds(60));
+        case.wait_arrived(&Vec::from_iter(0..=row));
+    }
 }

@@ -47,5 +47,5 @@ pub use sql::{Sql, block_on, explain};
 pub use verify::{Arrival, Expected, POLLER, Report, Token, Verifier, verify};
 pub use wait::{hold, pace, seconds, wait_for, wait_some};
 pub use walpost::{Output, Walpost, WalpostCommand, walpost};
-pub use web::serve;
+pub use web::{serve, serve_tls};
 pub use workload::{Load, Random, Workload, noise};
