@@ -87,3 +87,29 @@ fn a_right_that_is_taken_away_is_named_and_waited_for() {
     relay.wait_streaming();
     relay.stop();
 }
+
+/// Before Kafka 3.7 such a topic rejects every record, and the producer retries silently.
+#[test]
+fn min_insync_replicas_above_the_replication_is_named_on_an_old_broker() {
+    let kafka = Kafka::builder().version("3.6.2").start();
+    let postgres = Postgres::start_major(MAJOR);
+    let case = Case::new(&postgres, &kafka);
+    kafka.alter_topic(&case.topic, &[("min.insync.replicas", "2")]);
+    wait_for(seconds(60), "doctor's warning and remedy", || {
+        let report = case.scene.walpost("doctor").env("WALPOST_TOPIC", &case.topic).output(seconds(60)).stdout;
+        let report = Vec::from_iter(report.split_whitespace()).join(" ");
+        report.contains("before Kafka 3.7") && report.contains("--add-config min.insync.replicas=1")
+    });
+    let relay = case.scene.walpost("run").spawn();
+    case.insert(0..20);
+    relay.wait_state("stalled", seconds(60));
+    wait_for(seconds(30), "the cause in the readiness probe", || {
+        let (_, text) = relay.readyz();
+        [&case.topic, "min.insync.replicas", "3.7"].iter().all(|part| text.contains(part))
+    });
+    assert!(case.arrived().is_empty());
+    kafka.alter_topic(&case.topic, &[("min.insync.replicas", "1")]);
+    case.wait_arrived(&Vec::from_iter(0..20));
+    relay.wait_streaming();
+    relay.stop();
+}

@@ -19,6 +19,7 @@ pub struct Broker {
     pub controller_port: u16,
     /// Stands before a listener of its own and is advertised in its place: what comes by it is led by it, always.
     pub proxy: Option<Proxy>,
+    pub classpath: String,
     home: PathBuf,
     heap: String,
     jvm: Jvm,
@@ -29,13 +30,14 @@ pub struct Broker {
 
 impl Broker {
     /// With a folder and ports of its own, not yet configured.
-    pub fn new(id: usize, heap: &str, jvm: Jvm, proxied: bool) -> Broker {
+    pub fn new(id: usize, heap: &str, jvm: Jvm, proxied: bool, classpath: &str) -> Broker {
         Broker {
             id,
             port: free_port(),
             secure_port: free_port(),
             controller_port: free_port(),
             proxy: proxied.then(|| Proxy::before(free_port())),
+            classpath: classpath.to_owned(),
             home: new_dir("kafka"),
             heap: heap.to_owned(),
             jvm,
@@ -72,7 +74,7 @@ impl Broker {
         assert!(!self.is_running(), "it is running");
         self.starts = self.starts_in_log();
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a server log");
-        let mut command = java_as(self.jvm, &self.heap);
+        let mut command = java_as(self.jvm, &self.heap, &self.classpath);
         command.arg("kafka.Kafka").arg(self.properties_path());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a log")).stderr(log);
         self.process = Some(Process::spawn("Kafka", &mut command));

@@ -15,7 +15,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use super::broker::Broker;
 use super::certs::{Authority, Certificate};
-use super::programs::{Jvm, java};
+use super::programs::{Jvm, java, java_as, kafka_classpath, kafka_classpath_of};
 use super::sql::block_on;
 use super::wait::{seconds, wait_for};
 
@@ -33,6 +33,7 @@ pub struct KafkaBuilder {
     brokers: usize,
     heap: &'static str,
     jvm: Jvm,
+    classpath: String,
     proxied: bool,
     properties: Vec<String>,
     secure: Option<(Certificate, String)>,
@@ -58,6 +59,12 @@ impl KafkaBuilder {
     /// How each broker's Java is set: without it, to start quickly.
     pub fn jvm(mut self, jvm: Jvm) -> Self {
         self.jvm = jvm;
+        self
+    }
+
+    /// Another release of Apache Kafka, fetched on first use.
+    pub fn version(mut self, version: &str) -> Self {
+        self.classpath = kafka_classpath_of(version);
         self
     }
 
@@ -92,7 +99,7 @@ impl KafkaBuilder {
     }
 
     pub fn start(self) -> Kafka {
-        let brokers = (1..=self.brokers).map(|id| Broker::new(id, self.heap, self.jvm, self.proxied));
+        let brokers = (1..=self.brokers).map(|id| Broker::new(id, self.heap, self.jvm, self.proxied, &self.classpath));
         let mut kafka = Kafka { brokers: brokers.collect() };
         for broker in &kafka.brokers {
             broker.write("server.properties", &self.server_properties(broker, &kafka.brokers));
@@ -176,6 +183,7 @@ impl Kafka {
             brokers: 1,
             heap: "512m",
             jvm: Jvm::Quick,
+            classpath: kafka_classpath().to_owned(),
             proxied: false,
             properties: Vec::new(),
             secure: None,
@@ -214,7 +222,7 @@ impl Kafka {
 
     fn format(&self, cluster_id: &str, secure: bool) {
         let format = |broker: &Broker| {
-            let mut command = java("128m");
+            let mut command = java_as(Jvm::Quick, "128m", &broker.classpath);
             command.args(["kafka.tools.StorageTool", "format", "-t", cluster_id, "-c"]);
             command.arg(broker.properties_path());
             if secure {

@@ -23,6 +23,10 @@ pub fn kafka_classpath() -> &'static str {
     &SEEN
 }
 
+pub fn kafka_classpath_of(version: &str) -> String {
+    stack(&["kafka-classpath", version])
+}
+
 pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -63,11 +67,11 @@ impl Jvm {
 
 /// A Java program out of Kafka's jars, set to start quickly.
 pub fn java(heap: &str) -> Command {
-    java_as(Jvm::Quick, heap)
+    java_as(Jvm::Quick, heap, kafka_classpath())
 }
 
 /// A Java program out of Kafka's jars.
-pub fn java_as(jvm: Jvm, heap: &str) -> Command {
+pub fn java_as(jvm: Jvm, heap: &str, classpath: &str) -> Command {
     let mut command = Command::new("java");
     command.args(jvm.flags()).arg(format!("-Xmx{heap}"));
     if jvm == Jvm::Lasting {
@@ -75,6 +79,6 @@ pub fn java_as(jvm: Jvm, heap: &str) -> Command {
     }
     command
         .arg(format!("-Dlog4j2.configurationFile={}", repository().join("scripts/kafka/log4j2.properties").display()))
-        .args(["-cp", kafka_classpath()]);
+        .args(["-cp", classpath]);
     command
 }
