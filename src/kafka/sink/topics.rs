@@ -1,7 +1,7 @@
 //! The topics in use. Their metadata is requested once, and again with back-off while they reject records. A partition count
 //! changes only while nothing is in flight (`idle`), because keys move with it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub struct Topics {
     /// Indexed by [`TopicId`]; never shrinks.
     list: Vec<Topic>,
     ids: BTreeMap<Arc<str>, TopicId>,
+    /// Includes all that wait for a response or a retry, so that a wake-up need not scan `list`.
+    unresolved: BTreeSet<TopicId>,
     /// For the producer: follows the smallest limit of the topics in use.
     pub batch_size: usize,
     commands: AdminCommands,
@@ -109,6 +111,7 @@ impl Topics {
             TopicState::RetryAt(at) if now < at => {}
             TopicState::Unknown | TopicState::RetryAt(_) => {
                 topic.state = TopicState::Requested;
+                self.unresolved.insert(id);
                 client.request(MetadataRequest::Topic(topic.name.clone()));
             }
         }
@@ -140,6 +143,7 @@ impl Topics {
 
     pub fn on_response(&mut self, id: TopicId, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
         let topic = &mut self.list[id.0 as usize];
+        _ = if info.is_ok() { self.unresolved.remove(&id) } else { self.unresolved.insert(id) };
         match (info, topic.info()) {
             (Ok(info), Some(known)) if known.partitions != info.partitions && !idle => topic.deferred = Some(info),
             (Ok(info), _) => topic.update(info),
@@ -172,7 +176,8 @@ impl Topics {
 
     /// Whether any topic waits for a response or a retry.
     pub fn has_unresolved(&self) -> bool {
-        self.list.iter().any(|topic| matches!(topic.state, TopicState::Requested | TopicState::RetryAt(_)))
+        let mut states = self.unresolved.iter().map(|id| self.list[id.0 as usize].state);
+        states.any(|state| matches!(state, TopicState::Requested | TopicState::RetryAt(_)))
     }
 
     pub fn blocked(&self) -> Option<BlockedTopic> {
