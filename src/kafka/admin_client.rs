@@ -156,19 +156,28 @@ impl AdminClient {
         settings.collect()
     }
 
+    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or reports its
+    /// error.
+    pub(super) fn start_creation(&self, names: &[Arc<str>]) {
+        match self.config.topics.create {
+            TopicsCreate::Never => {}
+            // librdkafka requests metadata for one topic or for all, and only the former creates it.
+            TopicsCreate::Broker => _ = names.iter().try_for_each(|name| self.metadata(Some(name)).map(drop)),
+            shape @ TopicsCreate::Create { .. } => _ = self.create(names, shape, false),
+        }
+    }
+
     /// Describes a topic, after creating it if it is missing and `topics.create` says so.
     pub(super) fn ensure_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let create = self.config.topics.create;
         let may_appear = |code| code == Code::LeaderNotAvailable || is_missing(code) && create != TopicsCreate::Never;
         let mut info = self.describe(name);
-        if let TopicsCreate::Create { partitions, replication } = create
+        if matches!(create, TopicsCreate::Create { .. })
             && info.as_ref().is_err_and(|problem| may_appear(problem.code))
+            && let Err(code) = self.create(&[name.into()], create, false)
         {
-            if let Err(code) = self.create(name, create, false) {
-                let text = format!("it is missing and could not be created as topics.create specifies: {code}");
-                return Err(self.explain(name, TopicProblem::new(code, text)));
-            }
-            tracing::info!(topic = name, partitions, replication, "created the topic {name:?}");
+            let text = format!("it is missing and could not be created as topics.create specifies: {code}");
+            return Err(self.explain(name, TopicProblem::new(code, text)));
         }
         // Counted from the first response: until then the broker had no reason to create it.
         let until = Instant::now() + CREATION_TIMEOUT;
@@ -197,20 +206,24 @@ impl AdminClient {
 
     /// Checks whether the brokers would create such a topic.
     pub fn validate_creation(&self, name: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
-        Ok(self.create(name, shape, true)?)
+        Ok(self.create(&[name.into()], shape, true)?)
     }
 
-    fn create(&self, name: &str, shape: TopicsCreate, validate_only: bool) -> Result<(), Code> {
+    fn create(&self, names: &[Arc<str>], shape: TopicsCreate, validate_only: bool) -> Result<(), Code> {
         let (partitions, replication) = match shape {
             TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
             TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
         };
-        let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(replication));
-        let created = self.client.create_topics([&topic], &options(REQUEST_TIMEOUT).validate_only(validate_only));
-        match self.runtime.block_on(created).map_err(|error| code_of(&error))?.pop() {
-            Some(Err((_, code))) if code != Code::TopicAlreadyExists => Err(code),
-            _ => Ok(()),
+        let topics = names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(replication)));
+        let (topics, options) = (Vec::from_iter(topics), options(REQUEST_TIMEOUT).validate_only(validate_only));
+        let results = self.runtime.block_on(self.client.create_topics(&topics, &options)).map_err(|it| code_of(&it))?;
+        for topic in results.iter().flatten().filter(|_| !validate_only) {
+            tracing::info!(topic, partitions, replication, "created the topic {topic:?}");
         }
+        results.into_iter().try_for_each(|result| match result {
+            Ok(_) | Err((_, Code::TopicAlreadyExists)) => Ok(()),
+            Err((_, code)) => Err(code),
+        })
     }
 
     /// Succeeds if the topic does not exist.

@@ -14,6 +14,8 @@ use crate::kafka::refusal::{TopicProblem, is_unreachable};
 use crate::kafka::worker::{Requests, Worker};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
+/// Few enough that a busy broker creates them all before the first one counts as missing.
+const CREATED_AT_ONCE: usize = 20;
 
 struct MetadataWorker {
     admin: AdminClient,
@@ -52,19 +54,26 @@ impl MetadataWorker {
     }
 
     fn load_topics(&mut self, mut names: Vec<Arc<str>>) {
+        let mut reachable = false;
         if names.len() > 1
             && let Ok(mut found) = self.admin.available_topics(&names)
         {
             self.admin.add_settings(&mut found);
             names.retain(|name| !found.contains_key(name));
             found.into_iter().for_each(|(name, info)| self.respond_topic(name, Ok(info)));
+            reachable = true;
         }
-        for name in names {
-            let info = self.admin.ensure_topic(&name);
-            let unreachable = info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
-            self.respond_topic(name, info);
-            if unreachable {
-                self.admin.reconnect();
+        for group in names.chunks(CREATED_AT_ONCE) {
+            if reachable && group.len() > 1 {
+                self.admin.start_creation(group);
+            }
+            for name in group {
+                let info = self.admin.ensure_topic(name);
+                reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
+                self.respond_topic(name.clone(), info);
+                if !reachable {
+                    self.admin.reconnect();
+                }
             }
         }
     }

@@ -9,6 +9,23 @@ const ROWS: u64 = 9_000;
 const ROUNDS: u64 = 3;
 
 #[test]
+fn missing_topics_are_created_together_as_configured() {
+    let kafka = Kafka::builder().property("auto.create.topics.enable=false").start();
+    let postgres = Postgres::start_major(MAJOR);
+    let scene = Scene::new(&postgres, &kafka, Table::Walpost);
+    scene.sql().execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+         select 'new' || n % 50, 'k' || n, 'e', to_jsonb(n) from generate_series(1, 500) n",
+    );
+    let output =
+        scene.walpost("run --until-caught-up --topics-create partitions=2,replication=1").succeeds(seconds(90));
+    assert_eq!(output.stderr.matches("created the topic").count(), 50, "{}", output.stderr);
+    assert_eq!(output.stderr.matches("exists, with 2 partitions").count(), 50, "{}", output.stderr);
+    let topics = kafka.topics();
+    assert_eq!(kafka.count(&Vec::from_iter(topics.iter().map(String::as_str))), 500);
+}
+
+#[test]
 fn hundreds_of_topics_arrive_whole_and_in_order_through_kills() {
     let (kafka, postgres) = (Kafka::builder().start(), Postgres::start_major(MAJOR));
     let scene = Scene::new(&postgres, &kafka, Table::Walpost);
