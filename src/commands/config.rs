@@ -7,7 +7,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, Loaded, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorText as _;
-use crate::kafka::properties::{self, Refused};
+use crate::kafka::properties::{self, SettingsRefused};
 use crate::message::router::Router;
 use crate::postgres::Connector;
 
@@ -107,7 +107,7 @@ fn refused_by_its_user(loaded: &Loaded) -> Vec<Problem> {
     template.into_iter().chain(address).chain(properties).collect()
 }
 
-fn of_kafka(loaded: &Loaded, refused: Refused) -> Problem {
+fn of_kafka(loaded: &Loaded, refused: SettingsRefused) -> Problem {
     let key = refused.property.map_or_else(|| PROPERTIES.to_owned(), |property| format!("{PROPERTIES}.{property}"));
     problem(loaded, &key, format!("Kafka's client cannot be made: {}", refused.why))
 }

@@ -32,8 +32,6 @@ pub struct SettingsRefused {
     pub why: String,
 }
 
-pub use SettingsRefused as Refused;
-
 impl From<KafkaError> for SettingsRefused {
     fn from(error: KafkaError) -> Self {
         match error {

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::diagnosis::Diagnosis;
-use crate::kafka::admin_client::Short;
+use crate::kafka::metadata::Short;
 use crate::kafka::{Oldest, Waiting};
 use crate::status::{State, utc};
 use crate::units::counted;

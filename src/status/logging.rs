@@ -38,6 +38,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("router", "message::router"),
     ("sink::desk", "kafka::admin_client"),
     ("sink::kafka", "kafka::sink"),
+    ("sink::topics", "kafka::sink::topics"),
     ("sink", "kafka"),
     ("source", "postgres::replication"),
     ("telemetry", "status"),
