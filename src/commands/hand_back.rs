@@ -93,7 +93,7 @@ impl HandBackArgs {
         let outbox = prune::find(session, config).await?;
         let cleaner = Cleaner::new(&outbox, CleanupMode::Mark)?;
         require_idle(session, config).await?;
-        let published = prune::published(session, config, &outbox).await?;
+        let published = outbox.published(session, false).await??;
         let earlier = cleaner.unmarked_before(session, published).await?;
         if earlier > 0 {
             writeln!(

@@ -205,11 +205,6 @@ pub(crate) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
     })
 }
 
-/// Which rows are in Kafka now.
-pub(crate) async fn published(session: &Session, _: &Config, outbox: &Outbox) -> CommandResult<Published> {
-    Ok(outbox.published(session, false).await??)
-}
-
 /// Adds the remedy for a missing privilege to mark or delete.
 pub(super) fn with_grant_hint(error: QueryError) -> CommandError {
     let (error, remedy) =

@@ -123,7 +123,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let outbox = prune::find(&session, config).await?;
     let table = &outbox.table;
     let to_own_topics = args.to.is_none();
-    let mut ids = choose(config, args, &session, &outbox).await?;
+    let mut ids = choose(args, &session, &outbox).await?;
     if args.dry_run || !args.yes {
         if args.dry_run && args.json {
             return Ok(writeln!(out, "{:#}", json!({ "published": 0, "would_publish": ids.len() }))?);
@@ -142,7 +142,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         let recorded = catalog::recorded_table(&session, &config.postgres, table).await?;
         lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
         // No relay publishes from here on, but one may have since the rows were counted.
-        ids = choose(config, args, &session, &outbox).await?;
+        ids = choose(args, &session, &outbox).await?;
     }
 
     let version = session.server_version();
@@ -206,8 +206,8 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
 }
 
 /// The ids of the selected rows.
-async fn choose(config: &Config, args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<Vec<i64>> {
-    let published = prune::published(session, config, outbox).await?;
+async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<Vec<i64>> {
+    let published = outbox.published(session, false).await??;
     let mut ids = replay::rows(session, outbox, published, &args.choice(), args.to.is_none()).await?;
     ids.retain(|id| args.after.is_none_or(|after| *id > after));
     Ok(ids)

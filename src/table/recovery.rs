@@ -26,8 +26,6 @@ use crate::units::Lsn;
 /// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
 pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
-pub use crate::message::outbox::MARK;
-
 /// The oldest transaction first. Its rows are stored in about the order in which they were inserted. (What is older than 2^31
 /// transactions has a negative age: see `statement!(catalog, rows_at_risk)`.)
 pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";

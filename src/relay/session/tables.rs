@@ -11,14 +11,13 @@ use super::StreamPublisher;
 use crate::catalog::{TableFacts, row_moves};
 use crate::config::{Config, OnPoison};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{Mapping, MappingError, PoisonReason, is_ahead, row_id, row_json};
+use crate::message::outbox::{MARK, Mapping, MappingError, PoisonReason, is_ahead, row_id, row_json};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Ignored, Relation, Row, Value};
 use crate::relay::publisher::{Observer as _, PoisonRow};
 use crate::store::parking::reference::ValueLocator;
 use crate::store::parking::{OrderingScope, ParkedState, Position};
-use crate::table::recovery::MARK;
 
 /// Rows may alternate between this many relations at no cost.
 const MAPPED_MAX: usize = 65;
