@@ -41,6 +41,7 @@ mod one_stuck_partition;
 mod parked;
 mod pictures;
 mod poolers;
+mod preconditions;
 mod process_faults;
 mod providers;
 mod record_first;

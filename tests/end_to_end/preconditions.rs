@@ -1,0 +1,55 @@
+//! `doctor`, `setup`, `run` and `recover` agree on what a database lacks, and their remedies work.
+
+use serde_json::Value;
+
+use crate::kit::*;
+
+/// The outcome and the finding of the last check of this name.
+fn check(doctor: WalpostCommand, name: &str) -> String {
+    let report: Value = serde_json::from_str(&doctor.arg("--json").output(seconds(60)).stdout).expect("JSON");
+    let check = report["checks"].as_array().expect("checks").iter().rfind(|check| check["name"] == name);
+    let check = check.unwrap_or_else(|| panic!("no {name} in {report:#}"));
+    format!("{}: {}", check["outcome"].as_str().unwrap_or_default(), check["saw"])
+}
+
+/// Postgres 16 calls every invalidated slot both lost and conflicting, and names no reason.
+#[test]
+fn on_16_a_recovery_conflict_is_told_from_removed_wal() {
+    let (kafka, mut primary) = (Kafka::shared(), Postgres::start_major(16));
+    let scene = Scene::new(&primary, kafka, Table::Walpost);
+    let standby = primary.copy(true, &["hot_standby_feedback = off"]);
+    let (sql, url) = (scene.sql(), standby.url(&scene.name));
+    let on_standby = Scene { url: url.clone(), ..scene.clone() };
+    let create = "select pg_create_logical_replication_slot(current_database(), 'pgoutput')";
+    let creating = std::thread::spawn(move || Sql::connect(&url).execute(create));
+    wait_for(seconds(60), "a slot on the standby", || {
+        sql.execute("select pg_log_standby_snapshot()");
+        creating.is_finished()
+    });
+    creating.join().expect("a slot");
+    let is_lost = |scene: &Scene| scene.sql().is_true("select wal_status = 'lost' from pg_replication_slots");
+
+    // This also ends the hold of the primary's slot on old catalog rows.
+    sql.execute("alter system set max_slot_wal_keep_size = 0");
+    sql.execute("select pg_reload_conf()");
+    wait_for(seconds(60), "the primary to remove its slot's WAL", || {
+        sql.execute("create table churn (); drop table churn; select pg_switch_wal()");
+        let replayed =
+            format!("select pg_last_wal_replay_lsn() >= '{}'", sql.value("select pg_current_wal_flush_lsn()"));
+        wait_for(seconds(60), "the standby to catch up", || on_standby.sql().is_true(&replayed));
+        sql.execute("checkpoint");
+        is_lost(&scene)
+    });
+    let found = check(scene.walpost("doctor"), "slot.position");
+    assert!(found.starts_with("fail") && found.contains("max_slot_wal_keep_size"), "{found}");
+
+    wait_for(seconds(60), "a recovery conflict", || {
+        sql.execute("create table churn (); drop table churn");
+        sql.execute("vacuum pg_class");
+        is_lost(&on_standby)
+    });
+    assert!(standby.log().contains("conflicted with xid horizon"), "{}", standby.log());
+    on_standby.sql().execute("select pg_promote()");
+    let found = check(on_standby.walpost("doctor"), "slot.position");
+    assert!(found.contains("(rows_removed)") && found.contains("hot_standby_feedback"), "{found}");
+}
