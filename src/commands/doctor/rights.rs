@@ -78,7 +78,8 @@ fn read_table(role: &RoleFacts) -> Option<Check> {
 
 fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check {
     let name = "rights.checkpoint";
-    let off = "without the record, gap detection is off";
+    let off = "without the checkpoint, gap detection is off";
+    let why = "the relay does not start";
     let grants = format!("`walpost setup --grants {}`, as the owner of schema walpost", quote_ident(&role.name));
     match checkpoint_error {
         None => match role.checkpoint_missing.as_deref() {
@@ -86,8 +87,8 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check 
             Some(missing) => Check::warn(name, format!("no {} on walpost.checkpoint", missing.join(", ")), off, grants),
         },
         Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "`walpost setup`"),
-        Some(error @ QueryError::NotPermitted { .. }) => Check::warn(name, error.text(), off, grants),
-        Some(error) => Check::fail(name, error.text(), "the relay does not start", "see the error"),
+        Some(error @ QueryError::NotPermitted { .. }) => Check::fail(name, error.text(), why, grants),
+        Some(error) => Check::fail(name, error.text(), why, "see the error"),
     }
 }
 
