@@ -106,6 +106,8 @@ SELECT jsonb_build_object(
     'standbys', (SELECT coalesce(jsonb_agg(DISTINCT application_name), '[]') FROM pg_stat_replication r
                  WHERE current_setting('synchronous_standby_names') <> '' AND state = 'streaming' AND application_name <> ''
                    AND NOT EXISTS (SELECT FROM pg_replication_slots s WHERE s.active_pid = r.pid AND s.slot_type = 'logical')),
+    'none_connected', current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') NOT IN ('off', 'local')
+                      AND NOT EXISTS (SELECT FROM pg_stat_replication WHERE application_name !~ '^walpost( |$)'),
     'commits_wait', EXISTS (SELECT FROM pg_stat_activity
                             WHERE current_setting('synchronous_standby_names') <> '' AND wait_event = 'SyncRep'
                               AND query_start < clock_timestamp() - interval '5 s')

@@ -17,6 +17,8 @@ pub struct SynchronousStandbys {
     pub names: String,
     /// The `application_name` of each standby that is connected; those that the role may not see are missing.
     pub standbys: Vec<String>,
+    /// Commits need a standby, and nothing is connected that could be one.
+    pub none_connected: bool,
     /// Some commit has waited for seconds.
     pub commits_wait: bool,
 }
@@ -79,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_remedy_names_the_standbys_that_are_there() {
-        let seen = SynchronousStandbys { names: "*".into(), standbys: vec!["s-1".into()], commits_wait: false };
+        let seen = SynchronousStandbys { names: "*".into(), standbys: vec!["s-1".into()], ..Default::default() };
         let remedy = seen.remedy(Provider::Owner);
         assert!(remedy.starts_with("`ALTER SYSTEM SET synchronous_standby_names = 'FIRST 1 (\"s-1\")'"), "{remedy}");
     }

@@ -74,3 +74,13 @@ fn a_relay_that_may_not_read_its_checkpoint_waits_for_the_grant() {
     as_relay("run --until-caught-up").succeeds(seconds(60));
     case.wait_arrived(&[1, 2]);
 }
+
+#[test]
+fn doctor_fails_if_commits_need_a_standby_and_there_is_none() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let scene = Scene::new(&postgres, kafka, Table::Walpost);
+    scene.sql().execute("alter system set synchronous_standby_names = '*'");
+    scene.sql().execute("select pg_reload_conf()");
+    wait_for(seconds(30), "the reload", || scene.sql().value("show synchronous_standby_names") == "*");
+    assert!(check(scene.walpost("doctor"), "server.synchronous_standby_names").starts_with("fail"));
+}

@@ -252,6 +252,10 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
     let name = "server.synchronous_standby_names";
     let standbys = &server.synchronous;
     let saw = format!("synchronous_standby_names = '{}'", standbys.names);
+    if standbys.none_connected || standbys.commits_wait {
+        let remedy = format!("start the standby, or {}", standbys.remedy(server.provider()));
+        return Some(Check::fail(name, saw, "no standby confirms commits, so they hang in every application", remedy));
+    }
     if standbys.count("walpost") {
         return Some(Check::warn(
             name,
