@@ -269,6 +269,13 @@ fn publication_change(seen: &Seen<'_>) -> Option<Diagnosis> {
         changes if changes.contains(&Change::TableReplaced) => RECOVER_ALL,
         _ => RECOVER,
     };
+    // `recover` refuses a publication that does not send the table's rows.
+    let first = match what.0[0] {
+        Change::PublicationDropped | Change::NoTables => "first fix the publication with `walpost setup`; then ",
+        Change::OtherTable | Change::TableReplaced | Change::Persistence | Change::Undone => "",
+        _ => "if the publication lacks the table's rows, first fix it with `walpost setup`; then ",
+    };
+    let remedy = format!("{first}{remedy}");
     Some(Diagnosis::new(format!("what is published was changed: {what}; {rows} may not be in the stream"), remedy))
 }
 

@@ -84,3 +84,18 @@ fn doctor_fails_if_commits_need_a_standby_and_there_is_none() {
     wait_for(seconds(30), "the reload", || scene.sql().value("show synchronous_standby_names") == "*");
     assert!(check(scene.walpost("doctor"), "server.synchronous_standby_names").starts_with("fail"));
 }
+
+#[test]
+fn the_remedy_for_a_table_that_left_the_publication_begins_with_setup() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let case = Case::new(&postgres, kafka);
+    let relay = case.scene.walpost("run").spawn();
+    relay.wait_streaming();
+    case.sql.execute("alter publication walpost drop table outbox_messages");
+    case.insert([1]);
+    wait_for(seconds(40), "the remedy", || relay.readyz().1.contains("`walpost setup`; then `walpost recover`"));
+    assert_eq!(case.scene.walpost("setup").output(seconds(30)).code, 100);
+    case.scene.walpost("recover --yes").succeeds(seconds(60));
+    case.wait_arrived(&[1]);
+    relay.stop();
+}
