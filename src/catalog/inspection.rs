@@ -5,7 +5,7 @@ use super::history::{self, Seen, Verdict};
 use super::setup_plan::{self, Present, Wanted};
 use super::slot::{self, SlotFacts};
 use super::{Identity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable};
-use crate::catalog::{self, fingerprint};
+use crate::catalog::{self, fingerprint, row_filter};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
@@ -173,16 +173,24 @@ impl Inspection {
         client: &Client,
         config: &Config,
     ) -> Result<Result<Vec<TableFacts>, Diagnosis>, QueryError> {
-        let mut further = Vec::new();
+        let mut entries = Vec::new();
         for config in &config.further {
             let name = TableName::parse(&config.postgres.table);
             let name = name.map_err(|error| query::read(client, "the table").unreadable(error))?;
             let lookup = catalog::table(client, &name).await?;
-            further.push((name, read_publication(client, config, self.version, lookup.found()).await?, lookup));
+            entries.push((name, read_publication(client, config, self.version, lookup.found()).await?, lookup));
         }
         let first_name = self.table().map_or_else(|| self.table_name.clone(), TableFacts::table_name);
-        further.insert(0, (first_name, self.publication.clone(), self.lookup.clone()));
-        Ok(check_tables(config, &further))
+        entries.insert(0, (first_name, self.publication.clone(), self.lookup.clone()));
+        let tables = check_tables(config, &entries);
+        for ((config, table), (_, publication, _)) in config.tables().zip(tables.iter().flatten()).zip(&entries) {
+            if let Some(publication) = publication
+                && let Some(mismatch) = row_filter::mismatch(client, config, table, publication).await?
+            {
+                return Ok(Err(mismatch));
+            }
+        }
+        Ok(tables)
     }
 }
 
@@ -211,10 +219,6 @@ fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFact
             problem = columns::without_own_ids(config, table).or(problem).or(publication.sharing_problem(table));
         }
         problem.map_or(Ok(()), Err)?;
-        if tables.is_empty() && publication.row_filter().is_none() && !config.route.row_filter.is_empty() {
-            let reason = format!("the publication {ours} has no row filter, and route.row_filter names one");
-            return Err(Diagnosis::new(reason, "run `walpost setup`, which adds it"));
-        }
         tables.push(table.clone());
     }
     Ok(tables)

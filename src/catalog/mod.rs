@@ -12,6 +12,7 @@ mod inspection;
 pub mod provider;
 mod publication;
 pub mod publication_age;
+pub mod row_filter;
 pub mod row_moves;
 pub mod server;
 pub mod setup_plan;

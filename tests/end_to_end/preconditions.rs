@@ -99,3 +99,45 @@ fn the_remedy_for_a_table_that_left_the_publication_begins_with_setup() {
     case.wait_arrived(&[1]);
     relay.stop();
 }
+
+#[test]
+fn a_row_filter_that_differs_from_the_setting_is_refused_by_every_command() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let case = Case::without_setup(&postgres, kafka);
+    case.sql.execute("alter table outbox_messages alter aggregate_id type varchar(50)");
+    let (old, new) = ("aggregate_id='k'", "aggregate_id in ('k','mail') and id between 1 and 99");
+    let with = |filter, arguments| case.scene.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter);
+    let refused = |filter, arguments| {
+        let output = with(filter, arguments).output(seconds(60));
+        assert!(output.code == 78 && output.stderr.contains("route.row_filter"), "{arguments}: {}", output.stderr);
+        output.stderr
+    };
+    with(old, "setup").succeeds(seconds(30));
+    assert!(check(with(old, "doctor"), "publication.row_filter").starts_with("ok"));
+    with(old, "run --until-caught-up").succeeds(seconds(60));
+
+    case.sql.execute("alter publication walpost set table outbox_messages");
+    case.sql.execute(&case.row("mail", [1]));
+    refused(old, "recover --yes");
+    assert_eq!(with(old, "setup").output(seconds(30)).code, 100);
+    with(old, "recover --yes").succeeds(seconds(60));
+
+    assert!(check(with(new, "doctor"), "publication.table").starts_with("fail"));
+    refused(new, "run --until-caught-up");
+    case.sql.execute(refused(new, "setup").split('`').nth(1).expect("a statement"));
+    with(new, "setup --accept-gap").succeeds(seconds(30));
+    case.sql.execute(&case.row("mail", [2]));
+    with(new, "run --until-caught-up").succeeds(seconds(60));
+    case.wait_arrived(&[2]);
+}
+
+#[test]
+fn the_row_filter_of_a_shard_is_compared_without_the_term_that_selects_the_shard() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let scene = Scene::without_setup(&postgres, kafka, Table::Walpost);
+    let with = |filter, arguments| scene.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter);
+    let (old, new) = ("id > 0 and event_type like 'e%'", "id > 0");
+    with(old, "setup --shards 2").succeeds(seconds(60));
+    with(old, "run --until-caught-up").succeeds(seconds(60));
+    assert_eq!(with(new, "run --until-caught-up").output(seconds(60)).code, 78);
+}

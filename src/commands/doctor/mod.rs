@@ -277,6 +277,7 @@ async fn inspect(
         columns,
         script: if has_script { inspection.publication_script(config) } else { String::new() },
         is_shard,
+        wants_filter: !config.route.row_filter.is_empty(),
         is_changed,
     }));
     // The judgement of `run` itself, so that doctor never passes what `run` refuses.

@@ -19,6 +19,8 @@ pub struct Seen<'a> {
     pub script: String,
     /// It is to pass the rows of one shard.
     pub is_shard: bool,
+    /// The settings name a row filter. Whether it is the same one is checked with the judgement of `run`.
+    pub wants_filter: bool,
     /// The record says that it carried the rows before: some may have passed by, and `setup` leaves that to a person.
     pub is_changed: bool,
 }
@@ -41,7 +43,7 @@ pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
     checks.push(covers(seen, publication, table, &name));
     if publication.covers() {
         checks.push(columns(seen, publication, &name));
-        checks.push(row_filter(seen.is_shard, publication, table, &name));
+        checks.push(row_filter(seen, publication, table, &name));
         checks.push(via_root(publication, table, &name));
         checks.extend(children(publication, table, &name));
     }
@@ -101,10 +103,10 @@ fn columns(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check
     )
 }
 
-fn row_filter(is_shard: bool, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn row_filter(seen: &Seen<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.row_filter";
     match publication.row_filter() {
-        None if is_shard => Check::fail(
+        None if seen.is_shard => Check::fail(
             check,
             format!("{name} passes the rows of all shards"),
             "each of them is published by its own shard, too: twice, and out of order",
@@ -114,7 +116,8 @@ fn row_filter(is_shard: bool, publication: &PublicationFacts, table: &TableFacts
         Some(filter) if reopened(filter) != filter => {
             Check::ok(check, "no row any more: another division of the outbox has taken over")
         }
-        Some(filter) if is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
+        Some(filter) if seen.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
+        Some(filter) if seen.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
         Some(filter) => Check::warn(
             check,
             format!("only rows for which {filter}"),

@@ -56,6 +56,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         columns: Some(&columns),
         script: plan.publication_script(),
         is_shard: false,
+        wants_filter: false,
         is_changed: false,
     };
     let odd = checks(&seen).into_iter().filter(|check| check.outcome != Ok);
