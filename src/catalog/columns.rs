@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::row_moves::moving_columns;
-use super::{ColumnFacts, GENERATED_COLUMNS, Generated, TableFacts};
+use super::{ColumnFacts, GENERATED_COLUMNS, Generated, PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
@@ -92,4 +92,16 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
             "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), or give this table a relay and a slot of its own"
         ),
     ))
+}
+
+/// The publication's column list lacks a column that the settings name, so every new row would come without it. Columns that are only
+/// found by default do not count: an earlier release may not have published them.
+pub fn unpublished(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+    let mut relation = table.relation();
+    let mapped = mapped_columns(config, table).ok()?;
+    let missing = publication.without(&mapped);
+    relation.columns.retain(|column| !missing.contains(&column.name.as_str()));
+    let is_named = Mapping::of_stream(&relation, config).is_ok_and(|mapping| !mapping.lacking().is_empty());
+    let reason = format!("the publication {} leaves out {} of {}", publication.name, missing.join(", "), table.sql());
+    (is_named && !missing.is_empty()).then(|| Diagnosis::new(reason, "run `walpost setup`, which adds the columns"))
 }

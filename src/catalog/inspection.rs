@@ -214,7 +214,7 @@ fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFact
         let Some(publication) = publication else {
             return Err(Diagnosis::new(format!("there is no publication {ours}"), "run `walpost setup`"));
         };
-        let mut problem = publication.problem(table);
+        let mut problem = publication.problem(table).or_else(|| columns::unpublished(config, table, publication));
         if entries.len() > 1 {
             problem = columns::without_own_ids(config, table).or(problem).or(publication.sharing_problem(table));
         }

@@ -14,6 +14,7 @@ use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, RelationKind, TableFacts, columns, publication_age};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
+use crate::message::outbox::Mapping;
 use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
@@ -238,6 +239,7 @@ impl Starter {
     fn warn_about_columns(&mut self, tables: &[TableFacts]) {
         let tables = self.config.tables().zip(tables);
         for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
+            Mapping::warnings(&table.relation(), config).iter().for_each(|warning| tracing::warn!("{warning}"));
             if let Err(error) = columns::mapped_columns(config, table) {
                 let (table, error) = (table.sql(), error.text());
                 tracing::warn!("rows of {table} will be parked, because its columns cannot be read: {error}");

@@ -15,6 +15,7 @@ use crate::commands::shards;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::message::outbox::Mapping;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::store::{self, backlog, parked};
 
@@ -267,6 +268,9 @@ async fn inspect(
     checks.extend(server::checks(&server::Seen { server, slot, skew_seconds, skew_error_seconds, wal_level_pending }));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
+    for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
+        checks.push(Check::of(Outcome::Warn, "table.mapping", "the wrong column may be published", warning));
+    }
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
     // The script knows nothing of shards, and fails with columns that cannot be published.
     let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
