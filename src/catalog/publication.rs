@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 
+use super::setup_plan::alter_locked;
 use super::{COLUMN_LISTS, RelationKind, RelationName, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, quote_ident};
@@ -114,12 +115,10 @@ impl PublicationFacts {
     pub fn problem(&self, table: &TableFacts) -> Option<Diagnosis> {
         let (name, table) = (quote_ident(&self.name), table.sql());
         if !self.covers() {
+            let add = alter_locked(&name, &table, &[format!("ADD TABLE {table}")]);
             return Some(Diagnosis::new(
                 format!("the publication {name} does not carry the table {table}: its rows are not in the stream"),
-                format!(
-                    "run `walpost setup`, or as its owner: begin; set local lock_timeout = '10s'; lock table {table} in share mode; \
-                     alter publication {name} add table {table}; commit"
-                ),
+                format!("run `walpost setup`, or as its owner: {add}"),
             ));
         }
         if !self.inserts {

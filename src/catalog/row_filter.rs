@@ -1,6 +1,6 @@
 //! Whether the publication's row filter is the one that `route.row_filter` names.
 
-use super::setup_plan::LOCK_TIMEOUT_S;
+use super::setup_plan::alter_locked;
 use super::{PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
@@ -37,9 +37,8 @@ pub async fn mismatch(
             "stop all writers, let the relays catch up with the old filter, run `walpost teardown`, and set the shards up again"
         }
         None => &format!(
-            "stop the relay, run `BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {sql} IN SHARE MODE; ALTER PUBLICATION \
-             {name} DROP TABLE {sql}; ALTER PUBLICATION {name} ADD TABLE {sql} WHERE ({wanted}); COMMIT`, then \
-             `walpost setup --accept-gap`; the new filter applies to rows that are inserted afterwards"
+            "stop the relay, run `{}`, then `walpost setup --accept-gap`; the new filter applies to rows that are inserted afterwards",
+            alter_locked(&name, &sql, &[format!("DROP TABLE {sql}"), format!("ADD TABLE {sql} WHERE ({wanted})")])
         ),
     };
     let reason = format!("the publication {name} filters {sql} by {actual}, but route.row_filter is {wanted}");

@@ -120,6 +120,12 @@ pub fn altered_by_hand(statement: &str) -> String {
     format!("stop the relay, run {statement}, then walpost setup --accept-gap (no row is missed), and start the relay")
 }
 
+/// One transaction that alters a publication while nobody writes to `tables`: rows of open transactions would never be decoded.
+pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> String {
+    let alter: String = actions.iter().map(|action| format!("ALTER PUBLICATION {publication} {action}; ")).collect();
+    format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {tables} IN SHARE MODE; {alter}COMMIT")
+}
+
 /// The steps in their order, and what works but should be known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
-use crate::units::Lsn;
+use crate::units::{Lsn, human_estimate};
 
 /// The first version that copies marked slots to standbys.
 pub const FAILOVER_SLOTS: u32 = 170_000;
@@ -219,19 +219,9 @@ impl fmt::Display for OpenTransaction {
             write!(f, " in database {database}")?;
         }
         match self.seconds {
-            Some(seconds) => write!(f, ", open for {}", age(seconds)),
+            Some(seconds) => write!(f, ", open for {}", human_estimate(seconds)),
             None => Ok(()),
         }
-    }
-}
-
-/// Seconds as a person says them.
-pub(crate) fn age(seconds: f64) -> String {
-    match seconds.max(0.0) as u64 {
-        s if s < 120 => format!("{s} s"),
-        s if s < 7_200 => format!("{} min", s / 60),
-        s if s < 172_800 => format!("{} h", s / 3_600),
-        s => format!("{} days", s / 86_400),
     }
 }
 

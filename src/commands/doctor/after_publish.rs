@@ -11,11 +11,11 @@ const NAME: &str = "after_publish";
 
 /// The check, where there is something to check.
 pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
-    let sweeps = CleanupMode::asked_for(config);
-    if sweeps.is_empty() {
+    let modes = CleanupMode::asked_for(config);
+    if modes.is_empty() {
         return None;
     }
-    Some(match one(session, config, &sweeps).await {
+    Some(match check_modes(session, config, &modes).await {
         Ok(table) => Check::ok(NAME, format!("published rows of {table} can be marked or deleted as the settings ask")),
         Err(saw) => Check::fail(
             NAME,
@@ -27,13 +27,13 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
 }
 
 /// The table, or what is in the way.
-async fn one(session: &Session, config: &Config, sweeps: &[CleanupMode]) -> Result<String, String> {
+async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
     let outbox = prune::find(session, config).await.map_err(|error| error.text())?;
     let table = outbox.table.sql();
-    for sweep in sweeps {
-        let broom = Cleaner::new(&outbox, *sweep).map_err(|error| error.to_string())?;
-        if !broom.is_permitted(session).await.map_err(|error| error.text())? {
-            return Err(format!("the role may not {} {table}", sweep.verb()));
+    for mode in modes {
+        let cleaner = Cleaner::new(&outbox, *mode).map_err(|error| error.to_string())?;
+        if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
+            return Err(format!("the role may not {} {table}", mode.verb()));
         }
     }
     Ok(table)

@@ -1,11 +1,11 @@
 //! Certificates that should have been renewed by now.
 
 use super::Check;
-use crate::catalog::slot::age;
 use crate::commands::certificates::shown;
 use crate::config::Config;
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, Pem, ShownTo};
+use crate::units::human_estimate;
 
 /// One check for each that ends soon, and one for all where none does. None where no certificate is shown.
 pub(super) fn checks(config: &Config) -> Vec<Check> {
@@ -40,7 +40,12 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
         ),
     };
     if left <= 0.0 {
-        return Check::fail(name, format!("{place}, shown to {whom}, ended {} ago", age(-left)), why, remedy);
+        return Check::fail(
+            name,
+            format!("{place}, shown to {whom}, ended {} ago", human_estimate(-left)),
+            why,
+            remedy,
+        );
     }
-    Check::warn(name, format!("{place}, shown to {whom}, ends in {}", age(left)), why, remedy)
+    Check::warn(name, format!("{place}, shown to {whom}, ends in {}", human_estimate(left)), why, remedy)
 }

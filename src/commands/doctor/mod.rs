@@ -8,13 +8,11 @@
 use std::io::Write;
 use std::time::{Instant, UNIX_EPOCH};
 
-use serde::Serialize;
-
 use crate::catalog::{self, Inspection, columns};
 use crate::commands::shards;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::store::{self, backlog, parked};
@@ -30,141 +28,9 @@ pub mod server;
 pub mod slot;
 pub mod standby;
 pub mod table;
+mod report;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Outcome {
-    Ok,
-    /// It works, but somebody should know.
-    Warn,
-    /// It does not work, or will lose rows or hurt the database.
-    Fail,
-    /// It could not be looked at.
-    Skip,
-}
-
-impl Outcome {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Outcome::Ok => "ok",
-            Outcome::Warn => "warn",
-            Outcome::Fail => "fail",
-            Outcome::Skip => "skip",
-        }
-    }
-}
-
-/// One thing that was looked at.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Check {
-    /// `concern.thing`, stable: scripts look for it.
-    pub name: &'static str,
-    pub outcome: Outcome,
-    pub saw: String,
-    /// Empty where all is well.
-    pub why: String,
-    /// The statement or setting that mends it; empty where all is well.
-    pub remedy: String,
-}
-
-impl Check {
-    pub fn ok(name: &'static str, saw: impl Into<String>) -> Check {
-        Check { name, outcome: Outcome::Ok, saw: saw.into(), why: String::new(), remedy: String::new() }
-    }
-
-    pub fn warn(
-        name: &'static str,
-        saw: impl Into<String>,
-        why: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Check {
-        Check { name, outcome: Outcome::Warn, saw: saw.into(), why: why.into(), remedy: remedy.into() }
-    }
-
-    pub fn fail(
-        name: &'static str,
-        saw: impl Into<String>,
-        why: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Check {
-        Check { name, outcome: Outcome::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
-    }
-
-    pub fn of(outcome: Outcome, name: &'static str, why: &str, diagnosis: Diagnosis) -> Check {
-        Check { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
-    }
-
-    pub fn skip(name: &'static str, why: impl Into<String>) -> Check {
-        Check { name, outcome: Outcome::Skip, saw: "not looked at".into(), why: why.into(), remedy: String::new() }
-    }
-}
-
-/// What was found at one of the two ends.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
-    pub checks: Vec<Check>,
-    /// The id of the Kafka cluster: the one that answers, or the one that the record names.
-    pub kafka_cluster_id: Option<String>,
-}
-
-impl From<Vec<Check>> for Findings {
-    fn from(checks: Vec<Check>) -> Findings {
-        Findings { checks, kafka_cluster_id: None }
-    }
-}
-
-/// All that was looked at.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    pub checks: Vec<Check>,
-}
-
-impl Report {
-    /// Whether the exit code is 1.
-    pub fn failed(&self) -> bool {
-        self.count(Outcome::Fail) > 0
-    }
-
-    fn count(&self, outcome: Outcome) -> usize {
-        self.checks.iter().filter(|check| check.outcome == outcome).count()
-    }
-
-    pub fn json(&self) -> serde_json::Value {
-        serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
-    }
-
-    /// For people: one line a check, and below it, where something is to be done, why and what.
-    pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-        self.lines(out)?;
-        let [ok, warn, fail, skip] = [Outcome::Ok, Outcome::Warn, Outcome::Fail, Outcome::Skip].map(|o| self.count(o));
-        writeln!(out, "{ok} in order, {warn} to know, {fail} to mend, {skip} not looked at")
-    }
-
-    /// The same without the last line, which counts them.
-    pub fn lines(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-        let width = self.checks.iter().map(|check| check.name.len()).max().unwrap_or(0);
-        for check in &self.checks {
-            writeln!(
-                out,
-                "{:<4}  {:<width$}  {}",
-                check.outcome.as_str(),
-                check.name,
-                indented(&check.saw, width + 8)
-            )?;
-            for (label, text) in [("why", &check.why), ("do", &check.remedy)] {
-                if !text.is_empty() {
-                    writeln!(out, "      {:<width$}  {label}: {}", "", indented(text, width + 10 + label.len()))?;
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The lines after the first, as far in as the first.
-fn indented(text: &str, by: usize) -> String {
-    text.replace('\n', &format!("\n{:by$}", ""))
-}
+pub use report::{Check, Findings, Outcome, Report};
 
 /// Looks at everything and writes the report. False: something failed, and the exit code is 1.
 pub async fn run(
@@ -173,7 +39,7 @@ pub async fn run(
     kafka: impl Future<Output = Findings>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
-    let (postgres, kafka) = tokio::join!(each(config), kafka);
+    let (postgres, kafka) = tokio::join!(all_shards_and_tables(config), kafka);
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
     let checks = [postgres.checks, cluster.into_iter().collect(), kafka.checks, certificates::checks(config)].concat();
     let report = Report { checks };
@@ -187,22 +53,17 @@ pub async fn run(
 
 /// All checks of Postgres. Where the outbox is divided, or several tables come through the slot: those of the first shard or table, and of
 /// the others what is different there.
-async fn each(config: &Config) -> Findings {
+async fn all_shards_and_tables(config: &Config) -> Findings {
     let mut all: Option<Findings> = None;
     let shards = shards::each(config).await;
     let shards = shards.iter().map(|shard| (shard, &shard.postgres.slot, shard.postgres.slot != config.postgres.slot));
     let tables = config.further.iter().map(|further| (further, &further.postgres.table, false));
     for (one, name, is_shard) in shards.chain(tables) {
-        let found = postgres(one, is_shard).await;
-        match &mut all {
-            None => all = Some(found),
-            Some(all) => {
-                let other = found.checks.into_iter().filter(|check| !all.checks.contains(check));
-                let other: Vec<Check> =
-                    other.map(|check| Check { saw: format!("{name}: {}", check.saw), ..check }).collect();
-                all.checks.extend(other);
-            }
-        }
+        let mut found = postgres(one, is_shard).await;
+        let all = all.get_or_insert_with(|| found.clone());
+        found.checks.retain(|check| !all.checks.contains(check));
+        all.checks
+            .extend(found.checks.into_iter().map(|check| Check { saw: format!("{name}: {}", check.saw), ..check }));
     }
     all.unwrap_or_default()
 }
@@ -265,7 +126,8 @@ async fn inspect(
 
     let (address, wal_level_pending) = (connector.describe(), pending.as_deref());
     let mut checks = connection::checks(&address, session.target(), &link, &inspection.identity, replication);
-    checks.extend(server::checks(&server::Seen { server, slot, skew_seconds, skew_error_seconds, wal_level_pending }));
+    let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
+    checks.extend(server::checks(&input));
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
     for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
@@ -274,7 +136,7 @@ async fn inspect(
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
     // The script knows nothing of shards, and fails with columns that cannot be published.
     let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
-    checks.extend(publication::checks(&publication::Seen {
+    checks.extend(publication::checks(&publication::PublicationInput {
         name: &config.postgres.publication,
         publication: inspection.publication.as_ref(),
         table,
@@ -330,18 +192,6 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
     checks
 }
 
-/// A size as a person reads it.
-pub(crate) fn size(bytes: u64) -> String {
-    let (unit, shift) = match bytes {
-        b if b >= 1 << 40 => ("TiB", 40),
-        b if b >= 1 << 30 => ("GiB", 30),
-        b if b >= 1 << 20 => ("MiB", 20),
-        b if b >= 1 << 10 => ("KiB", 10),
-        b => return format!("{b} bytes"),
-    };
-    format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64)
-}
-
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DoctorArgs {
     /// Print JSON
@@ -353,58 +203,5 @@ impl DoctorArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let passed = run(config, self, kafka::look(config), console).await?;
         if passed { Ok(()) } else { Err(CommandError::reported(super::exit::FOUND)) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn report() -> Report {
-        Report {
-            checks: vec![
-                Check::ok("server.version", "PostgreSQL 17.11"),
-                Check::warn("server.wal_cap", "no bound", "the disk may fill", "ALTER SYSTEM\nSET x"),
-                Check::skip("slot", "no slot"),
-            ],
-        }
-    }
-
-    #[test]
-    fn the_text_has_a_line_for_each_check_and_a_remedy_where_there_is_one() {
-        let mut out = Vec::new();
-        report().text(&mut out).unwrap();
-        let text = String::from_utf8(out).unwrap();
-        let expected = "\
-ok    server.version  PostgreSQL 17.11
-warn  server.wal_cap  no bound
-                      why: the disk may fill
-                      do: ALTER SYSTEM
-                          SET x
-skip  slot            not looked at
-                      why: no slot
-1 in order, 1 to know, 0 to mend, 1 not looked at
-";
-        assert_eq!(text, expected);
-    }
-
-    #[test]
-    fn only_a_failure_fails() {
-        let mut report = report();
-        assert!(!report.failed());
-        assert_eq!(report.json()["ok"], true);
-        report.checks.push(Check::fail("slot.lost", "gone", "rows", "recover"));
-        assert!(report.failed());
-        let json = report.json();
-        assert_eq!(json["ok"], false);
-        assert_eq!(json["checks"][3]["outcome"], "fail");
-        assert_eq!(json["checks"][1]["remedy"], "ALTER SYSTEM\nSET x");
-    }
-
-    #[test]
-    fn sizes_are_said_in_the_unit_that_fits() {
-        assert_eq!(size(512), "512 bytes");
-        assert_eq!(size(1536), "1.5 KiB");
-        assert_eq!(size(3 << 30), "3.0 GiB");
     }
 }

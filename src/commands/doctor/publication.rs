@@ -1,7 +1,7 @@
 //! Does the publication carry every row and every mapped column of the outbox, and nothing that hurts others?
 
 use super::{Check, Outcome};
-use crate::catalog::setup_plan::altered_by_hand;
+use crate::catalog::setup_plan::{alter_locked, altered_by_hand};
 use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
 use crate::names::quote_ident;
 use crate::store::shards::reopened;
@@ -9,7 +9,7 @@ use crate::units::counted;
 
 /// What the checks look at.
 #[derive(Clone, Debug)]
-pub struct Seen<'a> {
+pub struct PublicationInput<'a> {
     pub name: &'a str,
     pub publication: Option<&'a PublicationFacts>,
     pub table: Option<&'a TableFacts>,
@@ -25,36 +25,36 @@ pub struct Seen<'a> {
     pub is_changed: bool,
 }
 
-pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
-    let name = quote_ident(seen.name);
-    let Some(publication) = seen.publication else {
+pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
+    let name = quote_ident(input.name);
+    let Some(publication) = input.publication else {
         return vec![Check::fail(
             "publication.exists",
             format!("there is no publication {name}"),
             "Postgres sends only what is published; up to 17 the stream breaks off, on 18 it stays silent",
-            remedy(seen, "walpost setup"),
+            remedy(input, "walpost setup"),
         )];
     };
     let mut checks = vec![Check::ok("publication.exists", format!("{name}, owner {}", publication.owner))];
-    let Some(table) = seen.table else {
+    let Some(table) = input.table else {
         checks.push(Check::skip("publication.table", "there is no table to look for in it"));
         return checks;
     };
-    checks.push(covers(seen, publication, table, &name));
+    checks.push(covers(input, publication, table, &name));
     if publication.covers() {
-        checks.push(columns(seen, publication, &name));
-        checks.push(row_filter(seen, publication, table, &name));
+        checks.push(columns(input, publication, &name));
+        checks.push(row_filter(input, publication, table, &name));
         checks.push(via_root(publication, table, &name));
         checks.extend(children(publication, table, &name));
     }
-    checks.push(inserts(seen, publication, &name));
+    checks.push(inserts(input, publication, &name));
     checks.push(others(publication, table, &name));
     checks
 }
 
 /// The statements of the plan for the publication, if it has some.
-fn remedy(seen: &Seen<'_>, otherwise: &str) -> String {
-    match (seen.script.as_str(), seen.is_changed) {
+fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
+    match (input.script.as_str(), input.is_changed) {
         ("", _) => otherwise.to_owned(),
         (script, false) => format!("walpost setup, or:\n{script}"),
         (script, true) => {
@@ -65,13 +65,13 @@ fn remedy(seen: &Seen<'_>, otherwise: &str) -> String {
     }
 }
 
-fn covers(seen: &Seen<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.table";
     if publication.covers() {
         return Check::ok(check, format!("carries {}", table.sql()));
     }
     let carried: Vec<String> = publication.tables.iter().map(|table| table.sql()).collect();
-    let remedy = remedy(seen, "walpost setup");
+    let remedy = remedy(input, "walpost setup");
     let (saw, remedy) = match carried.join(", ") {
         none if none.is_empty() => ("no table".to_owned(), remedy),
         saw => {
@@ -88,9 +88,9 @@ fn covers(seen: &Seen<'_>, publication: &PublicationFacts, table: &TableFacts, n
     )
 }
 
-fn columns(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check {
+fn columns(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {
     let check = "publication.columns";
-    let Some(mapped) = seen.columns else { return Check::skip(check, "the mapping is not known") };
+    let Some(mapped) = input.columns else { return Check::skip(check, "the mapping is not known") };
     let missing = publication.without(mapped);
     if missing.is_empty() {
         return Check::ok(check, "every mapped column");
@@ -99,14 +99,14 @@ fn columns(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check
         check,
         format!("{name} leaves out {}", missing.join(", ")),
         "the rows come without them",
-        remedy(seen, "add them to the column list of the publication"),
+        remedy(input, "add them to the column list of the publication"),
     )
 }
 
-fn row_filter(seen: &Seen<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.row_filter";
     match publication.row_filter() {
-        None if seen.is_shard => Check::fail(
+        None if input.is_shard => Check::fail(
             check,
             format!("{name} passes the rows of all shards"),
             "each of them is published by its own shard, too: twice, and out of order",
@@ -116,17 +116,13 @@ fn row_filter(seen: &Seen<'_>, publication: &PublicationFacts, table: &TableFact
         Some(filter) if reopened(filter) != filter => {
             Check::ok(check, "no row any more: another division of the outbox has taken over")
         }
-        Some(filter) if seen.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
-        Some(filter) if seen.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
+        Some(filter) if input.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
+        Some(filter) if input.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
         Some(filter) => Check::warn(
             check,
             format!("only rows for which {filter}"),
             "all others never reach Kafka; right for a shard, a loss otherwise",
-            format!(
-                "BEGIN; SET LOCAL lock_timeout = '5s'; LOCK TABLE {table} IN SHARE MODE; ALTER PUBLICATION {name} \
-                DROP TABLE {table}; ALTER PUBLICATION {name} ADD TABLE {table}; COMMIT",
-                table = table.sql()
-            ),
+            alter_locked(name, &table.sql(), &["DROP", "ADD"].map(|verb| format!("{verb} TABLE {}", table.sql()))),
         ),
     }
 }
@@ -158,20 +154,13 @@ fn children(publication: &PublicationFacts, table: &TableFacts, name: &str) -> O
     Some(if missing.is_empty() || publication.all_tables {
         Check::ok(check, format!("all that inherit from it: {}", counted(table.children.len() as u64, "table")))
     } else {
-        Check::fail(
-            check,
-            format!("not in {name}: {}", missing.join(", ")),
-            "rows that land in them are not sent",
-            format!(
-                "BEGIN; SET LOCAL lock_timeout = '5s'; LOCK TABLE {list} IN SHARE MODE; ALTER PUBLICATION {name} ADD \
-                TABLE {list}; COMMIT",
-                list = missing.join(", ")
-            ),
-        )
+        let list = missing.join(", ");
+        let remedy = alter_locked(name, &list, &[format!("ADD TABLE {list}")]);
+        Check::fail(check, format!("not in {name}: {list}"), "rows that land in them are not sent", remedy)
     })
 }
 
-fn inserts(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check {
+fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {
     let check = "publication.inserts";
     if publication.inserts {
         return Check::ok(check, "publishes inserts");
@@ -180,7 +169,7 @@ fn inserts(seen: &Seen<'_>, publication: &PublicationFacts, name: &str) -> Check
         check,
         format!("{name} publishes no inserts"),
         "new rows are not sent, and no error says so",
-        remedy(seen, "walpost setup"),
+        remedy(input, "walpost setup"),
     )
 }
 

@@ -49,7 +49,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
     let present =
         Present { version: 170_000, table, publication, slot: None, schema_version: None, current_schema: "public" };
     let plan = setup_plan::plan(&wanted, &present);
-    let seen = Seen {
+    let input = PublicationInput {
         name: "walpost",
         publication,
         table,
@@ -59,7 +59,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         wants_filter: false,
         is_changed: false,
     };
-    let odd = checks(&seen).into_iter().filter(|check| check.outcome != Ok);
+    let odd = checks(&input).into_iter().filter(|check| check.outcome != Ok);
     odd.map(|check| {
         assert!(check.outcome == Skip || (!check.why.is_empty() && !check.remedy.is_empty()), "{check:?}");
         (check.name, check.outcome, check.remedy)

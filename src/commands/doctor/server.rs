@@ -1,8 +1,9 @@
 //! Is the server one that can be relayed from, has it room for us, and what will it do to a slot that falls behind?
 
-use super::{Check, size};
+use super::Check;
 use crate::catalog::server::ServerFacts;
 use crate::commands::setup::OLDEST_VERSION;
+use crate::units::{human_bytes, human_estimate};
 
 /// Beyond this, times in the record and in headers mislead.
 const SKEW_SECONDS: f64 = 5.0;
@@ -15,7 +16,7 @@ const IDLE_TIMEOUT_SECONDS: u64 = 3 * 86_400;
 
 /// What the checks look at.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct ServerInput<'a> {
     pub server: &'a ServerFacts,
     /// Our slot's name.
     pub slot: &'a str,
@@ -25,23 +26,23 @@ pub struct Seen<'a> {
     pub wal_level_pending: Option<&'a str>,
 }
 
-pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
+pub fn checks(input: &ServerInput<'_>) -> Vec<Check> {
     let mut checks = vec![
-        version(seen.server),
-        recovery(seen.server),
-        wal_level(seen),
-        slots(seen),
-        senders(seen),
-        encoding(seen.server),
-        wal_cap(seen),
-        sender_timeout(seen.server),
-        clock(seen),
+        version(input.server),
+        recovery(input.server),
+        wal_level(input),
+        slots(input),
+        senders(input),
+        encoding(input.server),
+        wal_cap(input),
+        sender_timeout(input.server),
+        clock(input),
     ];
-    checks.extend(provider(seen.server));
-    checks.extend(idle_slot_timeout(seen.server));
-    checks.extend(standby_barrier(seen.server));
-    checks.extend(synchronous_standbys(seen.server));
-    checks.extend(foreign_slots(seen));
+    checks.extend(provider(input.server));
+    checks.extend(idle_slot_timeout(input.server));
+    checks.extend(standby_barrier(input.server));
+    checks.extend(synchronous_standbys(input.server));
+    checks.extend(foreign_slots(input));
     checks
 }
 
@@ -71,13 +72,13 @@ fn recovery(server: &ServerFacts) -> Check {
     )
 }
 
-fn wal_level(seen: &Seen<'_>) -> Check {
+fn wal_level(input: &ServerInput<'_>) -> Check {
     let name = "server.wal_level";
-    let Some(setting) = seen.server.settings.get("wal_level") else { return Check::skip(name, "it is not shown") };
+    let Some(setting) = input.server.settings.get("wal_level") else { return Check::skip(name, "it is not shown") };
     if setting.setting == "logical" && !setting.pending_restart {
         return Check::ok(name, "wal_level = logical");
     }
-    let after = match (setting.pending_restart, seen.wal_level_pending) {
+    let after = match (setting.pending_restart, input.wal_level_pending) {
         (true, Some(pending)) => format!("; {pending} after the next restart"),
         (true, None) => "; another value after the next restart".to_owned(),
         (false, _) => String::new(),
@@ -85,27 +86,28 @@ fn wal_level(seen: &Seen<'_>) -> Check {
     let saw = format!("wal_level = {}{after}", setting.setting);
     if setting.setting == "logical" {
         let why = "after the next restart rows could not be decoded any more, and the slot would be refused";
-        return Check::warn(name, saw, why, seen.server.provider().logical_decoding());
+        return Check::warn(name, saw, why, input.server.provider().logical_decoding());
     }
-    let remedy = if seen.wal_level_pending == Some("logical") {
+    let remedy = if input.wal_level_pending == Some("logical") {
         "restart the server: the setting is made, and not in force".to_owned()
     } else {
-        seen.server.provider().logical_decoding().to_owned()
+        input.server.provider().logical_decoding().to_owned()
     };
     Check::fail(name, saw, "without it the log does not say what was inserted", remedy)
 }
 
-fn slots(seen: &Seen<'_>) -> Check {
+fn slots(input: &ServerInput<'_>) -> Check {
     let name = "server.slots";
-    let (used, limit) = (seen.server.slots.len() as i64, seen.server.number("max_replication_slots").unwrap_or(0));
+    let (used, limit) = (input.server.slots.len() as i64, input.server.number("max_replication_slots").unwrap_or(0));
     let saw = format!("{used} of {limit} replication slots used");
-    if used < limit || seen.server.slots.iter().any(|slot| slot.name == seen.slot) {
+    if used < limit || input.server.slots.iter().any(|slot| slot.name == input.slot) {
         return Check::ok(name, saw);
     }
-    let holders: Vec<String> = (seen.server.slots.iter())
+    let holders: Vec<String> = (input.server.slots.iter())
         .map(|slot| format!("{}{}", slot.name, if slot.active { "" } else { " (inactive)" }))
         .collect();
-    let idle: Vec<&str> = seen.server.slots.iter().filter(|slot| !slot.active).map(|slot| slot.name.as_str()).collect();
+    let idle: Vec<&str> =
+        input.server.slots.iter().filter(|slot| !slot.active).map(|slot| slot.name.as_str()).collect();
     let drop = match idle.is_empty() {
         true => String::new(),
         false => format!("drop one whose reader is gone for good ({}), or ", drops(&idle)),
@@ -118,13 +120,13 @@ fn slots(seen: &Seen<'_>) -> Check {
     )
 }
 
-fn senders(seen: &Seen<'_>) -> Check {
+fn senders(input: &ServerInput<'_>) -> Check {
     let name = "server.senders";
-    let server = seen.server;
+    let server = input.server;
     let (used, limit) = (i64::from(server.senders_used), server.number("max_wal_senders").unwrap_or(0));
     let saw = format!("{used} of {limit} walsenders in use");
     // A relay that streams has the one it needs.
-    if used < limit || server.slots.iter().any(|slot| slot.name == seen.slot && slot.active) {
+    if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
         return Check::ok(name, saw);
     }
     Check::fail(
@@ -149,9 +151,9 @@ fn encoding(server: &ServerFacts) -> Check {
     }
 }
 
-fn wal_cap(seen: &Seen<'_>) -> Check {
+fn wal_cap(input: &ServerInput<'_>) -> Check {
     const PROPOSED: (&str, i64) = ("50GB", 50 << 30);
-    let (name, server) = ("server.wal_cap", seen.server);
+    let (name, server) = ("server.wal_cap", input.server);
     let behind: Vec<&str> = (server.slots.iter())
         .filter(|slot| slot.retained_bytes.is_some_and(|bytes| bytes > PROPOSED.1))
         .map(|slot| slot.name.as_str())
@@ -166,7 +168,7 @@ fn wal_cap(seen: &Seen<'_>) -> Check {
             format!(
                 "max_slot_wal_keep_size: a slot that is {} behind is given up, and its rows must be healed from the \
                 table",
-                size(limit)
+                human_bytes(limit)
             ),
         ),
         None => Check::warn(
@@ -184,44 +186,29 @@ fn wal_cap(seen: &Seen<'_>) -> Check {
 
 fn sender_timeout(server: &ServerFacts) -> Check {
     let name = "server.sender_timeout";
-    let remedy = || server.provider().setting("wal_sender_timeout", "60s");
-    match server.number("wal_sender_timeout") {
-        Some(0) => Check::warn(
-            name,
-            "wal_sender_timeout = 0",
-            "the server never notices a relay that vanished, and its slot stays taken until TCP gives up",
-            remedy(),
-        ),
-        Some(ms) if ms < SENDER_TIMEOUT_MS => Check::warn(
-            name,
-            format!("wal_sender_timeout = {ms} ms"),
-            "a pause of that length, on either side, ends the session",
-            remedy(),
-        ),
-        Some(ms) => Check::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
-        None => Check::skip(name, "it is not shown"),
-    }
+    let Some(ms) = server.number("wal_sender_timeout") else { return Check::skip(name, "it is not shown") };
+    let why = match ms {
+        0 => "the server never notices a relay that vanished, and its slot stays taken until TCP gives up",
+        1..SENDER_TIMEOUT_MS => "a pause of that length, on either side, ends the session",
+        _ => return Check::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
+    };
+    let remedy = server.provider().setting("wal_sender_timeout", "60s");
+    Check::warn(name, format!("wal_sender_timeout = {ms} ms"), why, remedy)
 }
 
 fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
     let name = "server.idle_slot_timeout";
     server.settings.get("idle_replication_slot_timeout")?;
-    Some(match server.idle_slot_timeout_seconds() {
-        None => Check::ok(name, "idle_replication_slot_timeout = 0: never"),
-        Some(seconds) if seconds >= IDLE_TIMEOUT_SECONDS => Check::ok(
-            name,
-            format!("a slot that nobody reads for {} is given up", crate::catalog::slot::age(seconds as f64)),
-        ),
-        Some(seconds) => Check::warn(
-            name,
-            format!("a slot that nobody reads for {} is given up", crate::catalog::slot::age(seconds as f64)),
-            "a relay that is stopped for longer finds its slot invalidated",
-            format!(
-                "{}, or longer than your longest maintenance window",
-                server.provider().setting("idle_replication_slot_timeout", "0")
-            ),
-        ),
-    })
+    let Some(seconds) = server.idle_slot_timeout_seconds() else {
+        return Some(Check::ok(name, "idle_replication_slot_timeout = 0: never"));
+    };
+    let saw = format!("a slot that nobody reads for {} is given up", human_estimate(seconds as f64));
+    if seconds >= IDLE_TIMEOUT_SECONDS {
+        return Some(Check::ok(name, saw));
+    }
+    let never = server.provider().setting("idle_replication_slot_timeout", "0");
+    let remedy = format!("{never}, or longer than your longest maintenance window");
+    Some(Check::warn(name, saw, "a relay that is stopped for longer finds its slot invalidated", remedy))
 }
 
 /// Where the server waits for standbys before it sends to us, a standby that is down looks like silence.
@@ -269,11 +256,11 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
 }
 
 /// Slots that nobody reads hold WAL for ours, too.
-fn foreign_slots(seen: &Seen<'_>) -> Option<Check> {
-    let (names, heavy): (Vec<&str>, Vec<String>) = (seen.server.slots.iter())
-        .filter(|slot| !slot.active && slot.name != seen.slot)
+fn foreign_slots(input: &ServerInput<'_>) -> Option<Check> {
+    let (names, heavy): (Vec<&str>, Vec<String>) = (input.server.slots.iter())
+        .filter(|slot| !slot.active && slot.name != input.slot)
         .filter_map(|slot| Some((slot.name.as_str(), slot.retained_bytes.filter(|bytes| *bytes >= FOREIGN_RETAINED)?)))
-        .map(|(name, bytes)| (name, format!("{name} holds {}", size(bytes.unsigned_abs()))))
+        .map(|(name, bytes)| (name, format!("{name} holds {}", human_bytes(bytes.unsigned_abs()))))
         .unzip();
     (!heavy.is_empty()).then(|| {
         Check::warn(
@@ -290,10 +277,10 @@ fn drops(slots: &[&str]) -> String {
     slots.iter().map(drop).collect::<Vec<_>>().join(", ")
 }
 
-fn clock(seen: &Seen<'_>) -> Check {
+fn clock(input: &ServerInput<'_>) -> Check {
     let name = "server.clock";
-    let saw = format!("the server's clock is {:+.1} s from ours", seen.skew_seconds);
-    if seen.skew_seconds.abs() - seen.skew_error_seconds < SKEW_SECONDS {
+    let saw = format!("the server's clock is {:+.1} s from ours", input.skew_seconds);
+    if input.skew_seconds.abs() - input.skew_error_seconds < SKEW_SECONDS {
         return Check::ok(name, saw);
     }
     let why = "latencies are measured from the server's commit time, and will be wrong by as much";
@@ -347,7 +334,7 @@ mod tests {
     fn run(change: impl FnOnce(&mut ServerFacts), skew_seconds: f64, pending: Option<&str>) -> Vec<Check> {
         let mut server = server();
         change(&mut server);
-        checks(&Seen {
+        checks(&ServerInput {
             server: &server,
             slot: "walpost",
             skew_seconds,

@@ -1,10 +1,11 @@
 //! Is the slot there, is it ours, is it whole, who holds it, and how much does it hold?
 
-use super::{Check, Outcome, size};
+use super::{Check, Outcome};
 use crate::catalog::checkpoint::State;
 use crate::catalog::history::{Seen, Verdict, judge};
 use crate::catalog::server::ServerFacts;
-use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus, age};
+use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
+use crate::units::{human_bytes, human_estimate};
 
 /// Retained WAL beyond this is worth a word, bound or no bound.
 const RETAINED_BYTES: u64 = 10 << 30;
@@ -37,7 +38,7 @@ fn history(seen: &Seen<'_>) -> Check {
             State::SignedOff => "the last relay signed off",
             State::Recovering => "being recovered",
         };
-        format!("; recorded {} {} ago, {state}", record.confirmed_lsn, age(record.age_seconds))
+        format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
     });
     let record = record.unwrap_or_default();
     let fail = |why, diagnosis| Check::of(Outcome::Fail, name, why, diagnosis);
@@ -81,7 +82,7 @@ fn holder(slot: &SlotFacts) -> Check {
         }
         (None, Some(seconds)) if seconds > IDLE_SECONDS => Check::warn(
             name,
-            format!("nobody has read it for {}", age(seconds)),
+            format!("nobody has read it for {}", human_estimate(seconds)),
             "it holds WAL until somebody does",
             "start the relay, or `walpost teardown` if it has come to its end",
         ),
@@ -96,11 +97,11 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let cap = server.slot_wal_limit_bytes();
     let left = slot.safe_wal_size.and_then(|bytes| u64::try_from(bytes).ok());
     let room = match (cap, left) {
-        (Some(_), Some(left)) => format!(", {} until it is given up", size(left)),
+        (Some(_), Some(left)) => format!(", {} until it is given up", human_bytes(left)),
         (Some(_), None) => String::new(),
         (None, _) => ", nothing bounds it".to_owned(),
     };
-    let saw = format!("holds {} of WAL ({status}), {} unconfirmed{room}", size(retained), size(lag));
+    let saw = format!("holds {} of WAL ({status}), {} unconfirmed{room}", human_bytes(retained), human_bytes(lag));
     let advice = "start the relay, or see why it does not confirm: `walpost status`";
     if slot.wal_status == Some(WalStatus::Unreserved) {
         let why = "it is above the cap: the next checkpoint may remove WAL that it needs, and it is lost";
@@ -135,8 +136,8 @@ fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
             "slot.restart",
             format!(
                 "{} of WAL are held and only {} are unconfirmed; the oldest transaction is {oldest}",
-                size(retained),
-                size(lag)
+                human_bytes(retained),
+                human_bytes(lag)
             ),
             "a slot cannot let go of WAL that was written since the oldest open transaction began, in any database",
             match (&oldest.prepared, oldest.pid) {

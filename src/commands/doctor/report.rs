@@ -1,0 +1,192 @@
+//! The result of each check, and the report as text and as JSON.
+
+use std::io::Write;
+
+use serde::Serialize;
+
+use crate::diagnosis::Diagnosis;
+use crate::units::counted;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    Ok,
+    /// It works, but somebody should know.
+    Warn,
+    /// It does not work, or will lose rows or hurt the database.
+    Fail,
+    /// It could not be looked at.
+    Skip,
+}
+
+impl Outcome {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Outcome::Ok => "ok",
+            Outcome::Warn => "warn",
+            Outcome::Fail => "fail",
+            Outcome::Skip => "skip",
+        }
+    }
+}
+
+/// One thing that was looked at.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Check {
+    /// `concern.thing`, stable: scripts look for it.
+    pub name: &'static str,
+    pub outcome: Outcome,
+    pub saw: String,
+    /// Empty where all is well.
+    pub why: String,
+    /// The statement or setting that mends it; empty where all is well.
+    pub remedy: String,
+}
+
+impl Check {
+    pub fn ok(name: &'static str, saw: impl Into<String>) -> Check {
+        Check { name, outcome: Outcome::Ok, saw: saw.into(), why: String::new(), remedy: String::new() }
+    }
+
+    pub fn warn(
+        name: &'static str,
+        saw: impl Into<String>,
+        why: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Check {
+        Check { name, outcome: Outcome::Warn, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+    }
+
+    pub fn fail(
+        name: &'static str,
+        saw: impl Into<String>,
+        why: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Check {
+        Check { name, outcome: Outcome::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+    }
+
+    pub fn of(outcome: Outcome, name: &'static str, why: &str, diagnosis: Diagnosis) -> Check {
+        Check { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
+    }
+
+    pub fn skip(name: &'static str, why: impl Into<String>) -> Check {
+        Check { name, outcome: Outcome::Skip, saw: "not checked".into(), why: why.into(), remedy: String::new() }
+    }
+}
+
+/// What was found at one of the two ends.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Findings {
+    pub checks: Vec<Check>,
+    /// The id of the Kafka cluster: the one that answers, or the one that the record names.
+    pub kafka_cluster_id: Option<String>,
+}
+
+impl From<Vec<Check>> for Findings {
+    fn from(checks: Vec<Check>) -> Findings {
+        Findings { checks, kafka_cluster_id: None }
+    }
+}
+
+/// All that was looked at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    pub checks: Vec<Check>,
+}
+
+impl Report {
+    /// Whether the exit code is 1.
+    pub fn failed(&self) -> bool {
+        self.count(Outcome::Fail) > 0
+    }
+
+    fn count(&self, outcome: Outcome) -> usize {
+        self.checks.iter().filter(|check| check.outcome == outcome).count()
+    }
+
+    pub fn json(&self) -> serde_json::Value {
+        serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
+    }
+
+    /// For people: one line a check, and below it, where something is to be done, why and what.
+    pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+        self.lines(out)?;
+        let [ok, warn, fail, skip] = [Outcome::Ok, Outcome::Warn, Outcome::Fail, Outcome::Skip].map(|o| self.count(o));
+        writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
+    }
+
+    /// The same without the last line, which counts them.
+    pub fn lines(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
+        let width = self.checks.iter().map(|check| check.name.len()).max().unwrap_or(0);
+        for check in &self.checks {
+            let (outcome, saw) = (check.outcome.as_str(), indented(&check.saw, width + 8));
+            writeln!(out, "{outcome:<4}  {:<width$}  {saw}", check.name)?;
+            for (label, text) in [("why", &check.why), ("do", &check.remedy)] {
+                if !text.is_empty() {
+                    writeln!(out, "      {:<width$}  {label}: {}", "", indented(text, width + 10 + label.len()))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The lines after the first, as far in as the first.
+fn indented(text: &str, by: usize) -> String {
+    text.replace('\n', &format!("\n{:by$}", ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::units::human_bytes as size;
+
+    fn report() -> Report {
+        Report {
+            checks: vec![
+                Check::ok("server.version", "PostgreSQL 17.11"),
+                Check::warn("server.wal_cap", "no bound", "the disk may fill", "ALTER SYSTEM\nSET x"),
+                Check::skip("slot", "no slot"),
+            ],
+        }
+    }
+
+    #[test]
+    fn the_text_has_a_line_for_each_check_and_a_remedy_where_there_is_one() {
+        let mut out = Vec::new();
+        report().text(&mut out).unwrap();
+        let text = String::from_utf8(out).unwrap();
+        let expected = "\
+ok    server.version  PostgreSQL 17.11
+warn  server.wal_cap  no bound
+                      why: the disk may fill
+                      do: ALTER SYSTEM
+                          SET x
+skip  slot            not checked
+                      why: no slot
+1 ok, 1 warning, 0 failed, 1 skipped
+";
+        assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn only_a_failure_fails() {
+        let mut report = report();
+        assert!(!report.failed());
+        assert_eq!(report.json()["ok"], true);
+        report.checks.push(Check::fail("slot.lost", "gone", "rows", "recover"));
+        assert!(report.failed());
+        let json = report.json();
+        assert_eq!(json["ok"], false);
+        assert_eq!(json["checks"][3]["outcome"], "fail");
+        assert_eq!(json["checks"][1]["remedy"], "ALTER SYSTEM\nSET x");
+    }
+
+    #[test]
+    fn sizes_are_said_in_the_unit_that_fits() {
+        assert_eq!(size(512), "512 B");
+        assert_eq!(size(1536), "1.5 KiB");
+        assert_eq!(size(3 << 30), "3.0 GiB");
+    }
+}
