@@ -152,7 +152,7 @@ FROM pg_class c
 WHERE c.relkind = 'r' AND c.oid IN (SELECT $1::oid UNION ALL SELECT relid FROM pg_partition_tree($1::oid))
 
 -- name: outbox_elsewhere
--- The outbox of which a record speaks, if it is there still and published by another publication than ours. $1 the table's oid, $2 the oid of
+-- The outbox of which a checkpoint speaks, if it is there still and published by another publication than ours. $1 the table's oid, $2 the oid of
 -- its publication, $3 the name of ours.
 SELECT c.oid::regclass::text, p.pubname::text
 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid JOIN pg_class c ON c.oid = r.prrelid

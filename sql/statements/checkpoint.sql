@@ -16,14 +16,14 @@ WHERE slot_name = $1::text
 
 -- name: begin
 -- A new epoch that begins where the slot stands now. $1 slot, $2 relay, $3 system identifier, $4 timeline, $5 database
--- oid, $6 table oid, $7 Kafka cluster id (null: keep what is known), $8 fingerprint, $9 state, $10 the epoch of the record that
+-- oid, $6 table oid, $7 Kafka cluster id (null: keep what is known), $8 fingerprint, $9 state, $10 the epoch of the checkpoint that
 -- it may replace (null: any, -1: none).
 --
 -- The horizon comes from the slot itself: every transaction that it can still send has an id at or after its
 -- catalog_xmin (32 bits, completed here by the server's current id). So it holds also for a slot that was made long
 -- ago, and after a failover, where the ids of lost transactions are given out again.
 --
--- A record that is being recovered is left alone: rows that nobody has published yet hang on its horizon.
+-- A checkpoint that is being recovered is left alone: rows that nobody has published yet hang on its horizon.
 INSERT INTO walpost.checkpoint AS c (
     slot_name, relay_name, system_identifier, timeline, database_oid, table_oid, kafka_cluster_id, fingerprint, epoch,
     confirmed_lsn, horizon, pending_horizon, pending_lsn, state, updated_at)
@@ -55,10 +55,10 @@ RETURNING epoch, confirmed_lsn::text, horizon::text
 
 -- name: record
 -- Commits a confirmed LSN, before Postgres hears of it. $1 publication, $2 schema and $3 name of the table, $4 slot,
--- $5 epoch, $6 the LSN. One row comes back: the fingerprint now, whether the record moved, and the record as it was.
+-- $5 epoch, $6 the LSN. One row comes back: the fingerprint now, whether the checkpoint moved, and the checkpoint as it was.
 --
 -- The fingerprint is read in this statement, so after the LSN was received: a publication that was changed before it
--- stops the record. An LSN below the recorded one changes nothing: within an epoch the record never goes back.
+-- stops the checkpoint. An LSN below the recorded one changes nothing: within an epoch the checkpoint never goes back.
 --
 -- The horizon: the snapshot of this statement is older than the insert LSN that it takes, so every transaction older
 -- than the snapshot's xmin has its commit below that LSN. Once that LSN is confirmed, all of their rows are.
@@ -85,7 +85,7 @@ SELECT published.fingerprint, EXISTS (SELECT FROM moved), c.fingerprint, c.epoch
 FROM published LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
 
 -- name: sign_on
--- $1 slot, $2 epoch, $3 who streams now, $4 the fingerprint that was looked at (null: any). A record that another command is healing is left
+-- $1 slot, $2 epoch, $3 who streams now, $4 the fingerprint that was looked at (null: any). A checkpoint that another command is recovering is left
 -- alone, and so is one that has followed a change of the publication since.
 UPDATE walpost.checkpoint
 SET state = 'streaming', holder = $3::text, updated_at = clock_timestamp()
@@ -93,13 +93,13 @@ WHERE slot_name = $1::text AND epoch = $2::int8 AND state <> 'recovering'
   AND ($4::text IS NULL OR fingerprint = $4::text)
 
 -- name: kafka_cluster
--- Stamps the record with the cluster that its first run met. $1 slot, $2 Kafka cluster id.
+-- Stamps the checkpoint with the cluster that its first run met. $1 slot, $2 Kafka cluster id.
 UPDATE walpost.checkpoint
 SET kafka_cluster_id = $2::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND kafka_cluster_id IS NULL
 
 -- name: adopt
--- Gives the record to another relay; the Kafka cluster is the one that its next run meets. $1 slot, $2 relay.
+-- Gives the checkpoint to another relay; the Kafka cluster is the one that its next run meets. $1 slot, $2 relay.
 UPDATE walpost.checkpoint
 SET relay_name = $2::text, kafka_cluster_id = NULL, updated_at = clock_timestamp()
 WHERE slot_name = $1::text
@@ -132,7 +132,7 @@ SET fingerprint = fingerprint || $3::text || ' changed', updated_at = clock_time
 WHERE slot_name = $1::text AND fingerprint = $2::text AND fingerprint NOT LIKE '% changed' AND state <> 'recovering'
 
 -- name: look
--- Whether the record is still this epoch's, and what is published still what it says. $1 publication, $2 schema and $3 name of the
+-- Whether the checkpoint is still this epoch's, and what is published still what it says. $1 publication, $2 schema and $3 name of the
 -- table, $4 slot, $5 epoch. One row comes back, like that of the statement that commits a position.
 SELECT published.fingerprint,
        coalesce(c.epoch = $5::int8 AND c.state <> 'recovering' AND c.fingerprint = published.fingerprint, false),

@@ -8,7 +8,7 @@ use crate::units::Lsn;
 /// The version of schema `walpost` that this program reads and writes.
 pub const SCHEMA_VERSION: i32 = 2;
 
-/// The record of a slot.
+/// The checkpoint of a slot.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct Checkpoint {
     pub slot_name: String,
@@ -41,16 +41,16 @@ impl Checkpoint {
     }
 }
 
-/// What the last holder of the slot left in the record.
+/// What the last holder of the slot left in the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
     /// A relay streams, or died while it did.
     #[default]
     Streaming,
-    /// The last holder ended in order: whoever takes over need not wait for its requests.
+    /// The last holder stopped gracefully: the next holder need not wait for its requests.
     SignedOff,
-    /// A recovery is at work, or was interrupted: nothing may stream.
+    /// A recovery is running, or was interrupted: nothing may stream.
     Recovering,
 }
 
@@ -81,7 +81,7 @@ async fn known_version(client: &Client) -> Result<i32, QueryError> {
     }
 }
 
-/// The record of a slot; None: there is none yet.
+/// The checkpoint of a slot; None: there is none yet.
 pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, QueryError> {
     Ok(read_with_version(client, slot).await?.1)
 }

@@ -86,7 +86,7 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
     let sql = table.sql();
     Some(Diagnosis::new(
         format!(
-            "rows of {sql} have no message_id of type uuid, NOT NULL, and among several tables their ids could be another one's"
+            "rows of {sql} have no message_id of type uuid, NOT NULL, and among several tables their ids could collide"
         ),
         format!(
             "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), or give this table a relay and a slot of its own"

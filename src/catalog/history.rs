@@ -1,9 +1,9 @@
 //! May this relay stream from this slot, and from where? One pure judgement over what was seen at a connect: the slot,
-//! the record, the server's identity, and what this process remembers. The rules, in their order:
+//! the checkpoint, the server's identity, and what this process remembers. The rules, in their order:
 //!
-//! 1. Whose is it: a slot of another kind or database, or a record of another relay or Kafka cluster, is refused.
-//! 2. Is it whole: a lost slot, a recovery under way, a slot that is *ahead* of what was recorded (it was moved or made
-//!    anew), another server altogether, and a changed publication each wait for a person. Rows may be missing.
+//! 1. Whose is it: a slot of another kind or database, or a checkpoint of another relay or Kafka cluster, is refused.
+//! 2. Is it intact: a lost slot, a recovery under way, a slot that is *ahead* of what was recorded (it was moved or
+//!    recreated), another server altogether, and a changed publication each require a manual decision. Rows may be missing.
 //! 3. Is it the same history: then our own confirmed LSN is asked for, because up to PostgreSQL 16 a slot moves back
 //!    over a clean restart; else the slot decides, and a new epoch begins. A start ahead of what was confirmed never
 //!    happens.
@@ -18,7 +18,7 @@ use crate::units::Lsn;
 /// The id of the cluster that stands in for a Kafka in tests.
 pub const STAND_IN: &str = "stand-in";
 
-/// What was seen at a connect.
+/// The slot, and all that is known of its past, at a connect.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'a> {
     /// Our `name`.
@@ -41,7 +41,7 @@ pub struct Memory {
     pub confirmed: Lsn,
     /// The furthest position that was read: rows up to there were published with their commit LSNs.
     pub received: Lsn,
-    /// Surely committed to the record of this epoch, which never goes back within one.
+    /// Surely committed to the checkpoint of this epoch, which never goes back within one.
     pub recorded: Lsn,
     pub identity: Identity,
 }
@@ -55,7 +55,7 @@ impl Memory {
             || self.regressed(record).is_some()
     }
 
-    /// Where the record stands, if that is before what was committed to it.
+    /// Where the checkpoint stands, if that is before what was committed to it.
     fn regressed(&self, record: Option<&Checkpoint>) -> Option<Lsn> {
         record.map(|record| record.confirmed_lsn).filter(|confirmed| *confirmed < self.recorded)
     }
@@ -64,11 +64,11 @@ impl Memory {
 /// What may be done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Stream from here, in the record's epoch.
+    /// Stream from here, in the checkpoint's epoch.
     Resume { start_lsn: Lsn },
     /// Stream from 0/0, which is where the slot stands, in a new epoch.
     NewEpoch { why: String },
-    /// There is no record: take the slot over as it is.
+    /// There is no checkpoint: take the slot over as it is.
     FirstUse { streams_from: Lsn },
     /// There is neither slot nor record.
     NotSetUp(Diagnosis),
@@ -78,26 +78,26 @@ pub enum Verdict {
     Gap { recorded: Lsn, slot_at: Lsn, diagnosis: Diagnosis },
     /// What is published is not what was published when the epoch began.
     PublicationChanged(Diagnosis),
-    /// A recovery is at work or was interrupted.
+    /// A recovery is running or was interrupted.
     Recovering(Diagnosis),
     /// It is not ours to stream from.
     Refused(Diagnosis),
 }
 
-/// Where a record tells which rows are at risk.
-const RECOVER: &str = "`walpost recover` publishes again from the table what may be missing, and goes on without a gap (--dry-run shows \
-                    it first); `walpost setup --accept-gap` prints what may be missing and goes on without it";
-/// Of another table nothing tells.
-const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and goes on without a gap (--dry-run shows it first); \
-                        `walpost setup --accept-gap` goes on without those that are there";
+/// If a checkpoint identifies the rows at risk.
+const RECOVER: &str = "`walpost recover` publishes again from the table what may be missing, and continues without a gap (--dry-run shows \
+                    it first); `walpost setup --accept-gap` prints what may be missing and continues without it";
+/// The checkpoint says nothing about a new table.
+const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a gap (--dry-run shows it first); \
+                        `walpost setup --accept-gap` continues without its existing rows";
 /// Where two outboxes were given the same slot.
 const OWN_SLOT: &str =
     "if it is a second outbox, give it a slot and a publication of its own (postgres.slot, postgres.publication)";
-/// Where none does.
+/// Without a checkpoint.
 const ACCEPT: &str =
-    "publish again from the table what consumers miss, if they miss any; `walpost setup --accept-gap` goes on";
-const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is at work, run that again: it starts over, and what it \
-                          published already repeats; `walpost setup --accept-gap` gives it up";
+    "publish again from the table what consumers miss, if they miss any; `walpost setup --accept-gap` continues";
+const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is running, run it again: it starts over, and what it \
+                          published already repeats; `walpost setup --accept-gap` abandons it";
 
 /// Judges by the rules above.
 pub fn judge(seen: &Seen<'_>) -> Verdict {
@@ -286,10 +286,10 @@ fn at_risk(confirmed: Option<Lsn>) -> String {
     }
 }
 
-/// Whether a connection beside the stream, made anew, leads to the log that is streamed: an address may lead to a promoted
+/// Whether a connection beside the stream, recreated, leads to the log that is streamed: an address may lead to a promoted
 /// server while the stream is still the old one's, or to the same one with an older disk. What was read there must not be
 /// recorded here: rows of this history that nobody read would count as confirmed. `told`: the furthest position that the
-/// stream has led to; `recorded` and `found`: what the record held, and what it holds.
+/// stream has led to; `recorded` and `found`: what the checkpoint held, and what it holds.
 ///
 /// A standby, whose timeline is not told, passes: it refuses to be written to, and says so itself.
 pub fn is_streamed_log(streamed: &Identity, now: &Identity, told: Lsn, recorded: Lsn, found: Option<Lsn>) -> bool {

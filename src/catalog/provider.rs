@@ -1,12 +1,12 @@
 //! Who runs the server, as far as SQL tells, and how settings are made and rights given there: where a provider runs it, ALTER
-//! SYSTEM is refused, and a superuser is not to be had. Only words; what they rest on is in `docs/providers.md`.
+//! SYSTEM is refused, and there is no superuser. The sources for these texts are in `docs/providers.md`.
 
 use std::collections::BTreeSet;
 
 /// Who runs the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
-    /// Its owner, or somebody who leaves no sign.
+    /// Self-hosted, or an unknown provider.
     Owner,
     Rds,
     Aurora,
@@ -20,7 +20,7 @@ pub enum Provider {
 
 impl Provider {
     /// `signs` are those that `statement!(server, server)` looks for. To a superuser the server is its own: roles of a provider come along
-    /// with a dump. The operator of Kubernetes writes the configuration whoever asks.
+    /// with a dump. The operator of Kubernetes writes the configuration whichever role asks.
     pub fn recognise(signs: &BTreeSet<String>, superuser: bool) -> Provider {
         let has = |sign: &str| signs.contains(sign);
         match () {
@@ -52,7 +52,7 @@ impl Provider {
         })
     }
 
-    /// How a setting that takes a reload is made, as a sentence without its stop. `value` is without quotes.
+    /// How a setting that takes a reload is made, as a clause. `value` is without quotes.
     pub fn setting(self, name: &str, value: &str) -> String {
         match self {
             Provider::Owner => {
@@ -109,7 +109,7 @@ impl Provider {
                 )
             }
             Provider::Neon => {
-                "make the relay's role in Neon's console or by its API: one that was made by SQL cannot replicate"
+                "create the relay's role in Neon's console or by its API: one that was created by SQL cannot replicate"
                     .to_owned()
             }
             Provider::CloudNativePg => {
@@ -120,7 +120,7 @@ impl Provider {
         }
     }
 
-    /// What a standby needs so that marked slots are copied to it, as lines; None where standbys are no matter of the customer's, or
+    /// What a standby needs so that marked slots are copied to it, as lines; None where standbys are managed by the provider, or
     /// take over with the disk and all slots on it.
     pub fn standby_settings(self, physical_slot: &str) -> Option<String> {
         let slot = crate::names::quote_literal(physical_slot);
@@ -131,7 +131,7 @@ impl Provider {
             )),
             Provider::Rds => Some(
                 "in the replica's parameter group: rds.logical_replication = 1 (takes a reboot), sync_replication_slots = 1, \
-                hot_standby_feedback = 1, and rds.logical_slot_sync_dbname = a database that is there"
+                hot_standby_feedback = 1, and rds.logical_slot_sync_dbname = a database that exists"
                     .to_owned(),
             ),
             Provider::Azure => {

@@ -52,12 +52,12 @@ pub struct OtherOperations {
 }
 
 impl PublicationFacts {
-    /// As setup makes it, for what comes to it later.
+    /// As setup creates it, before tables are added.
     pub fn empty(name: &str) -> PublicationFacts {
         PublicationFacts { name: name.to_owned(), owned: true, inserts: true, via_root: true, ..Default::default() }
     }
 
-    /// The same, as a relay sees it to which these tables are no strangers.
+    /// Without the relay's other tables, which belong in it.
     pub fn knowing(mut self, others: &[TableName]) -> PublicationFacts {
         let is_known = |table: &RelationName| others.iter().any(|known| known.is(&table.schema, &table.name));
         self.strangers.retain(|table| !is_known(table));

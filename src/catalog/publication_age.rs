@@ -18,7 +18,7 @@ use crate::units::Lsn;
 /// The first change of a published table comes at once; other changes may lie before it.
 const FIRST_CHANGE_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the catalogs tell of it.
+/// Whether the slot sends every row, according to the catalogs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Coverage {
     /// Every row is sent.

@@ -1,5 +1,5 @@
 //! Updates that move a row to another partition. In the log such an UPDATE is a DELETE and an INSERT, and the INSERT looks like that of a new
-//! row. It is told by [`MARK`], which no new row has, and which is therefore published where rows may move.
+//! row. It is recognized by [`MARK`], which no new row has, and which is therefore published where rows may move.
 
 use std::collections::BTreeSet;
 

@@ -27,7 +27,7 @@ pub struct ServerFacts {
     pub settings: BTreeMap<String, Setting>,
     /// The connected role is a superuser.
     pub superuser: bool,
-    /// What a provider has left its mark by.
+    /// Roles, settings and functions that identify a provider.
     pub signs: BTreeSet<String>,
     /// Walsenders in use.
     pub senders_used: u32,
@@ -76,7 +76,7 @@ impl ServerFacts {
         self.number("max_slot_wal_keep_size").and_then(|megabytes| u64::try_from(megabytes).ok()).map(|mb| mb << 20)
     }
 
-    /// After how many seconds of disuse the server gives a slot up (18+); None: never.
+    /// After how many seconds of disuse the server invalidates a slot (18+); None: never.
     pub fn idle_slot_timeout_seconds(&self) -> Option<u64> {
         let unit = self.settings.get("idle_replication_slot_timeout")?.unit.as_deref();
         let seconds = match unit {
@@ -103,7 +103,7 @@ pub async fn pending_setting(client: &Client, name: &str) -> Option<String> {
     query::read(client, name).one(statement!(server, pending_setting), &[&name]).await.ok()
 }
 
-/// What the connected role may do. None: the object is not there.
+/// What the connected role may do. None: the object does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RoleFacts {
     pub name: String,
@@ -169,7 +169,7 @@ pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError
 /// How a session runs, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The TLS version; None: in the clear.
+    /// The TLS version; None: unencrypted.
     pub tls: Option<String>,
     /// A Unix socket or the loopback interface.
     pub local: bool,

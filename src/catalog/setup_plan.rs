@@ -13,7 +13,7 @@ use crate::sql::{fill, statement_of};
 /// How long a statement of the plan waits for a lock on the table: writers queue behind it meanwhile.
 pub const LOCK_TIMEOUT_S: u32 = 5;
 
-/// What is asked for.
+/// The state that setup is to reach.
 #[derive(Clone, Debug)]
 pub struct Wanted<'a> {
     pub table: &'a TableName,
@@ -56,7 +56,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// What is there.
+/// The current state of the database.
 #[derive(Clone, Debug, Default)]
 pub struct Present<'a> {
     pub version: u32,
@@ -81,13 +81,13 @@ pub enum StepKind {
     Piece,
 }
 
-/// One thing that must be so.
+/// One object that must exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub kind: StepKind,
-    /// What it brings about: "publication walpost for table public.outbox_messages".
+    /// What it creates: "publication walpost for table public.outbox_messages".
     pub title: String,
-    /// The statements that bring it about; empty where it is so already.
+    /// The statements that create it; empty if it exists.
     pub sql: String,
     /// The statements belong into one transaction of their own.
     pub transaction: bool,
@@ -115,7 +115,7 @@ impl Step {
 }
 
 /// How to run a statement that changes the publication and costs no row. The relay cannot know that it costs none, so one
-/// that streams meanwhile stands still as `publication_changed`.
+/// that streams meanwhile stops in state `publication_changed`.
 pub fn altered_by_hand(statement: &str) -> String {
     format!("stop the relay, run {statement}, then walpost setup --accept-gap (no row is missed), and start the relay")
 }
@@ -277,7 +277,7 @@ pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32)
     }
 }
 
-/// The statement by which whoever may insert into the table may also use the sequences of its serial columns.
+/// The statement by which roles that may insert into the table may also use the sequences of its serial columns.
 pub fn sequence_rights(table: &str) -> String {
     let statement = fill(statement!(setup, sequence_rights), &[("outbox_messages", table)]);
     statement.replace(&format!("'{table}'"), &quote_literal(table))

@@ -1,4 +1,4 @@
-//! Plans as a person would read them, for databases that lack this or that.
+//! Plans as the operator would read them, for databases that lack this or that.
 
 use super::*;
 use crate::catalog::{Generated, Persistence, RelationKind, TableLookup, usable};

@@ -1,4 +1,4 @@
-//! The replication slot: what state it is in, who holds it, making one and dropping one.
+//! The replication slot: what state it is in, who holds it, creating and dropping it.
 //!
 //! The state is read from `pg_replication_slots`, never guessed from an error: 55000 is an invalidated slot, but also a
 //! slot of another database.
@@ -26,7 +26,7 @@ pub struct SlotFacts {
     pub database: Option<String>,
     pub active: bool,
     pub restart_lsn: Option<Lsn>,
-    /// From where it sends. None while it is being made, and for a physical one.
+    /// From where it sends. None while it is being created, and for a physical one.
     pub confirmed_flush_lsn: Option<Lsn>,
     pub wal_status: Option<WalStatus>,
     /// Bytes of WAL that may still be written before it is in danger; None: no bound, or it is lost.
@@ -136,7 +136,7 @@ impl SlotFacts {
     pub fn lost(&self) -> Option<&str> {
         match (&self.health.invalidation_reason, self.wal_status, self.health.conflicting) {
             (Some(reason), _, _) => Some(reason),
-            // 16 calls every slot that it has given up conflicting, and takes this from the one whose WAL is gone.
+            // 16 calls every slot that it has invalidated conflicting, and takes this from the one whose WAL is gone.
             (None, _, Some(true)) if self.restart_lsn.is_some() => Some("rows_removed"),
             (None, Some(WalStatus::Lost), _) => Some("wal_removed"),
             _ => None,
@@ -149,7 +149,7 @@ impl SlotFacts {
     }
 }
 
-/// The setting or deed that matches the server's reason for giving a slot up.
+/// The setting or action that matches the server's reason for invalidating a slot.
 pub fn invalidation_advice(reason: &str) -> &'static str {
     match reason {
         "wal_removed" => {
@@ -174,7 +174,7 @@ pub enum SlotError {
     #[error(transparent)]
     Query(#[from] QueryError),
     #[error(
-        "slot {slot} could not be made within {} s, because it waits for transactions that are open: {}; end them, or \
+        "slot {slot} could not be created within {} s, because it waits for transactions that are open: {}; end them, or \
         try again",
         within.as_secs(), blockers.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     )]
@@ -246,7 +246,7 @@ pub fn creation(version: u32, name: &str) -> String {
     crate::sql::fill(file, &[("walpost", name)])
 }
 
-/// Makes the slot and says from where it streams. The server waits for every transaction that is open at that moment:
+/// Creates the slot and says from where it streams. The server waits for every transaction that is open at that moment:
 /// at most `within`, then [`SlotError::Blocked`] names them, and no half-made slot is left behind.
 ///
 /// It runs in a transaction of its own, to bound the wait in the server: the client must not be in one, and must not be
@@ -268,7 +268,7 @@ pub async fn create(client: &Client, version: u32, name: &str, within: Duration)
     }
 }
 
-/// Why a slot could not be made within that time.
+/// Why a slot could not be created within that time.
 pub async fn blocked(client: &Client, name: &str, within: Duration) -> SlotError {
     match open_transactions(client, 5).await {
         Ok(blockers) => SlotError::Blocked { slot: name.to_owned(), within, blockers },

@@ -178,7 +178,7 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
     Ok(TableLookup::Elsewhere { schemas, search_path })
 }
 
-/// The table that the slot's record is of: this one, or the first of several.
+/// The table that the slot's checkpoint is of: this one, or the first of several.
 pub async fn recorded_table(
     client: &Client,
     postgres: &config::Postgres,

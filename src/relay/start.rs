@@ -40,11 +40,11 @@ pub use blocked::{StartBlocked, held};
 
 /// Shows up in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
-/// The stream gets no feedback before the record is ours, so the server's own patience is the bound, and a wait for a lock
+/// The stream gets no feedback before the checkpoint is ours, so this stays below the server's timeout, and a wait for a lock
 /// must not look like a slow start.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Makes what is missing in Postgres before the first look: `run --setup`.
+/// Creates what is missing in Postgres before the first inspection: `run --setup`.
 pub trait Prepare: Send + Sync {
     fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>>;
 }
@@ -57,7 +57,7 @@ pub struct Starter {
     /// The slot in the settings, whatever it was divided into.
     outbox: String,
     carried: ResumeState,
-    /// To be done once, before the first look.
+    /// To be done once, before the first inspection.
     prepare: Option<Box<dyn Prepare>>,
     warned: HashSet<Warning>,
     /// The slot is older than its publication, as the stream has told.
@@ -66,7 +66,7 @@ pub struct Starter {
     placed: i64,
     /// As last seen, in numbers: `170005`.
     version: Option<u32>,
-    /// At the last look; the outer None: not looked at since.
+    /// At the last inspection; the outer None: not inspected since.
     seen_slot: Option<Option<SlotFacts>>,
     /// End once this is confirmed.
     until: Option<Lsn>,
@@ -116,7 +116,7 @@ impl Starter {
         }
     }
 
-    /// The slot as the last look found it, if there was a look since this was last asked.
+    /// The slot as the last inspection found it, if there was one since this was last asked.
     pub fn take_seen_slot(&mut self) -> Option<Option<SlotFacts>> {
         self.seen_slot.take()
     }

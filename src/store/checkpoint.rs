@@ -1,8 +1,8 @@
-//! The record: one row of `walpost.checkpoint` for each slot, kept outside the slot, so that a slot which was lost,
-//! moved or made anew is noticed. *Record first, confirm second*: an LSN goes to Postgres only after
+//! The checkpoint: one row of `walpost.checkpoint` for each slot, kept outside the slot, so that a slot which was lost,
+//! moved or recreated is noticed. *Record first, confirm second*: an LSN goes to Postgres only after
 //! [`Recorder::record`] has committed it.
 //!
-//! The record is only as durable as its commit: a session that writes it must not run with `synchronous_commit = off`.
+//! The checkpoint is only as durable as its commit: a session that writes it must not run with `synchronous_commit = off`.
 
 use crate::catalog::Identity;
 pub use crate::catalog::checkpoint::{Checkpoint, SCHEMA_VERSION, State, read, schema_version};
@@ -19,15 +19,15 @@ pub struct Beginning<'a> {
     pub relay: &'a str,
     pub identity: &'a Identity,
     pub table_oid: u32,
-    /// None: keep what the record knows.
+    /// None: keep what the checkpoint knows.
     pub kafka_cluster_id: Option<&'a str>,
-    /// As it was when the publication was found to be in order.
+    /// As it was when the publication was checked.
     pub fingerprint: &'a str,
     pub state: State,
     pub replaces: Replaces,
 }
 
-/// Which record a new one may take the place of. Any other was begun since one looked, perhaps by an earlier attempt of our
+/// Which checkpoint a new one may take the place of. Any other was begun since one looked, perhaps by an earlier attempt of our
 /// own whose answer was lost: to begin once more would take back what was recorded in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaces {
@@ -42,7 +42,7 @@ impl Replaces {
         record.map_or(Replaces::Nothing, |record| Replaces::Epoch(record.epoch))
     }
 
-    /// Whether a record of this epoch, or none, may be replaced.
+    /// Whether a checkpoint of this epoch, or none, may be replaced.
     pub fn allows(self, epoch: Option<i64>) -> bool {
         match self {
             Replaces::Any => true,
@@ -62,8 +62,8 @@ pub struct Begun {
     pub horizon: Option<u64>,
 }
 
-/// Begins an epoch where the slot stands now, with or without a record before it: at the first use of a slot, after the
-/// history of LSNs has changed, or when a person has accepted a gap. Whatever position the record held is given up; but a
+/// Begins an epoch where the slot stands now, with or without a checkpoint before it: at the first use of a slot, after the
+/// history of LSNs has changed, or when the operator has accepted a gap. Whatever position the checkpoint held is given up; but a
 /// record that is being recovered is [`QueryError::NoSlot`].
 pub async fn begin(client: &Client, new: Beginning<'_>) -> Result<Begun, QueryError> {
     let timeline = i64::from(new.identity.timeline.unwrap_or(0));
@@ -89,7 +89,7 @@ impl FromRow for Begun {
     }
 }
 
-/// What became of an LSN that was to be recorded.
+/// The result of writing a position to the checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Recorded {
     /// It is committed and may be confirmed.
@@ -97,15 +97,15 @@ pub enum Recorded {
     /// The publication or the table is not what it was when the epoch began: rows may be missing from the stream, so
     /// nothing may be confirmed.
     FingerprintChanged { recorded: String, now: String },
-    /// The record is already further: another relay confirms on this slot. Nothing was changed.
+    /// The checkpoint is already further: another relay confirms on this slot. Nothing was changed.
     Behind { recorded: Lsn },
-    /// The record belongs to another epoch, or a command is healing it. This session is over.
+    /// The checkpoint belongs to another epoch, or a command is recovering it. This session is over.
     Superseded { epoch: i64, state: String },
-    /// There is no record any more: `walpost teardown` ran, or somebody deleted it.
+    /// There is no checkpoint any more: `walpost teardown` ran, or somebody deleted it.
     Gone,
 }
 
-/// Writes the record of one session of streaming: the statement is composed once.
+/// Writes the checkpoint of one session of streaming: the statement is composed once.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     statement: String,
@@ -148,7 +148,7 @@ impl Recorder {
 
     /// Commits `confirmed`, in one statement that also looks whether the publication is still the recorded one. Call it
     /// only with an LSN that has been received: what the statement sees is then newer than that LSN. Within the epoch
-    /// the record never goes back; a lower LSN is [`Recorded::Behind`].
+    /// the checkpoint never goes back; a lower LSN is [`Recorded::Behind`].
     pub async fn record(&self, client: &Client, confirmed: Lsn) -> Result<Recorded, QueryError> {
         let Recorder { publication, schema, table, slot, epoch, .. } = self;
         self.run(client, &self.statement, &[publication, schema, table, slot, epoch, &confirmed]).await
@@ -176,20 +176,20 @@ impl Recorder {
         self.run(client, &self.look, &[&self.publication, &self.schema, &self.table, &self.slot, &self.epoch]).await
     }
 
-    /// Says in the record that its holder streams now. False: the record is gone, superseded, or being healed, or its fingerprint is not
+    /// Says in the checkpoint that its holder streams now. False: the checkpoint is gone, superseded, or being recovered, or its fingerprint is not
     /// the one that was `seen`.
     pub async fn sign_on(&self, client: &Client, seen: Option<&str>) -> Result<bool, QueryError> {
         execute(client, statement!(checkpoint, sign_on), &[&self.slot, &self.epoch, &self.holder, &seen]).await
     }
 
-    /// Says in the record that this session ended with nothing under way. Only after the last request to Kafka has been
-    /// answered: whoever takes over does not wait then. False: as above, or another holder has signed on since.
+    /// Says in the checkpoint that this session ended with nothing under way. Only after the last request to Kafka has been
+    /// answered: the next holder does not wait then. False: as above, or another holder has signed on since.
     pub async fn sign_off(&self, client: &Client) -> Result<bool, QueryError> {
         execute(client, statement!(checkpoint, sign_off), &[&self.slot, &self.epoch, &self.holder]).await
     }
 }
 
-/// Stamps the record with the Kafka cluster that its first run has met; one that has a stamp keeps it (false).
+/// Stores the Kafka cluster of the first run. False: one is stored already.
 pub async fn set_kafka_cluster(client: &Client, slot: &str, cluster_id: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, kafka_cluster), &[&slot, &cluster_id]).await
 }
@@ -199,28 +199,28 @@ pub async fn mark_changed(client: &Client, slot: &str, recorded: &str) -> Result
     execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &""]).await
 }
 
-/// Notes that the slot is older than its publication, so that a person decides, and `recover` can publish what it cannot send.
+/// Notes that the slot is older than its publication, so that the operator decides, and `recover` can publish what it cannot send.
 pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &Younger::Publication.suffix()]).await
 }
 
-/// Gives the record to this relay; its Kafka cluster will be the one that the next run meets.
+/// Gives the checkpoint to this relay; its Kafka cluster will be the one that the next run meets.
 pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, adopt), &[&slot, &relay]).await
 }
 
-/// Deletes the record: the relay has come to its end. False: there was none.
+/// Deletes the checkpoint: the relay is torn down. False: there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, end), &[&slot]).await
 }
 
-/// The other slots whose records speak of this publication: their relays read it too.
+/// The other slots whose checkpoints speak of this publication: their relays read it too.
 pub async fn sharing(client: &Client, slot: &str, publication_oid: u32) -> Result<Vec<String>, QueryError> {
     query::checkpoint(client, "read").all(statement!(checkpoint, sharing), &[&slot, &publication_oid]).await
 }
 
-/// Sees to it that what this session commits survives a crash of the server, where the role or the database has
-/// switched that off (`synchronous_commit = off`): a record that a crash takes back looks like a gap.
+/// Ensures that what this session commits survives a crash of the server, where the role or the database has
+/// switched that off (`synchronous_commit = off`): a checkpoint that a crash takes back looks like a gap.
 pub async fn make_durable(client: &Client) -> Result<(), QueryError> {
     query::to(client, "set", "synchronous_commit").batch(statement!(checkpoint, durable)).await
 }

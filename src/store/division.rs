@@ -40,7 +40,7 @@ pub struct ShardPlace {
     pub publication: String,
     pub generation: u32,
     pub index: u32,
-    /// So many the division has.
+    /// The number of shards in its generation.
     pub count: u32,
     pub state: ShardState,
     /// Of one that is closing: once this is confirmed, everything is. None: nobody has asked yet.
@@ -66,7 +66,7 @@ pub struct Division {
 /// What the relay of a slot is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Stream, as ever.
+    /// Stream as usual.
     Stream,
     /// Stream what is left, then drop the slot.
     Close,

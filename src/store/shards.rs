@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 
-/// So many shards an outbox may have. Each is a slot and a walsender that decodes the whole log.
+/// The most shards that an outbox may have. Each is a slot and a walsender that decodes the whole log.
 pub const MOST_SHARDS: u32 = 64;
 
 /// What Postgres keeps of a name, in bytes.
@@ -37,7 +37,7 @@ pub enum ShardError {
     KeyType { column: String, type_name: String },
 }
 
-/// One shard of an outbox: its number, of how many, in which division. There is none that does not exist.
+/// One shard of an outbox: its number, of how many, in which division. It is always valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shard {
     index: u32,
@@ -51,7 +51,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// There cannot be so many, or there is none of this number.
+    /// The count or the index is out of range.
     pub fn new(generation: u32, index: u32, count: u32) -> Result<Shard, ShardError> {
         if !(1..=MOST_SHARDS).contains(&count) {
             return Err(ShardError::Count { count });
@@ -66,7 +66,7 @@ impl Shard {
     ///
     /// # Errors
     ///
-    /// There cannot be so many.
+    /// The count is out of range.
     pub fn all(generation: u32, count: u32) -> Result<Vec<Shard>, ShardError> {
         let first = Shard::new(generation, 0, count)?;
         Ok((0..count).map(|index| Shard { index, ..first }).collect())

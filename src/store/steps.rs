@@ -1,4 +1,4 @@
-//! Runs the steps of a plan, each in a transaction of its own. Where setup changes the publication itself, the record
+//! Runs the steps of a plan, each in a transaction of its own. Where setup changes the publication itself, the checkpoint
 //! goes along in the same transaction: no row is lost by that, so it must not look like a change that somebody else
 //! made.
 
@@ -13,7 +13,7 @@ use crate::sql::fill;
 
 /// A step failed, and nothing of it was done.
 #[derive(Debug, thiserror::Error)]
-#[error("could not make {title}{remedy}")]
+#[error("could not create {title}{remedy}")]
 pub struct StepError {
     pub title: String,
     /// Begins with a colon, or is empty.
@@ -28,15 +28,15 @@ impl StepError {
     }
 }
 
-/// The record whose fingerprint follows a change that setup makes itself.
+/// The checkpoint whose fingerprint follows a change that setup makes itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Follow<'a> {
     pub slot: &'a str,
-    /// The record's fingerprint as it was; a record that has another one by now is left alone.
+    /// The checkpoint's fingerprint as it was; a checkpoint that has another one by now is left alone.
     pub fingerprint: &'a str,
     pub publication: &'a str,
     pub table: &'a TableFacts,
-    /// The server's.
+    /// Of the server.
     pub version: u32,
     /// Nobody may read the slot meanwhile.
     pub alone: bool,
@@ -58,7 +58,7 @@ pub async fn run(client: &Client, step: &Step, follow: Option<Follow<'_>>) -> Re
     Err(failed(step.kind, &step.title, source))
 }
 
-/// The table of shards, and the rights of whoever keeps records. Of schema `walpost`, which must be there.
+/// The table of shards, and privileges for the roles that write checkpoints. Of schema `walpost`, which must exist.
 pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
     let failed = |source| failed(StepKind::Schema, "table walpost.shards", source);
     client.batch_execute(include_str!("../../sql/004_shards.sql")).await.map_err(failed)?;
@@ -71,21 +71,21 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
 pub struct Handover<'a> {
     pub client: &'a Client,
     pub table: &'a TableFacts,
-    /// That are published.
+    /// The published columns.
     pub columns: &'a [String],
 }
 
 impl Handover<'_> {
     const TITLE: &'static str = "the change of the publications";
 
-    /// Waits for whoever writes to the table now, at most [`LOCK_TIMEOUT_S`]: 55P03.
+    /// Waits for current writers of the table, at most [`LOCK_TIMEOUT_S`]: 55P03.
     pub async fn begin(&self) -> Result<(), StepError> {
         let table = self.table.sql();
         self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {table} IN SHARE MODE"))
             .await
     }
 
-    /// From here on the publication passes only rows that meet the condition; the record goes along.
+    /// From here on the publication passes only rows that meet the condition; the checkpoint goes along.
     pub async fn pass(&self, follow: Follow<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
         let entry = table_entry(&self.table.sql(), Some(self.columns), follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
@@ -116,7 +116,7 @@ impl Follow<'_> {
         let params: query::Params<'_> = &[publication, &table.schema, &table.name, slot, fingerprint];
         client.execute_typed(&statement, &query::typed(params)).await?;
         if self.alone {
-            // Who begins from here on waits for the record, and finds it changed.
+            // A relay that starts from here on waits for the checkpoint, and finds it changed.
             let check = fill(statement!(setup, slot_is_free), &[("walpost", self.slot)]);
             client.batch_execute(&check).await?;
         }

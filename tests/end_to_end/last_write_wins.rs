@@ -36,7 +36,7 @@ fn through_kills_and_parked_messages_that_are_tried_again() {
     for round in 0..8 {
         let relay = scene.walpost("run").spawn();
         write(&mut random, 60);
-        relay.wait_log("streaming goes on after", seconds(40));
+        relay.wait_log("streaming resumes after", seconds(40));
         write(&mut random, 40 + 30 * (round % 4));
         let retry = scene.walpost("parked retry --all").output(seconds(20));
         assert!(retry.code == 0, "{}", retry.stderr);

@@ -58,9 +58,9 @@ fn the_wait_for_a_dead_holders_requests_survives_a_cut_and_a_stop() {
 
     let taken_over = Instant::now();
     let second = scene.walpost("run").spawn();
-    second.wait_log("streaming goes on", seconds(20));
+    second.wait_log("streaming resumes", seconds(20));
     scene.sql().execute("select pg_terminate_backend(pid) from pg_stat_replication");
-    wait_for(seconds(10), "a second session", || second.log().matches("streaming goes on").count() == 2);
+    wait_for(seconds(10), "a second session", || second.log().matches("streaming resumes").count() == 2);
     assert!(taken_over.elapsed() < seconds(4), "too slow to test anything: {:?}", taken_over.elapsed());
     second.stop();
     assert!(taken_over.elapsed() < seconds(5), "too slow to test anything: {:?}", taken_over.elapsed());

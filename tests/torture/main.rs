@@ -185,7 +185,7 @@ fn end_relays(arena: &mut Arena, good: bool) {
 /// What the logs of the relays tell of, line by line.
 fn counted() -> Vec<(&'static str, usize)> {
     let texts = [
-        "streaming goes on after",
+        "streaming resumes after",
         "a new epoch begins",
         "the Kafka client is restarted",
         "it has had no answer for",

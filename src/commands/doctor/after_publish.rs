@@ -20,8 +20,8 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
         Err(saw) => Check::fail(
             NAME,
             saw,
-            "rows that are in Kafka stay as they are, and whoever counts unmarked rows or the table's size will wonder",
-            "mend what it names; rights: walpost setup --grants ROLE, as the owner and with the same settings",
+            "rows that are in Kafka stay as they are, so unmarked rows pile up",
+            "fix what it names; rights: walpost setup --grants ROLE, as the owner and with the same settings",
         ),
     })
 }

@@ -7,9 +7,9 @@ use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, Pem, ShownTo};
 use crate::units::human_estimate;
 
-/// One check for each that ends soon, and one for all where none does. None where no certificate is shown.
+/// One check for each that expires soon, and one for all where none does. None where no certificate is shown.
 pub(super) fn checks(config: &Config) -> Vec<Check> {
-    // An address that cannot be used is told by another check.
+    // An address that cannot be used is reported by another check.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
     let (name, shown) = ("certificates", shown(config, &connector));
     let known: Vec<_> =
@@ -17,7 +17,7 @@ pub(super) fn checks(config: &Config) -> Vec<Check> {
     let late: Vec<Check> =
         known.iter().filter_map(|(certificate, left)| Some(late(name, certificate, (*left)?))).collect();
     if late.is_empty() && !known.is_empty() {
-        return vec![Check::ok(name, format!("{} shown, none of which ends soon", known.len()))];
+        return vec![Check::ok(name, format!("{} shown, none of which expires soon", known.len()))];
     }
     late
 }
@@ -27,25 +27,25 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
         Pem::File(path) => path.display().to_string(),
         Pem::Text(_) => "ssl.certificate.pem".to_owned(),
     };
-    let in_place = "renew it in its place; the next connection shows the new one";
+    let in_place = "replace it; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {
         ShownTo::Http => {
-            ("whoever asks the admin server", "who checks it gets no metrics and no status then", in_place)
+            ("clients of the admin server", "clients that verify it then get no metrics and no status", in_place)
         }
-        ShownTo::Postgres => ("Postgres", "the server lets no new connection in then, and nothing is read", in_place),
+        ShownTo::Postgres => ("Postgres", "the server then refuses new connections, and nothing is read", in_place),
         ShownTo::Kafka => (
             "Kafka",
-            "the brokers let no new connection in then, and nothing is published",
-            "renew it in its place, and restart the relay: Kafka's client reads it once",
+            "the brokers then refuse new connections, and nothing is published",
+            "replace it, and restart the relay: Kafka's client reads it once",
         ),
     };
     if left <= 0.0 {
         return Check::fail(
             name,
-            format!("{place}, shown to {whom}, ended {} ago", human_estimate(-left)),
+            format!("{place}, shown to {whom}, expired {} ago", human_estimate(-left)),
             why,
             remedy,
         );
     }
-    Check::warn(name, format!("{place}, shown to {whom}, ends in {}", human_estimate(left)), why, remedy)
+    Check::warn(name, format!("{place}, shown to {whom}, expires in {}", human_estimate(left)), why, remedy)
 }

@@ -29,7 +29,7 @@ pub fn failed(address: &str, error: &ConnectError, replication: &Replication) ->
     let mut checks = vec![Check::fail(
         "connection.sql",
         format!("{address}: {}", error.text()),
-        "walpost reads the catalog and keeps its record over an SQL session",
+        "walpost reads the catalog and keeps its checkpoint over an SQL session",
         error.remedy(),
     )];
     checks.push(match replication {
@@ -47,7 +47,7 @@ pub fn checks(address: &str, target: &str, link: &Link, identity: &Identity, rep
         Err(error) => {
             let mut check = no_replication(error);
             if error.kind() == ErrorKind::NotPermitted {
-                // What gives the right differs with whoever runs the server.
+                // What gives the right differs between providers.
                 "see rights.replication".clone_into(&mut check.remedy);
             }
             checks.push(check);
@@ -63,7 +63,7 @@ pub fn checks(address: &str, target: &str, link: &Link, identity: &Identity, rep
                 "replication reaches cluster {} (database {}), SQL reaches cluster {} (database {})",
                 theirs.system_identifier, theirs.dbname, identity.system_identifier, identity.database
             ),
-            "the record would be kept in another database than the one that is read",
+            "the checkpoint would be kept in another database than the one that is read",
             "give one address that leads to one primary",
         )
     } else {
@@ -101,7 +101,7 @@ fn encryption(link: &Link, walsender: Option<bool>) -> Check {
         (Some(version), Some(true) | None) => Check::ok(name, version.clone()),
         (Some(version), Some(false)) => Check::fail(
             name,
-            format!("SQL uses {version}, replication is in the clear"),
+            format!("SQL uses {version}, replication is unencrypted"),
             "every row of the outbox crosses the network readable",
             "set sslmode=verify-full in the address, and report this: both should have the same settings",
         ),

@@ -1,5 +1,5 @@
 //! `walpost doctor`: every precondition, with what was seen, why it matters, and the exact statement or setting that
-//! mends it. It changes nothing, and it tries the real thing where it can: an attribute that is missing proves little
+//! fixes it. It changes nothing, and it tries the real thing where it can: an attribute that is missing proves little
 //! on a managed host.
 //!
 //! One file for each concern, all of them pure: they take facts and give [`Check`]s. This file gathers the facts. What
@@ -32,7 +32,7 @@ mod report;
 
 pub use report::{Check, Findings, Outcome, Report};
 
-/// Looks at everything and writes the report. False: something failed, and the exit code is 1.
+/// Runs all checks and writes the report. False: something failed, and the exit code is 1.
 pub async fn run(
     config: &Config,
     args: &DoctorArgs,

@@ -7,7 +7,7 @@ use crate::names::quote_ident;
 use crate::store::shards::reopened;
 use crate::units::counted;
 
-/// What the checks look at.
+/// The input of the checks.
 #[derive(Clone, Debug)]
 pub struct PublicationInput<'a> {
     pub name: &'a str,
@@ -21,7 +21,7 @@ pub struct PublicationInput<'a> {
     pub is_shard: bool,
     /// The settings name a row filter. Whether it is the same one is checked with the judgement of `run`.
     pub wants_filter: bool,
-    /// The record says that it carried the rows before: some may have passed by, and `setup` leaves that to a person.
+    /// The checkpoint says that it carried the rows before: some may have been missed, and `setup` leaves that to the operator.
     pub is_changed: bool,
 }
 
@@ -59,7 +59,7 @@ fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
         (script, false) => format!("walpost setup, or:\n{script}"),
         (script, true) => {
             format!(
-                "as the owner of the table run this, and then walpost recover, for the rows that have passed by:\n{script}"
+                "as the owner of the table run this, and then walpost recover, for the rows that were missed:\n{script}"
             )
         }
     }
@@ -110,12 +110,10 @@ fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, tabl
             check,
             format!("{name} passes the rows of all shards"),
             "each of them is published by its own shard, too: twice, and out of order",
-            "stop the relays, then divide the outbox anew: walpost setup --shards",
+            "stop the relays, then reshard the outbox: walpost setup --shards",
         ),
         None => Check::ok(check, "none: every row"),
-        Some(filter) if reopened(filter) != filter => {
-            Check::ok(check, "no row any more: another division of the outbox has taken over")
-        }
+        Some(filter) if reopened(filter) != filter => Check::ok(check, "no row any more: new shards have taken over"),
         Some(filter) if input.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
         Some(filter) if input.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
         Some(filter) => Check::warn(

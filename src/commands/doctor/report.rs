@@ -11,11 +11,11 @@ use crate::units::counted;
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     Ok,
-    /// It works, but somebody should know.
+    /// It works, but has a risk.
     Warn,
     /// It does not work, or will lose rows or hurt the database.
     Fail,
-    /// It could not be looked at.
+    /// It could not be checked.
     Skip,
 }
 
@@ -30,16 +30,16 @@ impl Outcome {
     }
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
     /// `concern.thing`, stable: scripts look for it.
     pub name: &'static str,
     pub outcome: Outcome,
     pub saw: String,
-    /// Empty where all is well.
+    /// Empty if the check passed.
     pub why: String,
-    /// The statement or setting that mends it; empty where all is well.
+    /// The statement or setting that fixes it; empty if the check passed.
     pub remedy: String,
 }
 
@@ -79,7 +79,7 @@ impl Check {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     pub checks: Vec<Check>,
-    /// The id of the Kafka cluster: the one that answers, or the one that the record names.
+    /// The id of the Kafka cluster: the one that answers, or the one that the checkpoint names.
     pub kafka_cluster_id: Option<String>,
 }
 
@@ -89,7 +89,7 @@ impl From<Vec<Check>> for Findings {
     }
 }
 
-/// All that was looked at.
+/// All checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub checks: Vec<Check>,

@@ -56,7 +56,7 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
     )
 }
 
-/// Streaming does not read the table; what heals does.
+/// Streaming does not read the table; recovery does.
 fn read_table(role: &RoleFacts) -> Option<Check> {
     let name = "rights.table";
     let (usage, select) = (role.table_schema_usage?, role.table_select?);

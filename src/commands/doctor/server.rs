@@ -5,16 +5,16 @@ use crate::catalog::server::ServerFacts;
 use crate::commands::setup::OLDEST_VERSION;
 use crate::units::{human_bytes, human_estimate};
 
-/// Beyond this, times in the record and in headers mislead.
+/// Beyond this, times in the checkpoint and in headers mislead.
 const SKEW_SECONDS: f64 = 5.0;
-/// What an inactive slot of somebody else may hold before it is worth a word.
+/// What an inactive slot of somebody else may hold before it is worth a warning.
 const FOREIGN_RETAINED: i64 = 1 << 30;
 /// Feedback goes out every second; a server that gives up sooner than this mistakes a short pause for a dead relay.
 const SENDER_TIMEOUT_MS: i64 = 10_000;
 /// A relay that is stopped for a release or a weekend must find its slot again.
 const IDLE_TIMEOUT_SECONDS: u64 = 3 * 86_400;
 
-/// What the checks look at.
+/// The input of the checks.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerInput<'a> {
     pub server: &'a ServerFacts,
@@ -67,7 +67,7 @@ fn recovery(server: &ServerFacts) -> Check {
     Check::fail(
         "server.recovery",
         "a standby (in recovery)",
-        "walpost keeps its record in the database, and a standby cannot be written",
+        "walpost keeps its checkpoint in the database, and a standby cannot be written",
         "connect to the primary: name all hosts and target_session_attrs=read-write in the address",
     )
 }
@@ -89,7 +89,7 @@ fn wal_level(input: &ServerInput<'_>) -> Check {
         return Check::warn(name, saw, why, input.server.provider().logical_decoding());
     }
     let remedy = if input.wal_level_pending == Some("logical") {
-        "restart the server: the setting is made, and not in force".to_owned()
+        "restart the server: the setting is changed, but not yet in effect".to_owned()
     } else {
         input.server.provider().logical_decoding().to_owned()
     };
@@ -144,7 +144,7 @@ fn encoding(server: &ServerFacts) -> Check {
         "SQL_ASCII" => Check::warn(
             name,
             "SQL_ASCII",
-            "this database checks no text, so rows may hold bytes that are no UTF-8; they reach Kafka as they are",
+            "this database checks no text, so rows may hold bytes that are not UTF-8; they reach Kafka as they are",
             "make sure that producers write UTF-8, or move to a database with encoding UTF8",
         ),
         other => Check::ok(name, format!("{other}, converted to UTF-8 by the server")),
@@ -166,7 +166,7 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
         Some(limit) => Check::ok(
             name,
             format!(
-                "max_slot_wal_keep_size: a slot that is {} behind is given up, and its rows must be healed from the \
+                "max_slot_wal_keep_size: a slot that is {} behind is invalidated, and its rows must be recovered from the \
                 table",
                 human_bytes(limit)
             ),
@@ -202,7 +202,7 @@ fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
     let Some(seconds) = server.idle_slot_timeout_seconds() else {
         return Some(Check::ok(name, "idle_replication_slot_timeout = 0: never"));
     };
-    let saw = format!("a slot that nobody reads for {} is given up", human_estimate(seconds as f64));
+    let saw = format!("a slot that nobody reads for {} is invalidated", human_estimate(seconds as f64));
     if seconds >= IDLE_TIMEOUT_SECONDS {
         return Some(Check::ok(name, saw));
     }
@@ -234,7 +234,7 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
     })
 }
 
-/// Whoever is named, or everybody with `*`, is waited for.
+/// Commits wait for the named walsenders, or with `*` for any.
 fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
     let name = "server.synchronous_standby_names";
     let standbys = &server.synchronous;
@@ -247,8 +247,8 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
         return Some(Check::warn(
             name,
             saw,
-            "it takes every reader of the log for a standby: commits may wait for one that is none, and count as safe without a \
-             standby; walpost itself keeps out of it",
+            "it counts every WAL reader as a standby: commits may wait for a reader that is not one, and count as safe without a \
+             standby; walpost itself never counts as one",
             standbys.remedy(server.provider()),
         ));
     }

@@ -1,4 +1,4 @@
-//! Is the slot there, is it ours, is it whole, who holds it, and how much does it hold?
+//! Does the slot exist, is it ours, is it intact, who holds it, and how much does it hold?
 
 use super::{Check, Outcome};
 use crate::catalog::checkpoint::State;
@@ -7,7 +7,7 @@ use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
 
-/// Retained WAL beyond this is worth a word, bound or no bound.
+/// Retained WAL beyond this is worth a warning, bound or no bound.
 const RETAINED_BYTES: u64 = 10 << 30;
 /// Below this share of the cap, what is left may go in one burst.
 const LEFT_SHARE: u64 = 5;
@@ -33,9 +33,9 @@ fn history(seen: &Seen<'_>) -> Check {
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
-            State::Streaming => "a relay streams, or ended without signing off",
+            State::Streaming => "a relay streams, or did not stop gracefully",
             State::SignedOff if record.is_unused() => "no relay has streamed from it yet",
-            State::SignedOff => "the last relay signed off",
+            State::SignedOff => "the last relay stopped gracefully",
             State::Recovering => "being recovered",
         };
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
@@ -50,11 +50,13 @@ fn history(seen: &Seen<'_>) -> Check {
             name,
             format!("slot {slot_name}{record}; {why}"),
             "the next run begins a new epoch where the slot stands; rows since then may be published again",
-            "nothing, if the failover or restore was meant",
+            "nothing, if the failover or restore was intended",
         ),
         Verdict::FirstUse { streams_from } => Check::ok(
             name,
-            format!("slot {slot_name} has no record yet; the first run takes it over, and streams from {streams_from}"),
+            format!(
+                "slot {slot_name} has no checkpoint yet; the first run takes it over, and streams from {streams_from}"
+            ),
         ),
         Verdict::NotSetUp(diagnosis) => fail("there is nothing to stream from", diagnosis),
         Verdict::Lost(diagnosis) | Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis) => {
@@ -84,7 +86,7 @@ fn holder(slot: &SlotFacts) -> Check {
             name,
             format!("nobody has read it for {}", human_estimate(seconds)),
             "it holds WAL until somebody does",
-            "start the relay, or `walpost teardown` if it has come to its end",
+            "start the relay, or `walpost teardown` if it is no longer used",
         ),
         (None, _) => Check::ok(name, "nobody reads it now"),
     }
@@ -97,7 +99,7 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let cap = server.slot_wal_limit_bytes();
     let left = slot.safe_wal_size.and_then(|bytes| u64::try_from(bytes).ok());
     let room = match (cap, left) {
-        (Some(_), Some(left)) => format!(", {} until it is given up", human_bytes(left)),
+        (Some(_), Some(left)) => format!(", {} until it is invalidated", human_bytes(left)),
         (Some(_), None) => String::new(),
         (None, _) => ", nothing bounds it".to_owned(),
     };

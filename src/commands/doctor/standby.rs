@@ -5,7 +5,7 @@ use super::Check;
 use crate::catalog::server::{Follower, ServerFacts};
 use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
-/// What the checks look at.
+/// The input of the checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'a> {
     pub server: &'a ServerFacts,
@@ -16,7 +16,7 @@ pub struct Seen<'a> {
 
 pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
     if seen.server.provider().standby_settings("").is_none() {
-        // Whoever follows there is no standby that takes over: that one has the disk, and all slots on it.
+        // There, replicas never take over: the server that does has the disk, and all slots on it.
         return Vec::new();
     }
     let standbys: Vec<&Follower> = seen.followers.iter().filter(|follower| follower.is_standby()).collect();
@@ -35,8 +35,8 @@ fn left_behind(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
     Some(Check::warn(
         "slot.failover",
         format!("PostgreSQL {} copies no logical slot to its standbys ({names})", server.version_text),
-        "after a failover the slot is not there, and the relay stands still as lost",
-        "heal it then from the table, on the new primary: `walpost recover`. From 17 on the slot comes along",
+        "after a failover the slot does not exist, and the relay stops in state lost",
+        "then recover it from the table, on the new primary: `walpost recover`. From 17 on the slot is copied",
     ))
 }
 
@@ -49,7 +49,7 @@ fn marked(seen: &Seen<'_>) -> Option<Check> {
         Check::warn(
             name,
             "not marked to be copied to standbys",
-            "after a failover it is not there, and the rows at risk must be healed from the table (walpost recover)",
+            "after a failover it does not exist, and the rows at risk must be recovered from the table (walpost recover)",
             "stop the relay, run `walpost setup --failover`, and start it again",
         )
     })
@@ -84,7 +84,7 @@ fn copies(seen: &Seen<'_>, standby: &Follower) -> Check {
     Check::warn(
         name,
         format!("standby {who} {}", lacks.join(" and ")),
-        "the slot is not copied to it: were it promoted, the relay would stand still as lost",
+        "the slot is not copied to it: if it were promoted, the relay would stop in state lost",
         format!("{made}for the standby:\n{settings}"),
     )
 }
@@ -94,7 +94,7 @@ fn hidden(followers: &[Follower]) -> Option<Check> {
     hidden.then(|| {
         Check::skip(
             "standby.hidden",
-            "somebody follows this server, and this role may not see whether it is a standby: GRANT pg_read_all_stats",
+            "a client replicates from this server, and this role may not see whether it is a standby: GRANT pg_read_all_stats",
         )
     })
 }
@@ -107,7 +107,7 @@ fn barrier(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
         Check::warn(
             "server.synchronized_standby_slots",
             "empty, and standbys follow",
-            "rows may be published that a standby has not got: were it promoted, Kafka would hold events that never happened",
+            "rows may be published that a standby has not received: if it were promoted, Kafka would hold events that never happened",
             format!(
                 "{}, with those that may be promoted. Rows then wait while one of them is down",
                 server.provider().setting("synchronized_standby_slots", &slots.join(","))

@@ -1,4 +1,4 @@
-//! Is the outbox there, are its rows in the WAL, and do the settings find their columns?
+//! Does the outbox exist, are its rows in the WAL, and do the settings find their columns?
 
 use super::{Check, Outcome};
 use crate::catalog::columns::{self, ColumnsError};

@@ -216,7 +216,7 @@ fn through_kills_at_the_moments_that_matter_and_partitions_that_are_added() {
         scope.spawn(|| soak.load());
         for round in 0..rounds {
             let relay = soak.scene.walpost("run").spawn();
-            relay.wait_log("streaming goes on after", seconds(40));
+            relay.wait_log("streaming resumes after", seconds(40));
             for (at, &count) in LAYOUTS.iter().enumerate().skip(1) {
                 if round == rounds * at as u64 / 3 {
                     kafka.add_partitions(&soak.topic, count as usize);
