@@ -167,6 +167,12 @@ impl Inspection {
         }))
     }
 
+    /// See [`row_filter::mismatch`].
+    pub async fn row_filter_mismatch(&self, client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
+        let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
+        row_filter::mismatch(client, config, table, publication).await
+    }
+
     /// The tables of [`Config::tables`], or why a relay cannot stream them through the publication.
     pub async fn all_tables(
         &self,

@@ -175,6 +175,9 @@ impl Setup<'_> {
             self.adopt(config, &mut database).await?;
         }
         refuse_if(database.publication.as_ref().and_then(PublicationFacts::unusable))?;
+        if database.publication.as_ref().and_then(PublicationFacts::row_filter).is_some() {
+            refuse_if(database.row_filter_mismatch(self.client, config).await?)?;
+        }
         let gap = self.find_gap(config, &mut database).await?;
         let created = self.create_objects(config, &mut database, shard_filter, gap == Gap::None).await;
         if let Gap::Undecided(mut diagnosis) = gap {

@@ -162,6 +162,7 @@ impl Recovery<'_> {
 
     async fn select_rows(&self, database: Inspection, reason: String, keeps_slot: bool) -> CommandResult<Plan<'_>> {
         super::rows::working_publication(self.config, &database)?;
+        refuse_if(database.row_filter_mismatch(&self.control, self.config).await?)?;
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         let at_risk = if self.args.all_rows {
             AtRisk::All
@@ -183,6 +184,7 @@ impl Recovery<'_> {
                 );
             }
             others.push(self.table_rows(config, &other, at_risk).await?);
+            refuse_if(other.row_filter_mismatch(&self.control, config).await?)?;
         }
         Ok(Plan { reason, keeps_slot, database, checkpoint, at_risk, first, others })
     }
