@@ -3,8 +3,6 @@
 
 use std::fmt;
 
-pub(crate) use crate::sql::{fill, statement_of};
-
 /// Words that Postgres 14 to 18 do not take as a bare table or column name.
 const RESERVED: &[&str] = &[
     "all",

@@ -35,7 +35,7 @@ const fn split_before<'a>(text: &'a str, needle: &str) -> (&'a str, &'a str) {
 /// Puts values in place of whole words of a statement of `sql/`, in one pass, and leaves its comment lines out: a value
 /// is never searched for words again, and a value with a line break cannot end a comment.
 pub(crate) fn fill(statement: &str, words: &[(&str, &str)]) -> String {
-    let code = statement_of(statement);
+    let code = without_comments(statement);
     let mut filled = String::with_capacity(code.len());
     let mut rest = code.as_str();
     while !rest.is_empty() {
@@ -50,7 +50,7 @@ pub(crate) fn fill(statement: &str, words: &[(&str, &str)]) -> String {
 }
 
 /// The statement of a file of `sql/` without its comment lines.
-pub(crate) fn statement_of(file: &str) -> String {
+pub(crate) fn without_comments(file: &str) -> String {
     file.lines().filter(|line| !line.trim_start().starts_with("--")).collect::<Vec<_>>().join("\n").trim().to_owned()
 }
 

@@ -239,3 +239,31 @@ async fn read_publication(
     let publication = catalog::publication(client, version, &config.postgres.publication, table).await?;
     Ok(publication.map(|publication| publication.knowing(&config.postgres.others)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::Persistence;
+    use crate::config::Preset;
+
+    fn problem(change: fn(&mut TableFacts, &mut PublicationFacts)) -> Option<String> {
+        let mut table = setup_plan::preset_table(Preset::Walpost);
+        let mut publication = PublicationFacts { in_itself: true, ..PublicationFacts::empty("walpost") };
+        change(&mut table, &mut publication);
+        let entry = (table.table_name(), Some(publication), TableLookup::Found(Box::new(table)));
+        check_tables(&Config::default(), &[entry]).err().map(|diagnosis| diagnosis.remedy)
+    }
+
+    #[test]
+    fn a_table_is_streamed_only_if_its_inserts_are_logged_and_published() {
+        assert_eq!(problem(|_, _| ()), None);
+        assert!(problem(|table, _| table.persistence = Persistence::Unlogged).unwrap().contains("SET LOGGED"));
+        assert!(problem(|_, publication| publication.in_itself = false).unwrap().contains("IN SHARE MODE"));
+        assert!(problem(|_, publication| publication.inserts = false).unwrap().contains("publish = 'insert'"));
+    }
+
+    #[test]
+    fn a_single_table_need_not_be_named_by_the_publication() {
+        assert_eq!(problem(|_, publication| (publication.in_itself, publication.in_schema) = (false, true)), None);
+    }
+}

@@ -20,7 +20,6 @@ pub mod slot;
 pub mod synchronous;
 mod table;
 
-pub use crate::postgres::QueryError as CatalogError;
 pub use fingerprint::read as fingerprint;
 pub use inspection::Inspection;
 pub use publication::*;

@@ -8,7 +8,7 @@ use super::slot::{self, SlotFacts};
 use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts};
 use crate::config::{Config, Preset};
 use crate::names::{TableName, quote_ident, quote_literal};
-use crate::sql::{fill, statement_of};
+use crate::sql::{fill, without_comments};
 
 /// How long a statement of the plan waits for a lock on the table: writers queue behind it meanwhile.
 pub const LOCK_TIMEOUT_S: u32 = 5;
@@ -166,7 +166,7 @@ pub fn plan(wanted: &Wanted<'_>, present: &Present<'_>) -> Plan {
     steps.push(match present.schema_version {
         Some(version) if version >= SCHEMA_VERSION => Step::done(StepKind::Schema, title),
         // What an older version has stays as it is: its statements only add.
-        _ => Step::todo(StepKind::Schema, title, statement_of(include_str!("../../sql/002_schema.sql"))),
+        _ => Step::todo(StepKind::Schema, title, without_comments(include_str!("../../sql/002_schema.sql"))),
     });
     publication_steps(wanted, present, &table, &mut steps, &mut notes);
     if let (Some(table), Some(columns)) = (present.table, &wanted.columns) {
@@ -296,7 +296,7 @@ fn table_file(preset: Preset) -> &'static str {
 
 /// The table that a preset would make, as far as its columns' names go.
 pub fn preset_table(preset: Preset) -> TableFacts {
-    let statement = statement_of(table_file(preset));
+    let statement = without_comments(table_file(preset));
     let definitions = statement.lines().filter_map(|line| line.strip_prefix("    "));
     let names = definitions.filter_map(|line| line.split_whitespace().next());
     let columns = names.map(|name| ColumnFacts { name: name.to_owned(), ..Default::default() }).collect();

@@ -45,12 +45,6 @@ pub enum QueryError {
     NoSlot { slot: String },
     #[error("{0} messages cannot be parked any more: another relay has taken the slot over, or a new epoch has begun")]
     Superseded(i64),
-    #[error("could not read {what} from Postgres")]
-    Read { what: &'static str, source: SqlError },
-    #[error("Postgres returned no row for {what}")]
-    Missing { what: &'static str },
-    #[error("Postgres named a WAL position for {what} that cannot be read")]
-    Lsn { what: &'static str, source: crate::units::ParseLsnError },
 }
 
 impl QueryError {
@@ -64,19 +58,9 @@ impl QueryError {
         self.source()?.downcast_ref().map(kind_of)
     }
 
-    /// Whether `walpost.checkpoint` is missing or forbidden. A relay then runs without gap detection.
+    /// Whether `walpost.checkpoint` is missing or forbidden.
     pub fn is_absent(&self) -> bool {
         matches!(self, QueryError::NotSetUp { .. } | QueryError::NotPermitted { .. })
-    }
-
-    pub(crate) fn from_sql(operation: &'static str, source: SqlError) -> QueryError {
-        match source.code().map(|code| code.code()) {
-            // undefined_table, invalid_schema_name
-            Some("42P01" | "3F000") => QueryError::NotSetUp { source },
-            Some("42501") => QueryError::NotPermitted { operation, source },
-            Some("25006") => QueryError::ReadOnly { source },
-            _ => QueryError::Failed { operation, what: "walpost.checkpoint".to_owned(), source },
-        }
     }
 }
 
@@ -152,10 +136,14 @@ impl Query<'_> {
     }
 
     pub fn failed(self, source: SqlError) -> QueryError {
-        if self.on_checkpoint {
-            return QueryError::from_sql(self.operation, source);
+        let operation = self.operation;
+        match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {
+            // undefined_table, invalid_schema_name
+            Some("42P01" | "3F000") => QueryError::NotSetUp { source },
+            Some("42501") => QueryError::NotPermitted { operation, source },
+            Some("25006") => QueryError::ReadOnly { source },
+            _ => QueryError::Failed { operation, what: self.what.to_owned(), source },
         }
-        QueryError::Failed { operation: self.operation, what: self.what.to_owned(), source }
     }
 
     pub fn unreadable(self, source: impl Into<Cause>) -> QueryError {

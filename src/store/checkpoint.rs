@@ -7,7 +7,6 @@
 use crate::catalog::Identity;
 pub use crate::catalog::checkpoint::{Checkpoint, SCHEMA_VERSION, State, read, schema_version};
 use crate::catalog::fingerprint::{self, Younger};
-pub use crate::postgres::QueryError as CheckpointError;
 use crate::postgres::query::{self, FromRow, Params, Parsed};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;

@@ -2,10 +2,11 @@
 
 use super::place::*;
 use std::time::Instant;
+use walpost::postgres::QueryError;
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, Beginning, CheckpointError, Recorded, Replaces, State};
+use walpost::store::checkpoint::{self, Beginning, Recorded, Replaces, State};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -29,23 +30,23 @@ async fn the_schema_may_be_loaded_twice_and_every_preset_makes_its_table() {
     }
     place.sql("UPDATE walpost.schema_version SET version = 99").await;
     let error = checkpoint::read(&place.client, "s").await.unwrap_err();
-    assert!(matches!(error, CheckpointError::TooNew { found: 99 }), "{error:?}");
+    assert!(matches!(error, QueryError::TooNew { found: 99 }), "{error:?}");
     place.sql("DELETE FROM walpost.schema_version").await;
     let error = checkpoint::read(&place.client, "s").await.unwrap_err();
-    assert!(matches!(error, CheckpointError::Unversioned), "{error:?}");
+    assert!(matches!(error, QueryError::Unversioned), "{error:?}");
 }
 
 #[tokio::test]
 async fn a_missing_and_a_forbidden_record_are_told_apart() {
     let place = Place::new("forbidden").await;
     let error = checkpoint::read(&place.client, "s").await.unwrap_err();
-    assert!(matches!(error, CheckpointError::NotSetUp { .. }) && error.is_absent(), "{error:?}");
+    assert!(matches!(error, QueryError::NotSetUp { .. }) && error.is_absent(), "{error:?}");
     place.sql(include_str!("../../sql/002_schema.sql")).await;
     assert_eq!(checkpoint::read(&place.client, "s").await.unwrap(), None);
     place.sql("DROP ROLE IF EXISTS walpost_sql_nobody; CREATE ROLE walpost_sql_nobody LOGIN PASSWORD 'x'").await;
     let nobody = place.as_role("walpost_sql_nobody").await;
     let error = checkpoint::read(&nobody, "s").await.unwrap_err();
-    assert!(matches!(error, CheckpointError::NotPermitted { .. }) && error.is_absent(), "{error:?}");
+    assert!(matches!(error, QueryError::NotPermitted { .. }) && error.is_absent(), "{error:?}");
     assert_eq!(error.sqlstate(), Some("42501"));
 }
 
@@ -118,7 +119,7 @@ async fn a_record_cannot_be_begun_for_a_slot_that_is_not_there() {
     place.sql(include_str!("../../sql/002_schema.sql")).await;
     let identity = place.identity().await;
     let error = checkpoint::begin(&place.client, place.beginning(&identity, "f")).await.unwrap_err();
-    assert!(matches!(error, CheckpointError::NoSlot { .. }), "{error:?}");
+    assert!(matches!(error, QueryError::NoSlot { .. }), "{error:?}");
 }
 
 #[tokio::test]

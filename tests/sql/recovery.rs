@@ -2,11 +2,12 @@
 
 use super::place::*;
 use std::sync::Arc;
+use walpost::postgres::QueryError;
 
 use walpost::catalog::slot;
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
-use walpost::store::checkpoint::{self, CheckpointError, State};
+use walpost::store::checkpoint::{self, State};
 use walpost::table::reader::TableReader;
 use walpost::table::recovery::{self, AtRisk, Recovered, Selection};
 use walpost::units::Lsn;
@@ -43,7 +44,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     assert!(!recorder.sign_on(&place.client, None).await.unwrap());
     let identity = place.identity().await;
     let begun = checkpoint::begin(&place.client, place.beginning(&identity, "f")).await.unwrap_err();
-    assert!(matches!(begun, CheckpointError::NoSlot { .. }), "{begun:?}");
+    assert!(matches!(begun, QueryError::NoSlot { .. }), "{begun:?}");
     let untouched = place.record().await;
     assert_eq!(untouched, checkpoint::Checkpoint { age_seconds: untouched.age_seconds, ..record });
 

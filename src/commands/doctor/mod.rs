@@ -159,7 +159,7 @@ async fn inspect(
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     if let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) {
         let followers = &catalog::server::followers(session).await?;
-        checks.extend(standby::checks(&standby::Seen { server, slot, followers }));
+        checks.extend(standby::checks(&standby::StandbyInput { server, slot, followers }));
     }
     checks.extend(unpublished(session, config, table).await);
     if !is_shard {

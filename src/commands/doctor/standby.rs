@@ -7,14 +7,14 @@ use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
 /// The input of the checks.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct StandbyInput<'a> {
     pub server: &'a ServerFacts,
     /// Ours, which is not lost.
     pub slot: &'a SlotFacts,
     pub followers: &'a [Follower],
 }
 
-pub fn checks(seen: &Seen<'_>) -> Vec<Check> {
+pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
     if seen.server.provider().standby_settings("").is_none() {
         // There, replicas never take over: the server that does has the disk, and all slots on it.
         return Vec::new();
@@ -40,7 +40,7 @@ fn left_behind(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
     ))
 }
 
-fn marked(seen: &Seen<'_>) -> Option<Check> {
+fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
     let name = "slot.failover";
     if seen.slot.failover {
         return Some(Check::ok(name, "marked to be copied to standbys (where they have sync_replication_slots = on)"));
@@ -56,7 +56,7 @@ fn marked(seen: &Seen<'_>) -> Option<Check> {
 }
 
 /// Whether this standby has what the copy of a slot needs, as far as it shows here.
-fn copies(seen: &Seen<'_>, standby: &Follower) -> Check {
+fn copies(seen: &StandbyInput<'_>, standby: &Follower) -> Check {
     let name = "standby.settings";
     let who = label(standby);
     let mut lacks = Vec::new();
@@ -177,7 +177,7 @@ mod tests {
 
     fn seen(version: u32, marked: bool, barrier: &str, followers: &[Follower]) -> Vec<(&'static str, Outcome, String)> {
         let (slot, server) = facts(version, marked, barrier, &[]);
-        let checks = checks(&Seen { server: &server, slot: &slot, followers });
+        let checks = checks(&StandbyInput { server: &server, slot: &slot, followers });
         checks.into_iter().map(|c| (c.name, c.outcome, format!("{} {} {}", c.saw, c.why, c.remedy))).collect()
     }
 
@@ -236,10 +236,10 @@ mod tests {
     #[test]
     fn where_the_provider_fails_over_with_the_disk_read_replicas_are_no_matter() {
         let (slot, server) = facts(170_000, false, "", &["cloudsqlsuperuser"]);
-        assert_eq!(checks(&Seen { server: &server, slot: &slot, followers: &[standby()] }), []);
+        assert_eq!(checks(&StandbyInput { server: &server, slot: &slot, followers: &[standby()] }), []);
         let (slot, server) = facts(170_000, true, "", &["rds_superuser"]);
         let replica = Follower { feedback: false, ..standby() };
-        let found = checks(&Seen { server: &server, slot: &slot, followers: &[replica] });
+        let found = checks(&StandbyInput { server: &server, slot: &slot, followers: &[replica] });
         assert!(found.iter().any(|check| check.remedy.contains("rds.logical_slot_sync_dbname")), "{found:?}");
     }
 }

@@ -32,7 +32,8 @@ impl Setup<'_> {
                 slot.failover = true;
             }
             writeln!(out, "slot {}: is copied to standbys that ask for it", slot.name)?;
-            for check in standby::checks(&standby::Seen { server: &server, slot: &slot, followers: &followers }) {
+            for check in standby::checks(&standby::StandbyInput { server: &server, slot: &slot, followers: &followers })
+            {
                 if check.outcome != Outcome::Ok && !checks.contains(&check) {
                     checks.push(check);
                 }

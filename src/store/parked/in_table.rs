@@ -7,10 +7,11 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use super::ResolvedMessage;
-use crate::names::{fill, quote_ident};
+use crate::names::quote_ident;
 use crate::pgoutput::KeptText;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
+use crate::sql::fill;
 use crate::store::parking::reference::{self, Reference};
 
 /// Below the time that a statement of the control connection may take: a value that does not come is the message's fault.
