@@ -20,7 +20,7 @@ pub const STAND_IN: &str = "stand-in";
 
 /// The slot, and all that is known of its past, at a connect.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct SlotHistory<'a> {
     /// Our `name`.
     pub relay: &'a str,
     pub slot_name: &'a str,
@@ -28,7 +28,7 @@ pub struct Seen<'a> {
     pub record: Option<&'a Checkpoint>,
     pub identity: &'a Identity,
     /// What this process confirmed before, whether or not it could be recorded.
-    pub memory: Option<&'a Memory>,
+    pub memory: Option<&'a StreamProgress>,
     /// The publication's fingerprint now; None: not compared.
     pub fingerprint: Option<&'a str>,
     /// The cluster that we are connected to; None: not known (yet), not compared.
@@ -37,7 +37,7 @@ pub struct Seen<'a> {
 
 /// The last LSN that this process confirmed, and in which history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Memory {
+pub struct StreamProgress {
     pub confirmed: Lsn,
     /// The furthest position that was read: rows up to there were published with their commit LSNs.
     pub received: Lsn,
@@ -46,7 +46,7 @@ pub struct Memory {
     pub identity: Identity,
 }
 
-impl Memory {
+impl StreamProgress {
     /// Whether the server's log is another one than was read, or ends before: then what was confirmed there says nothing of
     /// what a slot here has passed. Positions alone do not tell it: a log that has lost its end grows past it again.
     fn forked(&self, now: &Identity, record: Option<&Checkpoint>) -> bool {
@@ -100,7 +100,7 @@ const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is run
                           published already repeats; `walpost setup --accept-gap` abandons it";
 
 /// Judges by the rules above.
-pub fn judge(seen: &Seen<'_>) -> Verdict {
+pub fn judge(seen: &SlotHistory<'_>) -> Verdict {
     let name = seen.slot_name;
     if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
         return Verdict::Refused(diagnosis);
@@ -131,9 +131,9 @@ pub fn judge(seen: &Seen<'_>) -> Verdict {
     positions(seen, slot_at)
 }
 
-impl Seen<'_> {
+impl SlotHistory<'_> {
     /// The furthest position that the checkpoint or `memory` has.
-    fn confirmed(&self, memory: Option<&Memory>) -> Option<Lsn> {
+    fn confirmed(&self, memory: Option<&StreamProgress>) -> Option<Lsn> {
         self.record.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
     }
 
@@ -143,7 +143,7 @@ impl Seen<'_> {
 }
 
 /// Rule 1, for the slot.
-fn foreign_slot(seen: &Seen<'_>) -> Option<Diagnosis> {
+fn foreign_slot(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let (slot, name, database) = (seen.slot?, seen.slot_name, &seen.identity.database);
     let what = match (slot.plugin.as_deref(), slot.database.as_deref()) {
         (None, _) | (_, None) => "is a physical slot, for a standby",
@@ -165,7 +165,7 @@ fn foreign_slot(seen: &Seen<'_>) -> Option<Diagnosis> {
 }
 
 /// Rule 1, for the checkpoint.
-fn foreign_checkpoint(seen: &Seen<'_>) -> Option<Diagnosis> {
+fn foreign_checkpoint(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let Checkpoint { relay_name, kafka_cluster_id, .. } = seen.record?;
     let refused = |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", seen.slot_name), remedy));
     let adopt = "`walpost setup --adopt`, if that one is retired; otherwise use a slot of your own (postgres.slot)";
@@ -184,7 +184,7 @@ fn foreign_checkpoint(seen: &Seen<'_>) -> Option<Diagnosis> {
 }
 
 /// Rules 2 and 3, for a slot that works.
-fn positions(seen: &Seen<'_>, slot_at: Lsn) -> Verdict {
+fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> Verdict {
     let (now, name) = (seen.identity, seen.slot_name);
     let gap = |recorded, diagnosis| Verdict::Gap { recorded, slot_at, diagnosis };
     if let Some(checkpoint) = seen.record
@@ -253,7 +253,7 @@ fn other_database(checkpoint: &Checkpoint, now: &Identity) -> Option<String> {
     (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
-fn publication_change(seen: &Seen<'_>) -> Option<Diagnosis> {
+fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
     let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
     let (name, rows) = (seen.slot_name, format!("rows that committed after {confirmed_lsn}"));

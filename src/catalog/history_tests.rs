@@ -57,7 +57,7 @@ struct Case {
     slot: Option<SlotFacts>,
     record: Option<Checkpoint>,
     identity: Identity,
-    memory: Option<Memory>,
+    memory: Option<StreamProgress>,
     fingerprint: Option<&'static str>,
     kafka: Option<&'static str>,
 }
@@ -72,7 +72,7 @@ fn case(change: impl FnOnce(&mut Case)) -> Verdict {
         kafka: Some("kafka-a"),
     };
     change(&mut case);
-    judge(&Seen {
+    judge(&SlotHistory {
         relay: "orders",
         slot_name: "walpost",
         slot: case.slot.as_ref(),
@@ -92,8 +92,13 @@ fn with_record(change: impl FnOnce(&mut Checkpoint)) -> Verdict {
     case(|c| change(c.record.as_mut().unwrap()))
 }
 
-fn remembered(confirmed: u64) -> Option<Memory> {
-    Some(Memory { confirmed: Lsn(confirmed), received: Lsn(confirmed), recorded: Lsn::INVALID, identity: identity() })
+fn remembered(confirmed: u64) -> Option<StreamProgress> {
+    Some(StreamProgress {
+        confirmed: Lsn(confirmed),
+        received: Lsn(confirmed),
+        recorded: Lsn::INVALID,
+        identity: identity(),
+    })
 }
 
 fn kind(verdict: &Verdict) -> &'static str {
@@ -205,7 +210,7 @@ fn another_server_is_never_resumed_however_its_positions_compare() {
 #[test]
 fn a_memory_of_another_server_does_not_count_against_the_record() {
     let moved = case(|c| {
-        c.memory = Some(Memory {
+        c.memory = Some(StreamProgress {
             confirmed: Lsn(0x8000),
             received: Lsn(0x8000),
             recorded: Lsn(0x8000),
@@ -220,7 +225,8 @@ fn a_memory_of_another_server_does_not_count_against_the_record() {
 #[test]
 fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
     let end = identity().flush_lsn;
-    let at = |received| kind(&case(|c| c.memory = remembered(0x1000).map(|memory| Memory { received, ..memory })));
+    let at =
+        |received| kind(&case(|c| c.memory = remembered(0x1000).map(|memory| StreamProgress { received, ..memory })));
     assert_eq!(at(end), "resume");
     assert_eq!(at(Lsn(end.0 + 1)), "new epoch");
 }
@@ -228,7 +234,8 @@ fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
 /// Its log has grown past everything that was read, and not even the timeline tells.
 #[test]
 fn a_record_that_has_gone_back_is_an_older_copy_of_the_disk() {
-    let committed = |recorded| case(|c| c.memory = remembered(0x1800).map(|memory| Memory { recorded, ..memory }));
+    let committed =
+        |recorded| case(|c| c.memory = remembered(0x1800).map(|memory| StreamProgress { recorded, ..memory }));
     assert_eq!(committed(Lsn(0x1000)), Verdict::Resume { start_lsn: Lsn(0x1800) });
     assert_eq!(kind(&committed(Lsn(0x1001))), "new epoch");
 }

@@ -1,8 +1,8 @@
 //! The state of one outbox in its database, and the judgements that all commands share.
 
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
-use super::history::{self, Seen, Verdict};
-use super::setup_plan::{self, Present, Wanted};
+use super::history::{self, SlotHistory, Verdict};
+use super::setup_plan::{self, DesiredState, Present};
 use super::slot::{self, SlotFacts};
 use super::{Identity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable};
 use crate::catalog::{self, fingerprint, row_filter};
@@ -119,8 +119,8 @@ impl Inspection {
     }
 
     /// What [`Inspection::verdict`] rests on.
-    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> Seen<'a> {
-        Seen {
+    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> SlotHistory<'a> {
+        SlotHistory {
             relay: &config.name,
             slot_name: &config.postgres.slot,
             slot: self.slot.as_ref(),
@@ -147,7 +147,7 @@ impl Inspection {
     /// The SQL that makes the publication send the table's rows; empty if it does.
     pub fn publication_script(&self, config: &Config) -> String {
         let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
-        let wanted = Wanted { columns, ..Wanted::new(config, &self.table_name) };
+        let wanted = DesiredState { columns, ..DesiredState::new(config, &self.table_name) };
         setup_plan::plan(&wanted, &self.present()).publication_script()
     }
 

@@ -168,7 +168,7 @@ pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError
 
 /// How a session runs, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct SessionEncryption {
     /// The TLS version; None: unencrypted.
     pub tls: Option<String>,
     /// A Unix socket or the loopback interface.
@@ -176,9 +176,9 @@ pub struct Link {
 }
 
 /// Reads how this session runs.
-pub async fn link(client: &Client) -> Result<Link, QueryError> {
+pub async fn link(client: &Client) -> Result<SessionEncryption, QueryError> {
     let (tls, local) = query::read(client, "pg_stat_ssl").one(statement!(server, link), &[]).await?;
-    Ok(Link { tls, local })
+    Ok(SessionEncryption { tls, local })
 }
 
 #[cfg(test)]

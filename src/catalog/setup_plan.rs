@@ -15,7 +15,7 @@ pub const LOCK_TIMEOUT_S: u32 = 5;
 
 /// The state that setup is to reach.
 #[derive(Clone, Debug)]
-pub struct Wanted<'a> {
+pub struct DesiredState<'a> {
     pub table: &'a TableName,
     pub publication: &'a str,
     pub slot: &'a str,
@@ -37,10 +37,10 @@ pub struct Wanted<'a> {
     pub grant_delete: bool,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> DesiredState<'a> {
     /// The publication and the slot of the settings, and nothing optional.
-    pub fn new(config: &'a Config, table: &'a TableName) -> Wanted<'a> {
-        Wanted {
+    pub fn new(config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
+        DesiredState {
             table,
             publication: &config.postgres.publication,
             slot: &config.postgres.slot,
@@ -142,7 +142,7 @@ impl Plan {
 }
 
 /// What is missing, in the order in which it must be made.
-pub fn plan(wanted: &Wanted<'_>, present: &Present<'_>) -> Plan {
+pub fn plan(wanted: &DesiredState<'_>, present: &Present<'_>) -> Plan {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
     let table = match (present.table, &wanted.table.schema) {
@@ -199,7 +199,7 @@ pub fn plan(wanted: &Wanted<'_>, present: &Present<'_>) -> Plan {
 /// The publication is changed only where rows or mapped columns would not come; what else is odd about it may serve
 /// somebody else, and is said.
 fn publication_steps(
-    wanted: &Wanted<'_>,
+    wanted: &DesiredState<'_>,
     present: &Present<'_>,
     table: &str,
     steps: &mut Vec<Step>,

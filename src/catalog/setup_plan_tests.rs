@@ -81,7 +81,7 @@ fn strings(names: &[&str]) -> Vec<String> {
 fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&SlotFacts>) -> Plan {
     let (name, table) = (name(), table());
     let columns = Some(strings(&["aggregate_id", "payload"]));
-    let wanted = Wanted {
+    let wanted = DesiredState {
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -115,7 +115,7 @@ fn sql_of(plan: &Plan, kind: StepKind) -> String {
 #[test]
 fn an_empty_database_gets_everything_and_the_slot_last() {
     let name = name();
-    let wanted = Wanted {
+    let wanted = DesiredState {
         table: &name,
         publication: "walpost",
         slot: "walpost",
@@ -232,7 +232,7 @@ fn a_publication_without_inserts_keeps_what_it_has_and_gains_them() {
 #[test]
 fn odd_names_are_quoted_everywhere() {
     let name = TableName { schema: Some("My \"App\"".into()), name: "Order Out; box".into() };
-    let wanted = Wanted {
+    let wanted = DesiredState {
         table: &name,
         publication: "Odd, Pub",
         slot: "walpost",

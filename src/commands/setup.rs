@@ -6,7 +6,7 @@ use std::io::Write;
 use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, Plan, Step, StepKind, Wanted};
+use crate::catalog::setup_plan::{self, DesiredState, Plan, Step, StepKind};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns};
 use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
@@ -90,16 +90,16 @@ impl SetupArgs {
     }
 
     /// What the arguments and the settings ask for, before the table is known.
-    fn wanted<'a>(&'a self, config: &'a Config, table: &'a TableName) -> Wanted<'a> {
+    fn wanted<'a>(&'a self, config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
         let cleanup = CleanupMode::asked_for(config);
-        Wanted {
+        DesiredState {
             create_table: self.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
             by_day: self.partition_by.is_some(),
             grants: self.grants.as_deref(),
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
             row_filter: Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty()),
-            ..Wanted::new(config, table)
+            ..DesiredState::new(config, table)
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::catalog::Identity;
-use crate::catalog::history::{self, Memory, Seen, Verdict};
+use crate::catalog::history::{self, SlotHistory, StreamProgress, Verdict};
 use crate::relay::ack::DeliveredRows;
 use crate::relay::session::SessionResult;
 use crate::store::checkpoint::{Checkpoint, State as RecordState};
@@ -21,7 +21,7 @@ pub struct ResumeState {
     /// Names this process in the checkpoint, so that it recognises its own entry after a reconnect.
     holder: String,
     /// Of the history that the last session was on.
-    memory: Option<Memory>,
+    memory: Option<StreamProgress>,
     remembered: DeliveredRows,
     epoch: Option<i64>,
     /// The epoch in which the server was seen not to be what it was: nobody may go on in it.
@@ -57,7 +57,7 @@ impl ResumeState {
         &self.holder
     }
 
-    pub fn memory(&self) -> Option<&Memory> {
+    pub fn memory(&self) -> Option<&StreamProgress> {
         self.memory.as_ref()
     }
 
@@ -65,13 +65,13 @@ impl ResumeState {
     ///
     /// What it remembers counts in its own epoch alone: a relay or command that began another one had newer facts. And
     /// what was seen once stays so: a server that has lost some of its log looks whole again when that has grown.
-    pub fn judge(&mut self, seen: Seen<'_>) -> Verdict {
+    pub fn judge(&mut self, seen: SlotHistory<'_>) -> Verdict {
         let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
         let older = epoch < self.epoch;
         if epoch != self.epoch {
             self.memory = None;
         }
-        let verdict = history::judge(&Seen { memory: self.memory.as_ref(), ..seen });
+        let verdict = history::judge(&SlotHistory { memory: self.memory.as_ref(), ..seen });
         match verdict {
             Verdict::NewEpoch { .. } => self.changed_in = epoch,
             Verdict::Resume { .. } if older => {
@@ -146,7 +146,8 @@ impl ResumeState {
             _ if taken.kept => taken.confirmed,
             _ => Lsn::INVALID,
         };
-        self.memory = Some(Memory { confirmed: taken.confirmed, received, recorded, identity: taken.identity.clone() });
+        self.memory =
+            Some(StreamProgress { confirmed: taken.confirmed, received, recorded, identity: taken.identity.clone() });
     }
 
     /// What is parked comes before anything new.
@@ -213,7 +214,7 @@ mod tests {
     }
 
     fn judge(carried: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> Verdict {
-        carried.judge(Seen {
+        carried.judge(SlotHistory {
             relay: "orders",
             slot_name: "walpost",
             slot: Some(&slot(slot_at)),

@@ -9,7 +9,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use walpost::catalog::history::{Seen, Verdict};
+use walpost::catalog::history::{SlotHistory, Verdict};
 use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
@@ -402,7 +402,7 @@ impl Process {
     }
 
     fn judge(&mut self, seeing: &Inspection) -> Verdict {
-        self.carried.judge(Seen {
+        self.carried.judge(SlotHistory {
             relay: NAME,
             slot_name: SLOT,
             slot: Some(&seeing.slot),

@@ -1,6 +1,6 @@
 //! What the catalog says, as it is and to whom it is said; and the plan that follows from it.
 
-use walpost::catalog::setup_plan::{self, Present, StepKind, Wanted};
+use walpost::catalog::setup_plan::{self, DesiredState, Present, StepKind};
 use walpost::catalog::{self, TableLookup};
 use walpost::catalog::{server, slot};
 use walpost::config::Preset;
@@ -29,7 +29,7 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
         };
         let published = catalog::publication(&place.client, place.version, publication, table).await.unwrap();
         let facts = slot::facts(&place.client, &place.slot).await.unwrap();
-        let wanted = Wanted {
+        let wanted = DesiredState {
             table: &name,
             publication,
             slot: &place.slot,

@@ -2,7 +2,7 @@
 
 use super::Check;
 use crate::catalog::Identity;
-use crate::catalog::server::Link;
+use crate::catalog::server::SessionEncryption;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
@@ -40,7 +40,13 @@ pub fn failed(address: &str, error: &ConnectError, replication: &Replication) ->
 }
 
 /// The checks when there is one.
-pub fn checks(address: &str, target: &str, link: &Link, identity: &Identity, replication: &Replication) -> Vec<Check> {
+pub fn checks(
+    address: &str,
+    target: &str,
+    link: &SessionEncryption,
+    identity: &Identity,
+    replication: &Replication,
+) -> Vec<Check> {
     let mut checks = vec![Check::ok("connection.sql", format!("{address}, reached as {target}"))];
     let walsender = match replication {
         Ok(walsender) => walsender,
@@ -95,7 +101,7 @@ fn no_replication(error: &ConnectError) -> Check {
     }
 }
 
-fn encryption(link: &Link, walsender: Option<bool>) -> Check {
+fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> Check {
     let name = "connection.tls";
     match (&link.tls, walsender) {
         (Some(version), Some(true) | None) => Check::ok(name, version.clone()),
@@ -142,16 +148,16 @@ mod tests {
         Ok(Walsender { identity, target: "db:5432".into(), tls })
     }
 
-    fn outcomes(link: &Link, replication: &Replication) -> Vec<Outcome> {
+    fn outcomes(link: &SessionEncryption, replication: &Replication) -> Vec<Outcome> {
         checks("db", "db:5432", link, &identity(), replication).iter().map(|check| check.outcome).collect()
     }
 
     #[test]
     fn both_connections_must_reach_the_same_server_with_the_same_encryption() {
         use Outcome::{Fail, Ok, Warn};
-        let tls = Link { tls: Some("TLSv1.3".into()), local: false };
-        let clear = Link { tls: None, local: false };
-        let local = Link { tls: None, local: true };
+        let tls = SessionEncryption { tls: Some("TLSv1.3".into()), local: false };
+        let clear = SessionEncryption { tls: None, local: false };
+        let local = SessionEncryption { tls: None, local: true };
         assert_eq!(outcomes(&tls, &walsender("1", true)), [Ok, Ok, Ok]);
         assert_eq!(outcomes(&tls, &walsender("2", true)), [Ok, Fail, Ok]);
         assert_eq!(outcomes(&tls, &walsender("1", false)), [Ok, Ok, Fail]);

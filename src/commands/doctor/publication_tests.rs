@@ -1,6 +1,6 @@
 use super::super::Outcome::{self, Fail, Ok, Skip, Warn};
 use super::*;
-use crate::catalog::setup_plan::{self, Present, Wanted};
+use crate::catalog::setup_plan::{self, DesiredState, Present};
 use crate::catalog::{PublishedTable, RelationName};
 use crate::config::Preset;
 use crate::names::TableName;
@@ -33,7 +33,7 @@ fn publication() -> PublicationFacts {
 fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Vec<(&'static str, Outcome, String)> {
     let name = TableName { schema: None, name: "outbox_messages".into() };
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
-    let wanted = Wanted {
+    let wanted = DesiredState {
         table: &name,
         publication: "walpost",
         slot: "walpost",

@@ -2,7 +2,7 @@
 
 use super::{Check, Outcome};
 use crate::catalog::checkpoint::State;
-use crate::catalog::history::{Seen, Verdict, judge};
+use crate::catalog::history::{SlotHistory, Verdict, judge};
 use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
@@ -17,7 +17,7 @@ const IDLE_SECONDS: f64 = 600.0;
 const XMIN_AGE: i64 = 50_000_000;
 
 /// `open` are the open transactions, oldest first.
-pub fn checks(seen: &Seen<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<Check> {
+pub fn checks(seen: &SlotHistory<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<Check> {
     let mut checks = vec![history(seen)];
     let Some(slot) = seen.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));
@@ -28,7 +28,7 @@ pub fn checks(seen: &Seen<'_>, server: &ServerFacts, open: &[OpenTransaction]) -
 }
 
 /// Whether a relay could stream now: the same judgement that `run` makes.
-fn history(seen: &Seen<'_>) -> Check {
+fn history(seen: &SlotHistory<'_>) -> Check {
     let name = "slot.position";
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {

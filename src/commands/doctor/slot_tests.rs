@@ -81,7 +81,7 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
         database_oid: 5,
     };
     let checks = checks(
-        &Seen {
+        &SlotHistory {
             relay: &case.config.name,
             slot_name: &case.config.postgres.slot,
             memory: None,
