@@ -105,7 +105,7 @@ fn a_row_filter_that_differs_from_the_setting_is_refused_by_every_command() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let case = Case::without_setup(&postgres, kafka);
     case.sql.execute("alter table outbox_messages alter aggregate_id type varchar(50)");
-    let (old, new) = ("aggregate_id='k'", "aggregate_id in ('k','mail') and id between 1 and 99");
+    let (old, new) = ("aggregate_id='k'", "aggregate_id::text in ('k','mail') and id between 1 and 99");
     let with = |filter, arguments| case.scene.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter);
     let refused = |filter, arguments| {
         let output = with(filter, arguments).output(seconds(60));
