@@ -271,7 +271,9 @@ fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     };
     // `recover` refuses a publication that does not send the table's rows.
     let first = match what.0[0] {
-        Change::PublicationDropped | Change::NoTables => "first fix the publication with `walpost setup`; then ",
+        Change::PublicationDropped | Change::NoTables => {
+            "if not yet done, first fix the publication with `walpost setup`; then "
+        }
         Change::OtherTable | Change::TableReplaced | Change::Persistence | Change::Undone => "",
         _ => "if the publication lacks the table's rows, first fix it with `walpost setup`; then ",
     };
