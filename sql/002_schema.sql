@@ -1,5 +1,5 @@
 -- What walpost keeps in the database: where it has got to, so that a lost, moved or re-created slot is noticed and its
--- gap can be healed exactly; and the messages that could not be sent.
+-- gap can be recovered exactly; and the messages that could not be sent.
 CREATE SCHEMA IF NOT EXISTS walpost;
 
 CREATE TABLE IF NOT EXISTS walpost.schema_version (

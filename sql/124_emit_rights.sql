@@ -1,4 +1,4 @@
--- Whoever may call the function can publish events. Everybody may, unless that is taken back; then grant it to those who shall:
+-- Anyone who may call the function can publish events. Everybody may, unless that is taken back; then grant it to those who shall:
 --   GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) TO your_application;
 -- From version 17 on it has a fourth argument, a boolean.
 DO $$

@@ -7,7 +7,7 @@
 --
 -- True: do the work and commit. False: it is done; commit, and go on with the next record. A rollback forgets the
 -- message with the work, so that it may come again. 'billing' names the work that must happen once: it stays when the
--- consumer group is renamed, and changes when everything is to be processed anew.
+-- consumer group is renamed, and changes when everything is to be processed again.
 --
 -- After a rebalance two consumers may hold the same records for a moment. The second one waits here until the first
 -- one's transaction has ended, and gets the right answer. At REPEATABLE READ and above it gets error 40001 instead: try

@@ -50,7 +50,7 @@ SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM aske
 SELECT pg_current_wal_flush_lsn()::text
 
 -- name: actionable
--- What the relay may work on: all that stands before the first message of its queue that waits for a person. Oldest first.
+-- What the relay may work on: all that stands before the first message of its queue that waits for a decision. Oldest first.
 -- $1 slot, $2 system identifier, $3 how many, $4 bytes of values (the first one always).
 SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, value_bytes
 FROM (
@@ -94,7 +94,7 @@ WHERE NOT EXISTS (
     WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key)
 
 -- name: list
--- What is parked, the messages that wait for a person first in each queue. $1 slots, $2 whether those behind are wanted,
+-- What is parked, the messages that wait for a decision first in each queue. $1 slots, $2 whether those behind are wanted,
 -- $3 how many.
 SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
@@ -117,7 +117,7 @@ FROM walpost.parked_messages p
 WHERE p.slot_name = ANY ($1::text[]) AND p.id = $2::int8
 
 -- name: wish
--- Says what is to become of messages that wait for a person; the relay does it. $1 slots, $2 retry or discard, $3 the ids,
+-- Says what is to become of messages that wait for a decision; the relay does it. $1 slots, $2 retry or discard, $3 the ids,
 -- $4 whether all are meant. Returns the ids that changed.
 UPDATE walpost.parked_messages
 SET state = $2::text, updated_at = clock_timestamp()

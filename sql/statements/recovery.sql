@@ -16,14 +16,14 @@ WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
 
 -- name: begin
 -- From here on nothing may stream from the slot. The horizon stays: a recovery that breaks off starts over with it. $1 slot,
--- $2 epoch and $3 confirmed LSN of the record as it was looked at, $4 who recovers.
+-- $2 epoch and $3 confirmed LSN of the checkpoint as it was looked at, $4 who recovers.
 UPDATE walpost.checkpoint
 SET state = 'recovering', holder = $4::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND epoch = $2::int8 AND confirmed_lsn = $3::text::pg_lsn
 
 -- name: finish
 -- The end of a recovery: everything that committed before the new slot's consistent point is in Kafka. Changes nothing
--- where the slot is not the one that the recovery made, or is lost again. $1 slot, $2 epoch of the record, $3 the consistent
+-- where the slot is not the one that the recovery made, or is lost again. $1 slot, $2 epoch of the checkpoint, $3 the consistent
 -- point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka cluster id, $9 fingerprint.
 --
 -- Who has backfilled stays named until a relay signs on: only until then is there nothing more to backfill.

@@ -1,5 +1,5 @@
 -- name: record_keepers
--- Whoever keeps the records of slots has to keep this table of schema walpost, too. Its name is put in place of kept_table.
+-- Anyone who keeps the checkpoints of slots has to keep this table of schema walpost, too. Its name is put in place of kept_table.
 DO $$
 DECLARE role text;
 BEGIN
@@ -14,7 +14,7 @@ BEGIN
 END $$;
 
 -- name: sequence_rights
--- INSERT takes USAGE on the sequence of a serial column, not on that of an identity column. Whoever may not INSERT into the table can do no
+-- INSERT takes USAGE on the sequence of a serial column, not on that of an identity column. Anyone who may not INSERT into the table can do no
 -- more with it than skip numbers.
 DO $walpost$
 DECLARE sequence regclass;
@@ -29,7 +29,7 @@ BEGIN
 END $walpost$;
 
 -- name: checkpoint_follow
--- After setup itself has changed the publication, in the same transaction: the record goes along, if it was of the
+-- After setup itself has changed the publication, in the same transaction: the checkpoint goes along, if it was of the
 -- publication as it was before. $1 publication, $2 schema and $3 name of the table, $4 slot, $5 the fingerprint before.
 UPDATE walpost.checkpoint
 SET fingerprint = {fingerprint}, updated_at = clock_timestamp()

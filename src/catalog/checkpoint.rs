@@ -27,7 +27,7 @@ pub struct Checkpoint {
     pub horizon: Option<u64>,
     /// Becomes the horizon once `confirmed_lsn` has reached the LSN.
     pub pending: Option<(u64, Lsn)>,
-    pub state: State,
+    pub state: CheckpointState,
     /// How long ago the row was written, by the server's clock.
     pub age_seconds: f64,
     /// The process that set the state.
@@ -37,14 +37,14 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// No relay has streamed from the slot yet. `setup --adopt` forgets the cluster, but not what a relay has recorded.
     pub fn is_unused(&self) -> bool {
-        self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != State::Streaming
+        self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != CheckpointState::Streaming
     }
 }
 
 /// What the last holder of the slot left in the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum CheckpointState {
     /// A relay streams, or died while it did.
     #[default]
     Streaming,
@@ -54,12 +54,12 @@ pub enum State {
     Recovering,
 }
 
-impl State {
+impl CheckpointState {
     pub fn as_str(self) -> &'static str {
         match self {
-            State::Streaming => "streaming",
-            State::SignedOff => "signed_off",
-            State::Recovering => "recovering",
+            CheckpointState::Streaming => "streaming",
+            CheckpointState::SignedOff => "signed_off",
+            CheckpointState::Recovering => "recovering",
         }
     }
 }

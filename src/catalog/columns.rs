@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::row_moves::moving_columns;
-use super::{ColumnFacts, GENERATED_COLUMNS, Generated, PublicationFacts, TableFacts};
+use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedColumn, PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
@@ -65,9 +65,9 @@ pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>
 /// Mapped columns that Postgres computes and does not send.
 pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
     let is_sent = |generated| match generated {
-        Generated::No => true,
-        Generated::Stored => version >= GENERATED_COLUMNS,
-        Generated::Virtual => false,
+        GeneratedColumn::No => true,
+        GeneratedColumn::Stored => version >= GENERATED_COLUMNS,
+        GeneratedColumn::Virtual => false,
     };
     let columns = table.columns.iter().filter(|column| mapped.contains(&column.name) && !is_sent(column.generated));
     columns.map(|column| quote_ident(&column.name)).collect()

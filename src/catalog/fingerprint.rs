@@ -29,35 +29,35 @@ pub async fn read(
 
 /// What was created after the slot, so that the slot cannot send all rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Younger {
+pub enum NewerThanSlot {
     Publication,
     /// The table's entry in the publication.
     Table,
 }
 
-impl Younger {
+impl NewerThanSlot {
     /// How it is stored, after the fingerprint.
     pub(crate) fn suffix(self) -> &'static str {
         match self {
-            Younger::Publication => " younger=publication",
-            Younger::Table => " younger=table",
+            NewerThanSlot::Publication => " younger=publication",
+            NewerThanSlot::Table => " younger=table",
         }
     }
 }
 
 /// The stored fingerprint of a slot that cannot send every row that committed after its position.
-pub fn lacking(fingerprint: &str, younger: Younger) -> String {
+pub fn lacking(fingerprint: &str, younger: NewerThanSlot) -> String {
     format!("{fingerprint}{}{CHANGED}", younger.suffix())
 }
 
 /// The reverse of [`lacking`].
-pub fn younger(recorded: &str) -> Option<Younger> {
-    [Younger::Publication, Younger::Table].into_iter().find(|younger| recorded.contains(younger.suffix()))
+pub fn younger(recorded: &str) -> Option<NewerThanSlot> {
+    [NewerThanSlot::Publication, NewerThanSlot::Table].into_iter().find(|younger| recorded.contains(younger.suffix()))
 }
 
 /// One way in which two fingerprints differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Change {
+pub enum PublicationChange {
     #[error("the publication is gone")]
     PublicationDropped,
     #[error("the publication was dropped and recreated")]
@@ -90,40 +90,40 @@ pub enum Change {
 
 /// All changes between two fingerprints, at least one. It prints as a clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference(pub Vec<Change>);
+pub struct FingerprintDifference(pub Vec<PublicationChange>);
 
-impl fmt::Display for Difference {
+impl fmt::Display for FingerprintDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.iter().map(Change::to_string).collect::<Vec<_>>().join(", and "))
+        f.write_str(&self.0.iter().map(PublicationChange::to_string).collect::<Vec<_>>().join(", and "))
     }
 }
 
 /// What was done to the publication or the table.
-pub fn difference(recorded: &str, now: &str) -> Difference {
+pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
     let same_oid = |key| oid(recorded, key) == oid(now, key);
     let change = |key| match (key, value(recorded, key), value(now, key)) {
         (_, before, after) if before == after => None,
-        ("publication", _, None) => Some(Change::PublicationDropped),
-        ("publication", ..) if same_oid(key) => Some(Change::PublicationAltered),
-        ("publication", ..) => Some(Change::PublicationRecreated),
+        ("publication", _, None) => Some(PublicationChange::PublicationDropped),
+        ("publication", ..) if same_oid(key) => Some(PublicationChange::PublicationAltered),
+        ("publication", ..) => Some(PublicationChange::PublicationRecreated),
         // These always change with a publication that is dropped.
         ("tables" | "schemas", ..) if !same_oid("publication") => None,
-        ("tables", _, None) => Some(Change::NoTables),
-        ("tables", ..) => Some(Change::Tables),
-        ("names", Some(_), Some(_)) => Some(Change::TableNames),
-        ("names", ..) => Some(Change::TableCount),
-        ("schemas", ..) => Some(Change::Schemas),
-        (_, _, None) => Some(Change::TableDropped),
-        _ if same_oid(key) => Some(Change::Persistence),
-        _ => Some(Change::TableReplaced),
+        ("tables", _, None) => Some(PublicationChange::NoTables),
+        ("tables", ..) => Some(PublicationChange::Tables),
+        ("names", Some(_), Some(_)) => Some(PublicationChange::TableNames),
+        ("names", ..) => Some(PublicationChange::TableCount),
+        ("schemas", ..) => Some(PublicationChange::Schemas),
+        (_, _, None) => Some(PublicationChange::TableDropped),
+        _ if same_oid(key) => Some(PublicationChange::Persistence),
+        _ => Some(PublicationChange::TableReplaced),
     };
     let changes: Vec<_> =
         ["publication", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
-    Difference(match changes[..] {
+    FingerprintDifference(match changes[..] {
         // A dropped table would have left the publication; a publication of all tables names none.
-        [Change::TableReplaced] if value(now, "tables").is_some() => vec![Change::OtherTable],
-        [] if recorded.ends_with(CHANGED) => vec![Change::Undone],
-        [] => vec![Change::Unknown],
+        [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
+        [] if recorded.ends_with(CHANGED) => vec![PublicationChange::Undone],
+        [] => vec![PublicationChange::Unknown],
         _ => changes,
     })
 }
@@ -169,7 +169,7 @@ mod tests {
     fn what_a_slot_lacks_stands_in_the_record() {
         let whole = "publication=16400/745 tables=16401/745 schemas=none table=16385/p";
         assert_eq!(younger(whole), None);
-        for lacks in [Younger::Publication, Younger::Table] {
+        for lacks in [NewerThanSlot::Publication, NewerThanSlot::Table] {
             let recorded = lacking(whole, lacks);
             assert_eq!((younger(&recorded), publication(&recorded)), (Some(lacks), Some("16400")));
             // Earlier releases read it as a change that was undone.
@@ -205,7 +205,10 @@ mod tests {
         let two = difference(recorded, "publication=24800/4320 tables=1/2 schemas=none table=none");
         assert!(two.contains("taken out and put back, and the table is gone"), "{two}");
         let of_all_tables = |oid: u32| format!("publication=24800/4320 tables=none schemas=none table={oid}/p");
-        assert_eq!(difference(&of_all_tables(16526), &of_all_tables(999)), Change::TableReplaced.to_string());
+        assert_eq!(
+            difference(&of_all_tables(16526), &of_all_tables(999)),
+            PublicationChange::TableReplaced.to_string()
+        );
         assert_eq!(difference("", ""), "they were changed");
         let undone = difference("table=16526/p changed", "table=16526/p");
         assert!(undone.contains("as it was"), "{undone}");

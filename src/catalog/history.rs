@@ -8,9 +8,9 @@
 //!    over a clean restart; else the slot decides, and a new epoch begins. A start ahead of what was confirmed never
 //!    happens.
 
-use super::Identity;
-use super::checkpoint::{Checkpoint, State};
-use super::fingerprint::{Change, Younger, difference, younger};
+use super::DatabaseIdentity;
+use super::checkpoint::{Checkpoint, CheckpointState};
+use super::fingerprint::{NewerThanSlot, PublicationChange, difference, younger};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
@@ -26,7 +26,7 @@ pub struct SlotHistory<'a> {
     pub slot_name: &'a str,
     pub slot: Option<&'a SlotFacts>,
     pub record: Option<&'a Checkpoint>,
-    pub identity: &'a Identity,
+    pub identity: &'a DatabaseIdentity,
     /// What this process confirmed before, whether or not it could be recorded.
     pub memory: Option<&'a StreamProgress>,
     /// The publication's fingerprint now; None: not compared.
@@ -43,13 +43,13 @@ pub struct StreamProgress {
     pub received: Lsn,
     /// Surely committed to the checkpoint of this epoch, which never goes back within one.
     pub recorded: Lsn,
-    pub identity: Identity,
+    pub identity: DatabaseIdentity,
 }
 
 impl StreamProgress {
     /// Whether the server's log is another one than was read, or ends before: then what was confirmed there says nothing of
     /// what a slot here has passed. Positions alone do not tell it: a log that has lost its end grows past it again.
-    fn forked(&self, now: &Identity, record: Option<&Checkpoint>) -> bool {
+    fn forked(&self, now: &DatabaseIdentity, record: Option<&Checkpoint>) -> bool {
         self.identity.timeline != now.timeline
             || now.flush_lsn < self.received.max(self.confirmed)
             || self.regressed(record).is_some()
@@ -63,7 +63,7 @@ impl StreamProgress {
 
 /// What may be done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ResumeVerdict {
     /// Stream from here, in the checkpoint's epoch.
     Resume { start_lsn: Lsn },
     /// Stream from 0/0, which is where the slot stands, in a new epoch.
@@ -100,25 +100,25 @@ const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is run
                           published already repeats; `walpost setup --accept-gap` abandons it";
 
 /// Judges by the rules above.
-pub fn judge(seen: &SlotHistory<'_>) -> Verdict {
+pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
     let name = seen.slot_name;
     if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
-        return Verdict::Refused(diagnosis);
+        return ResumeVerdict::Refused(diagnosis);
     }
-    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == State::Recovering) {
+    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == CheckpointState::Recovering) {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or that was interrupted; {at_risk}");
-        return Verdict::Recovering(Diagnosis::new(reason, RECOVERING));
+        return ResumeVerdict::Recovering(Diagnosis::new(reason, RECOVERING));
     }
     let confirmed = seen.confirmed(seen.memory);
-    let lost = |reason: String| Verdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
+    let lost = |reason: String| ResumeVerdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
     let Some(slot) = seen.slot else {
         if confirmed.is_some() {
             return lost(format!("slot {name} is gone: it was dropped, or did not survive a failover or an upgrade"));
         }
         let reason = format!("there is no slot {name}, and none was ever recorded");
-        return Verdict::NotSetUp(Diagnosis::new(reason, "run `walpost setup`"));
+        return ResumeVerdict::NotSetUp(Diagnosis::new(reason, "run `walpost setup`"));
     };
     if let Some(reason) = slot.lost() {
         return lost(format!("Postgres has invalidated slot {name} ({reason}): {}", invalidation_advice(reason)));
@@ -126,7 +126,7 @@ pub fn judge(seen: &SlotHistory<'_>) -> Verdict {
     let Some(slot_at) = slot.confirmed_flush_lsn else {
         let by = slot.held_by().map_or(String::new(), |holder| format!(" by {holder}"));
         let remedy = "wait: it is ready when every transaction that was open has ended";
-        return Verdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
+        return ResumeVerdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
     };
     positions(seen, slot_at)
 }
@@ -184,9 +184,9 @@ fn foreign_checkpoint(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
 }
 
 /// Rules 2 and 3, for a slot that works.
-fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> Verdict {
+fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> ResumeVerdict {
     let (now, name) = (seen.identity, seen.slot_name);
-    let gap = |recorded, diagnosis| Verdict::Gap { recorded, slot_at, diagnosis };
+    let gap = |recorded, diagnosis| ResumeVerdict::Gap { recorded, slot_at, diagnosis };
     if let Some(checkpoint) = seen.record
         && let Some(what) = other_database(checkpoint, now)
     {
@@ -206,7 +206,7 @@ fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> Verdict {
         seen.record.is_none() || promoted || !memory.forked(now, seen.record)
     });
     let Some(confirmed) = seen.confirmed(comparable) else {
-        let Some(memory) = seen.memory else { return Verdict::FirstUse { streams_from: slot_at } };
+        let Some(memory) = seen.memory else { return ResumeVerdict::FirstUse { streams_from: slot_at } };
         let reason = format!(
             "the address now leads to another database cluster or database, where slot {name} is at {slot_at} and has no checkpoint"
         );
@@ -227,7 +227,7 @@ fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> Verdict {
         return gap(confirmed, seen.missing_rows(reason));
     }
     if let Some(diagnosis) = publication_change(seen) {
-        return Verdict::PublicationChanged(diagnosis);
+        return ResumeVerdict::PublicationChanged(diagnosis);
     }
     let (end, reuses) = (now.flush_lsn, "and gives the same positions to other rows");
     let why = if let Some(switch) = switch {
@@ -239,12 +239,12 @@ fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> Verdict {
     } else if let Some((at, was)) = memory.and_then(|memory| Some((memory.regressed(seen.record)?, memory.recorded))) {
         format!("the checkpoint went back from {was} to {at}: the server is on an older copy of its disk, {reuses}")
     } else {
-        return Verdict::Resume { start_lsn: confirmed };
+        return ResumeVerdict::Resume { start_lsn: confirmed };
     };
-    Verdict::NewEpoch { why }
+    ResumeVerdict::NewEpoch { why }
 }
 
-fn other_database(checkpoint: &Checkpoint, now: &Identity) -> Option<String> {
+fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<String> {
     let (system, recorded) = (&now.system_identifier, &checkpoint.system_identifier);
     if system != recorded {
         return Some(format!("this is another database cluster (system identifier {system}, recorded {recorded})"));
@@ -258,23 +258,26 @@ fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
     let (name, rows) = (seen.slot_name, format!("rows that committed after {confirmed_lsn}"));
     if let Some(younger) = younger(recorded) {
-        let entry = if younger == Younger::Table { "the outbox's entry in " } else { "" };
+        let entry = if younger == NewerThanSlot::Table { "the outbox's entry in " } else { "" };
         return Some(seen.missing_rows(format!(
             "slot {name} is older than {entry}its publication, and Postgres sends no row that committed before that was created; {rows} \
              may be missing"
         )));
     }
     let remedy = match &what.0[..] {
-        [Change::OtherTable] => &format!("{OWN_SLOT}; if it replaces that one, {RECOVER_ALL}"),
-        changes if changes.contains(&Change::TableReplaced) => RECOVER_ALL,
+        [PublicationChange::OtherTable] => &format!("{OWN_SLOT}; if it replaces that one, {RECOVER_ALL}"),
+        changes if changes.contains(&PublicationChange::TableReplaced) => RECOVER_ALL,
         _ => RECOVER,
     };
     // `recover` refuses a publication that does not send the table's rows.
     let first = match what.0[0] {
-        Change::PublicationDropped | Change::NoTables => {
+        PublicationChange::PublicationDropped | PublicationChange::NoTables => {
             "if not yet done, first fix the publication with `walpost setup`; then "
         }
-        Change::OtherTable | Change::TableReplaced | Change::Persistence | Change::Undone => "",
+        PublicationChange::OtherTable
+        | PublicationChange::TableReplaced
+        | PublicationChange::Persistence
+        | PublicationChange::Undone => "",
         _ => "if the publication lacks the table's rows, first fix it with `walpost setup`; then ",
     };
     let remedy = format!("{first}{remedy}");
@@ -294,7 +297,13 @@ fn at_risk(confirmed: Option<Lsn>) -> String {
 /// stream has led to; `recorded` and `found`: what the checkpoint held, and what it holds.
 ///
 /// A standby, whose timeline is not told, passes: it refuses to be written to, and says so itself.
-pub fn is_streamed_log(streamed: &Identity, now: &Identity, told: Lsn, recorded: Lsn, found: Option<Lsn>) -> bool {
+pub fn is_streamed_log(
+    streamed: &DatabaseIdentity,
+    now: &DatabaseIdentity,
+    told: Lsn,
+    recorded: Lsn,
+    found: Option<Lsn>,
+) -> bool {
     let same = now.same_database(streamed) && now.timeline == streamed.timeline;
     let whole = now.flush_lsn >= told && found.is_none_or(|found| found >= recorded);
     now.same_database(streamed) && now.timeline.is_none() || same && whole

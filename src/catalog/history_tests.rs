@@ -5,8 +5,8 @@ use crate::catalog::slot::WalStatus;
 
 const HISTORY: &str = "7300000000000000001";
 
-fn identity() -> Identity {
-    Identity {
+fn identity() -> DatabaseIdentity {
+    DatabaseIdentity {
         system_identifier: HISTORY.into(),
         timeline: Some(3),
         flush_lsn: Lsn(0x9000),
@@ -46,7 +46,7 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(700),
         pending: None,
-        state: State::Streaming,
+        state: CheckpointState::Streaming,
         holder: None,
         age_seconds: 1.0,
     }
@@ -56,13 +56,13 @@ fn record() -> Checkpoint {
 struct Case {
     slot: Option<SlotFacts>,
     record: Option<Checkpoint>,
-    identity: Identity,
+    identity: DatabaseIdentity,
     memory: Option<StreamProgress>,
     fingerprint: Option<&'static str>,
     kafka: Option<&'static str>,
 }
 
-fn case(change: impl FnOnce(&mut Case)) -> Verdict {
+fn case(change: impl FnOnce(&mut Case)) -> ResumeVerdict {
     let mut case = Case {
         slot: Some(slot()),
         record: Some(record()),
@@ -84,11 +84,11 @@ fn case(change: impl FnOnce(&mut Case)) -> Verdict {
     })
 }
 
-fn with_slot(change: impl FnOnce(&mut SlotFacts)) -> Verdict {
+fn with_slot(change: impl FnOnce(&mut SlotFacts)) -> ResumeVerdict {
     case(|c| change(c.slot.as_mut().unwrap()))
 }
 
-fn with_record(change: impl FnOnce(&mut Checkpoint)) -> Verdict {
+fn with_record(change: impl FnOnce(&mut Checkpoint)) -> ResumeVerdict {
     case(|c| change(c.record.as_mut().unwrap()))
 }
 
@@ -101,25 +101,25 @@ fn remembered(confirmed: u64) -> Option<StreamProgress> {
     })
 }
 
-fn kind(verdict: &Verdict) -> &'static str {
+fn kind(verdict: &ResumeVerdict) -> &'static str {
     match verdict {
-        Verdict::Resume { .. } => "resume",
-        Verdict::NewEpoch { .. } => "new epoch",
-        Verdict::FirstUse { .. } => "first use",
-        Verdict::NotSetUp { .. } => "not set up",
-        Verdict::Lost { .. } => "lost",
-        Verdict::Gap { .. } => "gap",
-        Verdict::PublicationChanged { .. } => "publication changed",
-        Verdict::Recovering { .. } => "recovering",
-        Verdict::Refused { .. } => "refused",
+        ResumeVerdict::Resume { .. } => "resume",
+        ResumeVerdict::NewEpoch { .. } => "new epoch",
+        ResumeVerdict::FirstUse { .. } => "first use",
+        ResumeVerdict::NotSetUp { .. } => "not set up",
+        ResumeVerdict::Lost { .. } => "lost",
+        ResumeVerdict::Gap { .. } => "gap",
+        ResumeVerdict::PublicationChanged { .. } => "publication changed",
+        ResumeVerdict::Recovering { .. } => "recovering",
+        ResumeVerdict::Refused { .. } => "refused",
     }
 }
 
 #[test]
 fn an_unchanged_history_resumes_at_what_was_confirmed() {
-    let resume = |lsn| Verdict::Resume { start_lsn: Lsn(lsn) };
+    let resume = |lsn| ResumeVerdict::Resume { start_lsn: Lsn(lsn) };
     assert_eq!(case(|_| ()), resume(0x1000));
-    assert_eq!(with_record(|r| r.state = State::SignedOff), resume(0x1000));
+    assert_eq!(with_record(|r| r.state = CheckpointState::SignedOff), resume(0x1000));
     // The slot moved back over a clean restart (up to 16): our own position is asked for.
     assert_eq!(with_record(|r| r.confirmed_lsn = Lsn(0x1800)), resume(0x1800));
     // What was confirmed but could not be recorded counts within the process.
@@ -138,14 +138,14 @@ fn an_unchanged_history_resumes_at_what_was_confirmed() {
 
 #[test]
 fn without_a_record_the_slot_decides_or_the_memory_of_this_process() {
-    assert_eq!(case(|c| c.record = None), Verdict::FirstUse { streams_from: Lsn(0x1000) });
+    assert_eq!(case(|c| c.record = None), ResumeVerdict::FirstUse { streams_from: Lsn(0x1000) });
     let remembering = |confirmed| {
         case(|c| {
             c.record = None;
             c.memory = remembered(confirmed);
         })
     };
-    assert_eq!(remembering(0x1400), Verdict::Resume { start_lsn: Lsn(0x1400) });
+    assert_eq!(remembering(0x1400), ResumeVerdict::Resume { start_lsn: Lsn(0x1400) });
     assert_eq!(kind(&remembering(0x0fff)), "gap");
     let elsewhere = case(|c| {
         c.record = None;
@@ -170,7 +170,7 @@ fn a_changed_history_begins_a_new_epoch_where_the_slot_is() {
 
 #[test]
 fn a_slot_ahead_of_what_was_confirmed_is_a_gap() {
-    let Verdict::Gap { recorded, slot_at, diagnosis: Diagnosis { reason, remedy } } =
+    let ResumeVerdict::Gap { recorded, slot_at, diagnosis: Diagnosis { reason, remedy } } =
         with_record(|r| r.confirmed_lsn = Lsn(0x0fff))
     else {
         panic!("no gap");
@@ -184,14 +184,14 @@ fn a_slot_ahead_of_what_was_confirmed_is_a_gap() {
         c.identity.timeline = Some(4);
     });
     assert!(
-        matches!(promoted, Verdict::Gap { diagnosis: Diagnosis { reason, .. }, .. } if reason.contains("from 3 to 4"))
+        matches!(promoted, ResumeVerdict::Gap { diagnosis: Diagnosis { reason, .. }, .. } if reason.contains("from 3 to 4"))
     );
     // What the process confirmed closes it.
     let confirmed = case(|c| {
         c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.memory = remembered(0x1000);
     });
-    assert_eq!(confirmed, Verdict::Resume { start_lsn: Lsn(0x1000) });
+    assert_eq!(confirmed, ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
 }
 
 #[test]
@@ -214,10 +214,10 @@ fn a_memory_of_another_server_does_not_count_against_the_record() {
             confirmed: Lsn(0x8000),
             received: Lsn(0x8000),
             recorded: Lsn(0x8000),
-            identity: Identity { system_identifier: "another".into(), ..identity() },
+            identity: DatabaseIdentity { system_identifier: "another".into(), ..identity() },
         });
     });
-    assert_eq!(moved, Verdict::Resume { start_lsn: Lsn(0x1000) });
+    assert_eq!(moved, ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
 }
 
 /// The commit LSNs that were read above the confirmed one will be given to other rows: no token may be used again, and
@@ -236,7 +236,7 @@ fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
 fn a_record_that_has_gone_back_is_an_older_copy_of_the_disk() {
     let committed =
         |recorded| case(|c| c.memory = remembered(0x1800).map(|memory| StreamProgress { recorded, ..memory }));
-    assert_eq!(committed(Lsn(0x1000)), Verdict::Resume { start_lsn: Lsn(0x1800) });
+    assert_eq!(committed(Lsn(0x1000)), ResumeVerdict::Resume { start_lsn: Lsn(0x1800) });
     assert_eq!(kind(&committed(Lsn(0x1001))), "new epoch");
 }
 
@@ -277,7 +277,7 @@ fn a_slot_that_is_gone_or_invalidated_is_lost_if_it_was_ever_ours() {
     });
     assert_eq!(kind(&neither), "not set up");
     for reason in ["wal_removed", "idle_timeout", "rows_removed", "wal_level_insufficient", "something new"] {
-        let Verdict::Lost(Diagnosis { reason: said, remedy }) =
+        let ResumeVerdict::Lost(Diagnosis { reason: said, remedy }) =
             with_slot(|s| s.health.invalidation_reason = Some(reason.into()))
         else {
             panic!("{reason} is not lost");
@@ -285,7 +285,7 @@ fn a_slot_that_is_gone_or_invalidated_is_lost_if_it_was_ever_ours() {
         assert!(said.contains(reason) && said.contains("0/1000"), "{said}");
         assert!(remedy.contains("--accept-gap"));
     }
-    let Verdict::Lost(Diagnosis { reason, .. }) =
+    let ResumeVerdict::Lost(Diagnosis { reason, .. }) =
         with_slot(|s| s.health.invalidation_reason = Some("idle_timeout".into()))
     else {
         panic!("not lost");
@@ -318,15 +318,15 @@ fn a_changed_publication_stops_unless_worse_is_known() {
 
 #[test]
 fn nothing_streams_while_a_recovery_is_under_way() {
-    assert_eq!(kind(&with_record(|r| r.state = State::Recovering)), "recovering");
+    assert_eq!(kind(&with_record(|r| r.state = CheckpointState::Recovering)), "recovering");
     let slot_gone = case(|c| {
         c.slot = None;
-        c.record.as_mut().unwrap().state = State::Recovering;
+        c.record.as_mut().unwrap().state = CheckpointState::Recovering;
     });
     assert_eq!(kind(&slot_gone), "recovering");
     let invalidated = case(|c| {
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
-        c.record.as_mut().unwrap().state = State::Recovering;
+        c.record.as_mut().unwrap().state = CheckpointState::Recovering;
     });
     assert_eq!(kind(&invalidated), "recovering");
 }
@@ -334,7 +334,7 @@ fn nothing_streams_while_a_recovery_is_under_way() {
 #[test]
 fn what_is_not_ours_is_refused_with_the_owner_named() {
     let reason = |verdict| match verdict {
-        Verdict::Refused(Diagnosis { reason, remedy }) => format!("{reason}; {remedy}"),
+        ResumeVerdict::Refused(Diagnosis { reason, remedy }) => format!("{reason}; {remedy}"),
         other => panic!("{other:?}"),
     };
     assert!(reason(with_slot(|s| s.plugin = Some("test_decoding".into()))).contains("test_decoding"));
@@ -361,7 +361,7 @@ fn ownership_is_judged_before_everything_else() {
     for change in [
         (|c| c.slot = None) as fn(&mut Case),
         |c| c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost),
-        |c| c.record.as_mut().unwrap().state = State::Recovering,
+        |c| c.record.as_mut().unwrap().state = CheckpointState::Recovering,
         |c| c.fingerprint = Some("another"),
         |c| c.identity.timeline = Some(9),
     ] {
@@ -379,12 +379,13 @@ fn ownership_is_judged_before_everything_else() {
 #[test]
 fn a_connection_made_anew_is_believed_only_on_the_log_that_is_streamed() {
     let streamed = identity();
-    let at = |flush: u64| Identity { flush_lsn: Lsn(flush), ..identity() };
-    let is = |now: &Identity, found: u64| is_streamed_log(&streamed, now, Lsn(0x300), Lsn(0x200), Some(Lsn(found)));
+    let at = |flush: u64| DatabaseIdentity { flush_lsn: Lsn(flush), ..identity() };
+    let is =
+        |now: &DatabaseIdentity, found: u64| is_streamed_log(&streamed, now, Lsn(0x300), Lsn(0x200), Some(Lsn(found)));
     assert!(is(&at(0x300), 0x200) && is(&at(0x900), 0x250));
     assert!(!is(&at(0x2ff), 0x200), "what the stream told does not exist any more");
     assert!(!is(&at(0x900), 0x1ff), "what was recorded does not exist any more");
-    assert!(!is(&Identity { timeline: Some(9), ..at(0x900) }, 0x200), "a promoted server");
-    assert!(!is(&Identity { database_oid: 9, ..at(0x900) }, 0x200));
-    assert!(is(&Identity { timeline: None, ..at(0) }, 0x200), "a standby refuses by itself");
+    assert!(!is(&DatabaseIdentity { timeline: Some(9), ..at(0x900) }, 0x200), "a promoted server");
+    assert!(!is(&DatabaseIdentity { database_oid: 9, ..at(0x900) }, 0x200));
+    assert!(is(&DatabaseIdentity { timeline: None, ..at(0) }, 0x200), "a standby refuses by itself");
 }

@@ -1,10 +1,12 @@
 //! The state of one outbox in its database, and the judgements that all commands share.
 
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
-use super::history::{self, SlotHistory, Verdict};
-use super::setup_plan::{self, DesiredState, Present};
+use super::history::{self, ResumeVerdict, SlotHistory};
+use super::setup_plan::{self, CurrentState, DesiredState};
 use super::slot::{self, SlotFacts};
-use super::{Identity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable};
+use super::{
+    DatabaseIdentity, PublicationFacts, TableFacts, TableLookup, TableProblem, columns, publication_age, usable,
+};
 use crate::catalog::{self, fingerprint, row_filter};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
@@ -16,7 +18,7 @@ use crate::postgres::{Client, QueryError, query};
 pub struct Inspection {
     /// Of the server: 170011 for 17.11.
     pub version: u32,
-    pub identity: Identity,
+    pub identity: DatabaseIdentity,
     pub current_schema: String,
     pub table_name: TableName,
     pub lookup: TableLookup,
@@ -114,7 +116,7 @@ impl Inspection {
     }
 
     /// Whether a new relay may stream from the slot, and from where.
-    pub fn verdict(&self, config: &Config, kafka_cluster_id: Option<&str>) -> Verdict {
+    pub fn verdict(&self, config: &Config, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
         history::judge(&self.slot_history(config, kafka_cluster_id))
     }
 
@@ -133,8 +135,8 @@ impl Inspection {
     }
 
     /// The input for [`setup_plan::plan`].
-    pub fn present(&self) -> Present<'_> {
-        Present {
+    pub fn present(&self) -> CurrentState<'_> {
+        CurrentState {
             version: self.version,
             table: self.table(),
             publication: self.publication.as_ref(),

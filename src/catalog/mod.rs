@@ -38,7 +38,7 @@ pub async fn server_version(client: &Client) -> Result<u32, QueryError> {
 
 /// Which history of LSNs a connection sees. Positions compare only where all of it but the flush LSN is equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct DatabaseIdentity {
     pub system_identifier: String,
     /// None on a standby, where SQL does not tell it.
     pub timeline: Option<u32>,
@@ -48,19 +48,25 @@ pub struct Identity {
     pub database_oid: u32,
 }
 
-impl Identity {
+impl DatabaseIdentity {
     /// The same cluster and database, whatever the timeline.
-    pub fn same_database(&self, other: &Identity) -> bool {
+    pub fn same_database(&self, other: &DatabaseIdentity) -> bool {
         self.system_identifier == other.system_identifier && self.database_oid == other.database_oid
     }
 }
 
 /// IDENTIFY_SYSTEM's answer over an ordinary connection.
-pub async fn identity(client: &Client) -> Result<Identity, QueryError> {
+pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
     let (system_identifier, timeline, flush_lsn, database, database_oid): (_, Option<String>, Option<Lsn>, _, _) =
         query::read(client, "the system identifier").one(statement!(catalog, identity), &[]).await?;
     let timeline = timeline.and_then(|hex| u32::from_str_radix(&hex, 16).ok());
-    Ok(Identity { system_identifier, timeline, flush_lsn: flush_lsn.unwrap_or(Lsn::INVALID), database, database_oid })
+    Ok(DatabaseIdentity {
+        system_identifier,
+        timeline,
+        flush_lsn: flush_lsn.unwrap_or(Lsn::INVALID),
+        database,
+        database_oid,
+    })
 }
 
 /// Whether schema `walpost` has this table, and the role may see it.

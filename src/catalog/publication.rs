@@ -31,7 +31,7 @@ pub struct PublicationFacts {
     /// Of our table and its relatives, those whose rows are published.
     pub published: Vec<PublishedTable>,
     /// Up to 100 of the tables that it carries and that are no relatives of ours: their rows would come with ours.
-    pub strangers: Vec<RelationName>,
+    pub other_tables: Vec<RelationName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -60,7 +60,7 @@ impl PublicationFacts {
     /// Without the relay's other tables, which belong in it.
     pub fn knowing(mut self, others: &[TableName]) -> PublicationFacts {
         let is_known = |table: &RelationName| others.iter().any(|known| known.is(&table.schema, &table.name));
-        self.strangers.retain(|table| !is_known(table));
+        self.other_tables.retain(|table| !is_known(table));
         self.tables.retain(|table| !is_known(table));
         self
     }
@@ -99,7 +99,7 @@ impl PublicationFacts {
                 ),
             ));
         }
-        let names: Vec<String> = self.strangers.iter().map(RelationName::sql).collect();
+        let names: Vec<String> = self.other_tables.iter().map(RelationName::sql).collect();
         let (first, more) = (names.first()?, if names.len() > 1 { " and others" } else { "" });
         Some(Diagnosis::new(
             format!(

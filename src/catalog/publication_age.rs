@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::checkpoint::{Checkpoint, State};
-pub use super::fingerprint::Younger;
+use super::checkpoint::{Checkpoint, CheckpointState};
+pub use super::fingerprint::NewerThanSlot;
 use super::{COLUMN_LISTS, Inspection, fingerprint};
 use crate::config::Config;
 use crate::postgres::replication::connection::Connection;
@@ -20,11 +20,11 @@ const FIRST_CHANGE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether the slot sends every row, according to the catalogs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Coverage {
+enum SlotCoverage {
     /// Every row is sent.
     Complete,
     /// Some may be left out.
-    Lacks(Younger),
+    Lacks(NewerThanSlot),
     /// Table and publication were written at once, and perhaps before the slot was made: its catalog_xmin may be that of an older slot.
     /// Then every row is sent; else the stream ends at its first change.
     Undecided,
@@ -50,11 +50,11 @@ pub async fn implied_checkpoint(
     // No row: the slot was dropped just now.
     let Some((publication_is_older, table_is_older, at_once, catalog_xmin)) = ages else { return Ok(None) };
     let younger = match judge(publication_is_older, table_is_older, at_once) {
-        Coverage::Lacks(younger) => younger,
-        Coverage::Undecided if ask_stream && !slot.active && stream_fails(config, identity.flush_lsn).await => {
-            Younger::Publication
+        SlotCoverage::Lacks(younger) => younger,
+        SlotCoverage::Undecided if ask_stream && !slot.active && stream_fails(config, identity.flush_lsn).await => {
+            NewerThanSlot::Publication
         }
-        Coverage::Complete | Coverage::Undecided => return Ok(None),
+        SlotCoverage::Complete | SlotCoverage::Undecided => return Ok(None),
     };
     Ok(Some(Checkpoint {
         slot_name: slot.name.clone(),
@@ -67,7 +67,7 @@ pub async fn implied_checkpoint(
         confirmed_lsn,
         // No row that the slot can still send was written by an older transaction.
         horizon: catalog_xmin.and_then(|id| u64::try_from(id).ok()),
-        state: State::SignedOff,
+        state: CheckpointState::SignedOff,
         ..Default::default()
     }))
 }
@@ -95,12 +95,12 @@ async fn stream_fails(config: &Config, end: Lsn) -> bool {
     matches!(outcome, Ok(Err(StreamError::Server(error))) if error.is_unknown_publication())
 }
 
-fn judge(publication_is_older: bool, table_is_older: bool, at_once: bool) -> Coverage {
+fn judge(publication_is_older: bool, table_is_older: bool, at_once: bool) -> SlotCoverage {
     match (publication_is_older, table_is_older) {
-        (true, true) => Coverage::Complete,
-        (false, false) if at_once => Coverage::Undecided,
-        (false, false) => Coverage::Lacks(Younger::Publication),
-        (true, false) | (false, true) => Coverage::Lacks(Younger::Table),
+        (true, true) => SlotCoverage::Complete,
+        (false, false) if at_once => SlotCoverage::Undecided,
+        (false, false) => SlotCoverage::Lacks(NewerThanSlot::Publication),
+        (true, false) | (false, true) => SlotCoverage::Lacks(NewerThanSlot::Table),
     }
 }
 
@@ -111,11 +111,11 @@ mod tests {
     #[test]
     fn what_cannot_be_shown_to_be_older_may_lack_rows() {
         for at_once in [true, false] {
-            assert_eq!(judge(true, true, at_once), Coverage::Complete);
-            assert_eq!(judge(true, false, at_once), Coverage::Lacks(Younger::Table));
-            assert_eq!(judge(false, true, at_once), Coverage::Lacks(Younger::Table));
+            assert_eq!(judge(true, true, at_once), SlotCoverage::Complete);
+            assert_eq!(judge(true, false, at_once), SlotCoverage::Lacks(NewerThanSlot::Table));
+            assert_eq!(judge(false, true, at_once), SlotCoverage::Lacks(NewerThanSlot::Table));
         }
-        assert_eq!(judge(false, false, true), Coverage::Undecided);
-        assert_eq!(judge(false, false, false), Coverage::Lacks(Younger::Publication));
+        assert_eq!(judge(false, false, true), SlotCoverage::Undecided);
+        assert_eq!(judge(false, false, false), SlotCoverage::Lacks(NewerThanSlot::Publication));
     }
 }

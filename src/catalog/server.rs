@@ -24,20 +24,20 @@ pub struct ServerFacts {
     /// Seconds since 1970 by the server's clock.
     pub clock: f64,
     /// Those of the settings that matter here and that this version has.
-    pub settings: BTreeMap<String, Setting>,
+    pub settings: BTreeMap<String, ServerSetting>,
     /// The connected role is a superuser.
     pub superuser: bool,
     /// Roles, settings and functions that identify a provider.
     pub signs: BTreeSet<String>,
     /// Walsenders in use.
     pub senders_used: u32,
-    pub slots: Vec<SlotUse>,
+    pub slots: Vec<SlotSummary>,
     #[serde(skip)]
     pub synchronous: SynchronousStandbys,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Setting {
+pub struct ServerSetting {
     pub setting: String,
     pub unit: Option<String>,
     /// The configuration files hold another value, which a restart would bring into force.
@@ -46,7 +46,7 @@ pub struct Setting {
 
 /// One of the server's replication slots, ours or another's.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct SlotUse {
+pub struct SlotSummary {
     pub name: String,
     #[serde(rename = "type")]
     pub kind: String,
@@ -133,7 +133,7 @@ pub async fn role(client: &Client, table: Option<&TableFacts>) -> Result<RoleFac
 
 /// Who follows this server's log physically, or a slot that waits for such a one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct Follower {
+pub struct PhysicalReplica {
     /// Its physical slot.
     pub slot: Option<String>,
     pub application: Option<String>,
@@ -149,7 +149,7 @@ pub struct Follower {
     pub has_logical_slots: bool,
 }
 
-impl Follower {
+impl PhysicalReplica {
     /// A standby that is connected now. One whose state is hidden counts where its slot shows that it is one.
     pub fn is_standby(&self) -> bool {
         self.attached && (self.replays || self.feedback)
@@ -157,7 +157,7 @@ impl Follower {
 }
 
 /// Reads who follows this server.
-pub async fn followers(client: &Client) -> Result<Vec<Follower>, QueryError> {
+pub async fn followers(client: &Client) -> Result<Vec<PhysicalReplica>, QueryError> {
     query::read(client, "the standbys").json(statement!(server, standbys), &[]).await
 }
 
@@ -190,7 +190,7 @@ mod tests {
             .iter()
             .map(|(name, setting, unit)| {
                 let setting =
-                    Setting { setting: (*setting).into(), unit: unit.map(str::to_owned), pending_restart: false };
+                    ServerSetting { setting: (*setting).into(), unit: unit.map(str::to_owned), pending_restart: false };
                 ((*name).to_owned(), setting)
             })
             .collect();

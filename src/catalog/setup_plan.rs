@@ -58,7 +58,7 @@ impl<'a> DesiredState<'a> {
 
 /// The current state of the database.
 #[derive(Clone, Debug, Default)]
-pub struct Present<'a> {
+pub struct CurrentState<'a> {
     pub version: u32,
     pub table: Option<&'a TableFacts>,
     pub publication: Option<&'a PublicationFacts>,
@@ -83,7 +83,7 @@ pub enum StepKind {
 
 /// One object that must exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Step {
+pub struct SetupStep {
     pub kind: StepKind,
     /// What it creates: "publication walpost for table public.outbox_messages".
     pub title: String,
@@ -94,17 +94,17 @@ pub struct Step {
     pub done: bool,
 }
 
-impl Step {
-    fn done(kind: StepKind, title: String) -> Step {
-        Step { kind, title, sql: String::new(), transaction: false, done: true }
+impl SetupStep {
+    fn done(kind: StepKind, title: String) -> SetupStep {
+        SetupStep { kind, title, sql: String::new(), transaction: false, done: true }
     }
 
-    pub(crate) fn todo(kind: StepKind, title: String, sql: String) -> Step {
-        Step { kind, title, sql, transaction: false, done: false }
+    pub(crate) fn todo(kind: StepKind, title: String, sql: String) -> SetupStep {
+        SetupStep { kind, title, sql, transaction: false, done: false }
     }
 
-    pub(crate) fn in_transaction(self) -> Step {
-        Step { transaction: true, ..self }
+    pub(crate) fn in_transaction(self) -> SetupStep {
+        SetupStep { transaction: true, ..self }
     }
 
     /// The statements as a script for `psql` or a migration.
@@ -128,21 +128,21 @@ pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> Stri
 
 /// The steps in their order, and what works but should be known.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
-    pub steps: Vec<Step>,
+pub struct SetupPlan {
+    pub steps: Vec<SetupStep>,
     pub notes: Vec<String>,
 }
 
-impl Plan {
+impl SetupPlan {
     /// The SQL that fixes the publication; empty if nothing is missing.
     pub fn publication_script(&self) -> String {
         let missing = self.steps.iter().filter(|step| step.kind == StepKind::Publication && !step.done);
-        missing.map(Step::script).collect::<Vec<_>>().join("\n")
+        missing.map(SetupStep::script).collect::<Vec<_>>().join("\n")
     }
 }
 
 /// What is missing, in the order in which it must be made.
-pub fn plan(wanted: &DesiredState<'_>, present: &Present<'_>) -> Plan {
+pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
     let table = match (present.table, &wanted.table.schema) {
@@ -154,19 +154,19 @@ pub fn plan(wanted: &DesiredState<'_>, present: &Present<'_>) -> Plan {
         let title = format!("table {table}");
         let create = |file| fill(file, &[("outbox_messages", &table)]);
         steps.push(match present.table {
-            Some(_) => Step::done(StepKind::Table, title),
+            Some(_) => SetupStep::done(StepKind::Table, title),
             // Before 17, no partitioned table has an identity column.
             None if wanted.by_day => {
-                Step::todo(StepKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
+                SetupStep::todo(StepKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
             }
-            None => Step::todo(StepKind::Table, title, create(table_file(preset))),
+            None => SetupStep::todo(StepKind::Table, title, create(table_file(preset))),
         });
     }
     let title = format!("schema walpost, version {SCHEMA_VERSION}");
     steps.push(match present.schema_version {
-        Some(version) if version >= SCHEMA_VERSION => Step::done(StepKind::Schema, title),
+        Some(version) if version >= SCHEMA_VERSION => SetupStep::done(StepKind::Schema, title),
         // What an older version has stays as it is: its statements only add.
-        _ => Step::todo(StepKind::Schema, title, without_comments(include_str!("../../sql/002_schema.sql"))),
+        _ => SetupStep::todo(StepKind::Schema, title, without_comments(include_str!("../../sql/002_schema.sql"))),
     });
     publication_steps(wanted, present, &table, &mut steps, &mut notes);
     if let (Some(table), Some(columns)) = (present.table, &wanted.columns) {
@@ -182,7 +182,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &Present<'_>) -> Plan {
         for right in update.as_deref().into_iter().chain(wanted.grant_delete.then_some("DELETE")) {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
-        steps.push(Step::todo(StepKind::Grants, format!("rights of a relay for role {role}"), sql));
+        steps.push(SetupStep::todo(StepKind::Grants, format!("rights of a relay for role {role}"), sql));
         notes.push(format!(
             "role {role} must also be allowed to replicate; if it is not yet, a superuser grants it: ALTER ROLE {role} LOGIN REPLICATION \
             (Amazon RDS: GRANT rds_replication TO {role})"
@@ -190,19 +190,19 @@ pub fn plan(wanted: &DesiredState<'_>, present: &Present<'_>) -> Plan {
     }
     let title = format!("slot {}", wanted.slot);
     steps.push(match present.slot {
-        Some(_) => Step::done(StepKind::Slot, title),
-        None => Step::todo(StepKind::Slot, title, slot::creation(present.version, wanted.slot)),
+        Some(_) => SetupStep::done(StepKind::Slot, title),
+        None => SetupStep::todo(StepKind::Slot, title, slot::creation(present.version, wanted.slot)),
     });
-    Plan { steps, notes }
+    SetupPlan { steps, notes }
 }
 
 /// The publication is changed only where rows or mapped columns would not come; what else is odd about it may serve
 /// somebody else, and is said.
 fn publication_steps(
     wanted: &DesiredState<'_>,
-    present: &Present<'_>,
+    present: &CurrentState<'_>,
     table: &str,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<SetupStep>,
     notes: &mut Vec<String>,
 ) {
     let name = quote_ident(wanted.publication);
@@ -211,7 +211,8 @@ fn publication_steps(
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
     let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s';\nLOCK TABLE {table} IN SHARE MODE;\n");
-    let locked = |title, sql: String| Step::todo(StepKind::Publication, title, format!("{lock}{sql}")).in_transaction();
+    let locked =
+        |title, sql: String| SetupStep::todo(StepKind::Publication, title, format!("{lock}{sql}")).in_transaction();
     let replace = |entry: &str| {
         format!("ALTER PUBLICATION {name} DROP TABLE {table};\nALTER PUBLICATION {name} ADD TABLE {entry};")
     };
@@ -219,7 +220,7 @@ fn publication_steps(
         let words = [("walpost", name.as_str()), ("outbox_messages", &filtered)];
         let create = fill(include_str!("../../sql/010_publication.sql"), &words);
         steps.push(match present.slot {
-            None => Step::todo(StepKind::Publication, title, create),
+            None => SetupStep::todo(StepKind::Publication, title, create),
             // A slot reads already: the rows of transactions that are open now would never be decoded.
             Some(_) => locked(title, create),
         });
@@ -235,7 +236,7 @@ fn publication_steps(
         let filter = publication.row_filter().map(filter_clause).unwrap_or_default();
         steps.push(locked(title, replace(&(entry + &filter))));
     } else {
-        steps.push(Step::done(StepKind::Publication, title));
+        steps.push(SetupStep::done(StepKind::Publication, title));
     }
     if !publication.inserts {
         let mut operations = publication.surplus_operations();

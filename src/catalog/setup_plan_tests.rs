@@ -1,7 +1,7 @@
 //! Plans as the operator would read them, for databases that lack this or that.
 
 use super::*;
-use crate::catalog::{Generated, Persistence, RelationKind, TableLookup, usable};
+use crate::catalog::{GeneratedColumn, Persistence, RelationKind, TableLookup, usable};
 use crate::catalog::{PublishedTable, RelationName, SchemaHint};
 
 fn table() -> TableFacts {
@@ -33,14 +33,14 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
         type_name: type_name.into(),
         not_null: false,
         identity: false,
-        generated: Generated::No,
+        generated: GeneratedColumn::No,
         key: name == "id",
     }
 }
 
 fn publication(columns: &[&str]) -> PublicationFacts {
     PublicationFacts {
-        strangers: Vec::new(),
+        other_tables: Vec::new(),
         oid: 16500,
         name: "walpost".into(),
         owner: "app".into(),
@@ -78,7 +78,7 @@ fn strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|&name| name.to_owned()).collect()
 }
 
-fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&SlotFacts>) -> Plan {
+fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&SlotFacts>) -> SetupPlan {
     let (name, table) = (name(), table());
     let columns = Some(strings(&["aggregate_id", "payload"]));
     let wanted = DesiredState {
@@ -97,7 +97,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     let current_schema = "public";
     plan(
         &wanted,
-        &Present {
+        &CurrentState {
             version,
             table: Some(&table),
             publication,
@@ -108,8 +108,8 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     )
 }
 
-fn sql_of(plan: &Plan, kind: StepKind) -> String {
-    plan.steps.iter().filter(|step| step.kind == kind).map(Step::script).collect::<Vec<_>>().join("\n")
+fn sql_of(plan: &SetupPlan, kind: StepKind) -> String {
+    plan.steps.iter().filter(|step| step.kind == kind).map(SetupStep::script).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn an_empty_database_gets_everything_and_the_slot_last() {
         grant_delete: false,
         by_day: false,
     };
-    let present = Present {
+    let present = CurrentState {
         version: 170_000,
         table: None,
         publication: None,
@@ -215,7 +215,7 @@ fn what_somebody_else_may_need_is_said_and_not_changed() {
 fn a_publication_that_carries_other_tables_is_refused_with_the_way_out() {
     let mut shared = publication(&["aggregate_id", "payload"]);
     assert_eq!(shared.unusable(), None);
-    shared.strangers = vec![RelationName { oid: 0, schema: "public".into(), name: "Billing".into() }];
+    shared.other_tables = vec![RelationName { oid: 0, schema: "public".into(), name: "Billing".into() }];
     let crate::diagnosis::Diagnosis { reason, remedy } = shared.unusable().unwrap();
     assert!(reason.contains("public.\"Billing\"") && remedy.contains("postgres.publication"), "{reason} {remedy}");
 }
@@ -245,7 +245,7 @@ fn odd_names_are_quoted_everywhere() {
         grant_delete: false,
         by_day: false,
     };
-    let present = Present {
+    let present = CurrentState {
         version: 180_000,
         table: None,
         publication: None,

@@ -39,7 +39,7 @@ pub struct SlotFacts {
     pub health: SlotHealth,
     /// The end of the server's WAL when this was read.
     pub current_lsn: Option<Lsn>,
-    pub holder: Option<Holder>,
+    pub holder: Option<SlotHolder>,
     /// Bytes that decoding has written to disk because transactions were larger than its memory.
     pub spill_bytes: Option<i64>,
     /// There are divided outboxes in this database; this slot may be that of a shard.
@@ -95,7 +95,7 @@ impl WalStatus {
 
 /// The session that reads the slot. What a role may not see of it is None.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-pub struct Holder {
+pub struct SlotHolder {
     pub pid: i32,
     pub user: Option<String>,
     pub application: Option<String>,
@@ -105,7 +105,7 @@ pub struct Holder {
     pub wait_event: Option<String>,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for SlotHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "pid {}", self.pid)?;
         if let Some(application) = self.application.as_deref().filter(|name| !name.is_empty()) {
@@ -145,7 +145,7 @@ impl SlotFacts {
 
     /// Who holds it, in words; None while nobody does.
     pub fn held_by(&self) -> Option<String> {
-        self.holder.as_ref().map(Holder::to_string).or_else(|| self.active.then(|| "an unknown session".to_owned()))
+        self.holder.as_ref().map(SlotHolder::to_string).or_else(|| self.active.then(|| "an unknown session".to_owned()))
     }
 }
 
@@ -329,9 +329,9 @@ mod tests {
         let mut held = slot("");
         assert_eq!(held.held_by(), None);
         held.active = true;
-        held.holder = Some(Holder { pid: 7, ..Holder::default() });
+        held.holder = Some(SlotHolder { pid: 7, ..SlotHolder::default() });
         assert_eq!(held.held_by().as_deref(), Some("pid 7"));
-        held.holder = Some(Holder {
+        held.holder = Some(SlotHolder {
             pid: 7,
             user: None,
             application: Some("walpost".into()),

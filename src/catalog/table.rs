@@ -86,13 +86,13 @@ pub struct ColumnFacts {
     pub type_name: String,
     pub not_null: bool,
     pub identity: bool,
-    pub generated: Generated,
+    pub generated: GeneratedColumn,
     /// Part of the primary key.
     pub key: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-pub enum Generated {
+pub enum GeneratedColumn {
     #[default]
     #[serde(rename = "")]
     No,

@@ -20,7 +20,7 @@ use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
 use crate::postgres::Connector;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{GaveUp, Outcome, RunOptions};
+use crate::relay::{RelayError, RunOptions, RunOutcome};
 use crate::status::{State, Telemetry};
 
 mod load;
@@ -191,7 +191,7 @@ struct MeasuredRelay {
     telemetry: Arc<Telemetry>,
     stop: watch::Sender<bool>,
     /// On a thread of its own, as in `walpost run`: what it does while it waits for Kafka's client is not for two threads.
-    relay: oneshot::Receiver<Result<Outcome, GaveUp>>,
+    relay: oneshot::Receiver<Result<RunOutcome, RelayError>>,
 }
 
 impl MeasuredRelay {

@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::status::certificates::{Certificate, Pem, ShownTo};
+use crate::status::certificates::{Certificate, CertificatePeer, Pem};
 
 /// All of them that may be there. A PKCS#12 file for Kafka is not looked into.
 pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {
@@ -10,9 +10,9 @@ pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {
     let pem_of_kafka = kafka("ssl.certificate.pem").map(Pem::Text);
     let pem_of_kafka = pem_of_kafka.or_else(|| Some(Pem::File(kafka("ssl.certificate.location")?.into())));
     let all = [
-        (ShownTo::Http, config.http.tls_certificate.clone().map(Pem::File)),
-        (ShownTo::Postgres, connector.client_certificate().map(Pem::File)),
-        (ShownTo::Kafka, pem_of_kafka),
+        (CertificatePeer::Http, config.http.tls_certificate.clone().map(Pem::File)),
+        (CertificatePeer::Postgres, connector.client_certificate().map(Pem::File)),
+        (CertificatePeer::Kafka, pem_of_kafka),
     ];
     all.into_iter().filter_map(|(shown_to, pem)| Some(Certificate { shown_to, pem: pem? })).collect()
 }

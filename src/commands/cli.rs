@@ -11,7 +11,7 @@ use super::{
     version,
 };
 use crate::config::settings::{self, Kind};
-use crate::config::{self, ConfigErrors, Environment, Given, Loaded, Needs, Secret};
+use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
 
 mod flags;
 mod spelling;
@@ -210,35 +210,35 @@ impl Cli {
     }
 
     /// Which servers the command requires.
-    fn needs(&self) -> Needs {
+    fn needs(&self) -> RequiredServers {
         match &self.command {
-            Command::Run(args) if args.to_stdout => Needs { postgres: true, kafka: false },
+            Command::Run(args) if args.to_stdout => RequiredServers { postgres: true, kafka: false },
             Command::Run(_)
             | Command::Doctor(_)
             | Command::Recover(_)
             | Command::Backfill(_)
             | Command::HandBack(_)
             | Command::Replay(_)
-            | Command::Bench(_) => Needs { postgres: true, kafka: true },
-            Command::Setup(args) => Needs { postgres: !args.print, kafka: false },
+            | Command::Bench(_) => RequiredServers { postgres: true, kafka: true },
+            Command::Setup(args) => RequiredServers { postgres: !args.print, kafka: false },
             Command::Status(_) | Command::Parked(_) | Command::Tail(_) | Command::Prune(_) | Command::Teardown(_) => {
-                Needs { postgres: true, kafka: false }
+                RequiredServers { postgres: true, kafka: false }
             }
             // As `run` would need them.
-            Command::Config(ConfigCommand::Check { .. }) => Needs { postgres: true, kafka: true },
+            Command::Config(ConfigCommand::Check { .. }) => RequiredServers { postgres: true, kafka: true },
             Command::Config(_)
             | Command::Demo
             | Command::Completions(_)
             | Command::Man(_)
             | Command::Version(_)
-            | Command::Top => Needs::default(),
+            | Command::Top => RequiredServers::default(),
         }
     }
 }
 
 /// Joins the flags with the other layers of the configuration.
-pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors> {
-    let mut given = Given { file: cli.settings.config.clone(), ..Given::default() };
+pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
+    let mut given = CommandLineSettings { file: cli.settings.config.clone(), ..CommandLineSettings::default() };
     for (key, value) in cli.settings.values.clone() {
         if let Some(flag) = settings::find(key).and_then(|setting| setting.flag) {
             given.settings.push((key, format!("--{flag}"), value));

@@ -5,7 +5,7 @@ use std::io::Write;
 use crate::commands::cli::{self, Cli};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
-use crate::config::{ConfigErrors, Environment, Loaded, Problem, reference, schema, show, template};
+use crate::config::{ConfigErrors, Environment, LoadedConfig, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::properties::{self, SettingsRefused};
 use crate::message::router::Router;
@@ -88,7 +88,7 @@ fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) 
 }
 
 /// The settings of a command. What librdkafka refuses is found here, before any client is made.
-pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors> {
+pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let loaded = cli::load(cli, environment)?;
     match properties::parse(&loaded.config) {
         Ok(()) => Ok(loaded),
@@ -97,7 +97,7 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<Loaded, ConfigErrors
 }
 
 /// What only the piece that uses a value can judge: the template of topics, the address of Postgres, Kafka's properties together.
-fn refused_by_its_user(loaded: &Loaded) -> Vec<Problem> {
+fn refused_by_its_user(loaded: &LoadedConfig) -> Vec<Problem> {
     let template = Router::new(&loaded.config).err().map(|error| problem(loaded, "route.topic", error.text()));
     let address = Connector::new(&loaded.config.postgres).err().map(|error| {
         let text = format!("{}: {}", error.text(), error.remedy());
@@ -107,12 +107,12 @@ fn refused_by_its_user(loaded: &Loaded) -> Vec<Problem> {
     template.into_iter().chain(address).chain(properties).collect()
 }
 
-fn of_kafka(loaded: &Loaded, refused: SettingsRefused) -> Problem {
+fn of_kafka(loaded: &LoadedConfig, refused: SettingsRefused) -> Problem {
     let key = refused.property.map_or_else(|| PROPERTIES.to_owned(), |property| format!("{PROPERTIES}.{property}"));
     problem(loaded, &key, format!("Kafka's client cannot be made: {}", refused.why))
 }
 
-fn problem(loaded: &Loaded, key: &str, text: String) -> Problem {
+fn problem(loaded: &LoadedConfig, key: &str, text: String) -> Problem {
     let effective = loaded.sources.iter().find(|effective| effective.key.trim_end_matches("_file") == key);
     Problem { source: effective.map(|effective| effective.source.clone()), key: Some(key.to_owned()), text }
 }

@@ -31,7 +31,7 @@ pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Command
             return Err(CommandError::no_broker(error.unwrap_or("no answer in time")));
         }
         if failure.is_some() {
-            sink.ask_cluster();
+            sink.request_cluster();
         }
         let pause = Duration::from_millis(if failure.is_some() { 1_000 } else { 100 });
         let _ = timeout(pause, sink.woken()).await;

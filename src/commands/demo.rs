@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use crate::commands::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{self, SecretSource};
-use crate::kafka::reader::{Arrival, ReadError, Reader};
+use crate::kafka::reader::{ConsumedRecord, ReadError, TopicReader};
 use crate::postgres::{Connector, Session};
 use crate::units::counted;
 
@@ -115,7 +115,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     screen
         .step(&format!("ready: it made a publication, a replication slot and its own schema (pid {})", relay.id()))?;
 
-    let reader = Reader::start(&broker.brokers(), &[TOPIC])?;
+    let reader = TopicReader::start(&broker.brokers(), &[TOPIC])?;
     let mut scenario = Scenario { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
     let mut orders = OrderWriter::new();
     scenario.first(&mut orders, &session).await?;
@@ -140,7 +140,7 @@ async fn connect(postgres: &Postgres) -> CommandResult<Session> {
 /// Writes orders, shows their messages, and kills the relay once.
 struct Scenario<'a> {
     screen: &'a Screen,
-    reader: Reader,
+    reader: TopicReader,
     launch: &'a RelayLauncher<'a>,
     relay: child::Child,
     ledger: DeliveryLedger,
@@ -288,7 +288,7 @@ impl Scenario<'_> {
     }
 
     /// A message has arrived. `pace`: None where the outage decides.
-    fn arrived(&mut self, arrival: &Arrival, pace: Option<LatencyClass>) -> CommandResult {
+    fn arrived(&mut self, arrival: &ConsumedRecord, pace: Option<LatencyClass>) -> CommandResult {
         if let Some(outage) = self.outage.as_mut().filter(|outage| arrival.at >= outage.killed) {
             outage.resumed.get_or_insert(arrival.at);
         }

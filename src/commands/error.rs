@@ -12,7 +12,7 @@ use crate::message::router::TemplateError;
 use crate::names::TableNameError;
 use crate::postgres::error::{StreamError, may_pass};
 use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
-use crate::relay::GaveUp;
+use crate::relay::RelayError;
 use crate::relay::table_publisher::PublishError;
 
 /// The exit codes of the process.
@@ -143,7 +143,7 @@ conversions! { error:
     TemplateError => exit::CONFIGURATION, context("route.topic cannot be used");
     crate::store::shards::ShardError => exit::CONFIGURATION;
     SettingsRefused => exit::CONFIGURATION;
-    GaveUp => by_end(&error);
+    RelayError => by_end(&error);
     PublishError => by_publishing(&error), with_remedy(publishing_remedy(&error));
 }
 
@@ -180,13 +180,13 @@ pub(super) fn by_later_failure(error: &ConnectError) -> u8 {
     }
 }
 
-fn by_end(why: &GaveUp) -> u8 {
+fn by_end(why: &RelayError) -> u8 {
     match why {
-        GaveUp::Unreachable { .. } => exit::UNREACHABLE,
-        GaveUp::NotPermitted { .. } => exit::NOT_PERMITTED,
-        GaveUp::Temporary { .. } => exit::TEMPORARY,
-        GaveUp::Blocked { .. } => exit::CONFIGURATION,
-        GaveUp::Decision { .. } => exit::DECISION,
+        RelayError::Unreachable { .. } => exit::UNREACHABLE,
+        RelayError::NotPermitted { .. } => exit::NOT_PERMITTED,
+        RelayError::Temporary { .. } => exit::TEMPORARY,
+        RelayError::Blocked { .. } => exit::CONFIGURATION,
+        RelayError::Decision { .. } => exit::DECISION,
     }
 }
 
@@ -216,6 +216,6 @@ mod tests {
         let error = CommandError::from(io::Error::other("disk full")).context("report").with_remedy("free space");
         assert_eq!(error.text(), "report: could not write the output: disk full; free space");
         assert_eq!(error.exit_code(), exit::TEMPORARY);
-        assert!(error.cause::<io::Error>().is_some() && error.cause::<GaveUp>().is_none());
+        assert!(error.cause::<io::Error>().is_some() && error.cause::<RelayError>().is_none());
     }
 }

@@ -23,10 +23,10 @@ use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
-use crate::store::checkpoint::{self, State};
-use crate::store::division::{self, ShardState};
+use crate::store::checkpoint::{self, CheckpointState};
 use crate::store::parked;
-use crate::table::cleanup::{Cleaner, CleanupMode, Pass, ROWS_A_LOOK, RowVersion};
+use crate::store::shard_layout::{self, ShardState};
+use crate::table::cleanup::{BATCH_ROWS, Cleaner, CleanupMode, CleanupScan, RowVersion};
 use crate::table::reader::TableReader;
 use crate::table::recovery;
 use crate::units::{Lsn, counted};
@@ -56,7 +56,7 @@ impl HandBackArgs {
         // An earlier run may have been interrupted after the last mark.
         let is_marked = database.checkpoint.map_or(database.slot.is_none(), |checkpoint| {
             let is_ours = checkpoint.holder.is_some_and(|holder| holder.starts_with(APPLICATION_NAME));
-            is_ours && checkpoint.state == State::Recovering
+            is_ours && checkpoint.state == CheckpointState::Recovering
         });
         if !is_marked {
             self.publish_and_mark(&session, config, &relayed, console).await?;
@@ -94,7 +94,7 @@ impl HandBackArgs {
         let cleaner = Cleaner::new(&outbox, CleanupMode::Mark)?;
         require_idle(session, config).await?;
         let published = outbox.published(session, false).await??;
-        let earlier = cleaner.unmarked_before(session, published).await?;
+        let earlier = cleaner.count_earlier(session, published).await?;
         if earlier > 0 {
             writeln!(
                 console,
@@ -110,7 +110,7 @@ impl HandBackArgs {
         }
 
         // The bulk is marked first, while no snapshot is held.
-        let mut pass = Pass::after(i64::MIN);
+        let mut pass = CleanupScan::after(i64::MIN);
         while !pass.is_over {
             cleaner.step(session, published, &mut pass).await?;
         }
@@ -131,8 +131,8 @@ impl HandBackArgs {
                 let id = text(0).and_then(|id| id.parse().ok());
                 rows.extend(id.zip(text(1)).map(|(id, written_by)| RowVersion { id, written_by }));
             }
-            if rows.len() >= ROWS_A_LOOK || reader.is_at_end() {
-                marked += cleaner.sweep_rows(session, &rows).await?;
+            if rows.len() >= BATCH_ROWS || reader.is_at_end() {
+                marked += cleaner.clean_rows(session, &rows).await?;
                 rows.clear();
             }
         }
@@ -143,7 +143,7 @@ impl HandBackArgs {
 
 /// The settings of the outbox's only relay. Several shards would have no common LSN up to which rows are published.
 async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config> {
-    let division = division::read(session, &config.postgres.slot).await?;
+    let division = shard_layout::read(session, &config.postgres.slot).await?;
     match division.whole(config) {
         Some(config) if division.in_state(ShardState::Closing).next().is_none() => Ok(config),
         _ => refuse("the outbox has several slots", "merge them first, while a relay runs: `walpost setup --shards 1`"),

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::message::outbox::{PoisonReason, Shown};
+use crate::message::outbox::{PoisonReason, QuotedBytes};
 use crate::postgres::{QueryError, Session};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::{counted, human_bytes, human_seconds};
@@ -133,7 +133,7 @@ fn list(
         let topic = message.topic.as_deref().unwrap_or("no topic");
         write!(out, "{:>6}  {:<8} {age:>8} ago  {topic}", message.id, message.state)?;
         if let Some(key) = &message.key {
-            write!(out, "  key {}", Shown(key))?;
+            write!(out, "  key {}", QuotedBytes(key))?;
         }
         write!(out, "  {}, {}", message.reason, human_bytes(message.value_bytes))?;
         if message.attempts > 0 {

@@ -14,10 +14,10 @@ use crate::message::outbox::{MARK, Mapping};
 use crate::names::TableName;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Connector, Session};
-use crate::store::division;
-use crate::table::cleanup::{Cleaner, CleanupMode, CleanupUnsupported, Pass};
+use crate::store::shard_layout;
+use crate::table::cleanup::{Cleaner, CleanupMode, CleanupScan, CleanupUnsupported};
 use crate::table::days;
-use crate::table::published::{Outbox, Published, PublishedUnknown};
+use crate::table::published::{Outbox, PublishedRows, PublishedUnknown};
 use crate::units::{counted, human_seconds};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -78,7 +78,7 @@ impl PruneArgs {
         }
         let (table, age, mut expected) = (outbox.table.sql(), human_seconds(older_than.as_secs_f64()), 0);
         if self.dry_run || !self.yes {
-            let mut pass = Pass::after(i64::MIN);
+            let mut pass = CleanupScan::after(i64::MIN);
             while !pass.is_over {
                 expected += cleaner.next_batch(session, published, &mut pass).await?.len() as u64;
             }
@@ -94,7 +94,7 @@ impl PruneArgs {
             if let Some(oldest) = pass.oldest_left_seconds.map(human_seconds) {
                 writeln!(console, "old rows that are not known to be in Kafka stay; the oldest is {oldest} old")?;
             }
-            let earlier = cleaner.unmarked_before(session, published).await?;
+            let earlier = cleaner.count_earlier(session, published).await?;
             if earlier > 0 {
                 let why = "they are from before walpost or a change of its publication, and may not be in Kafka";
                 writeln!(console, "{earlier} more stay because {why}; --include-earlier deletes them too")?;
@@ -104,7 +104,7 @@ impl PruneArgs {
             }
             console.confirm("yes", "delete them")?;
         }
-        let (progress, mut pass) = (bar("deleted", expected), Pass::after(i64::MIN));
+        let (progress, mut pass) = (bar("deleted", expected), CleanupScan::after(i64::MIN));
         while !pass.is_over {
             if cleaner.step(session, published, &mut pass).await.map_err(with_grant_hint)? > 0 {
                 progress.set_length(expected.max(pass.swept));
@@ -125,7 +125,7 @@ impl PruneArgs {
         session: &Session,
         table: &TableFacts,
         cleaner: &Cleaner,
-        published: Published,
+        published: PublishedRows,
         older_than: Duration,
         console: &mut Console<'_>,
     ) -> CommandResult {
@@ -141,7 +141,7 @@ impl PruneArgs {
             }
             console.confirm("yes", "delete them")?;
         }
-        let created = days::make_ahead(session, table).await?;
+        let created = days::create_ahead(session, table).await?;
         let pruned = days::drop_published(session, cleaner, published, old).await?;
         if self.json {
             let report = json!({ "table": name, "made": created, "dropped": pruned.dropped, "kept": pruned.kept });
@@ -171,7 +171,7 @@ pub(crate) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
     let (slot, table) = (&config.postgres.slot, find_table(session, config).await?);
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
     // Together, the publications of several shards pass all rows.
-    let Some(whole) = division::read(session, slot).await?.whole(config) else {
+    let Some(whole) = shard_layout::read(session, slot).await?.whole(config) else {
         let recorded_oid = table.oid;
         return Ok(Outbox {
             name: slot.clone(),

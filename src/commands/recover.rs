@@ -21,7 +21,7 @@ mod plan;
 mod report;
 mod rows;
 
-use plan::Plan;
+use plan::RecoveryPlan;
 
 /// Also the name in `pg_stat_activity`.
 const RECOVER: &str = "walpost recover";
@@ -139,7 +139,7 @@ impl Recovery<'_> {
     }
 
     /// Prints what would be published and, unless this is a dry run, asks for confirmation.
-    async fn preview(&self, plan: &Plan<'_>, console: &mut Console<'_>) -> CommandResult {
+    async fn preview(&self, plan: &RecoveryPlan<'_>, console: &mut Console<'_>) -> CommandResult {
         let (slot, action) = (&self.config.postgres.slot, "publish the rows");
         if !self.args.dry_run && console.answers.is_none() {
             // Fails, without reading the table first.
@@ -171,7 +171,7 @@ impl Recovery<'_> {
     /// A publisher that knows what is parked, and a reader in a transaction. `requeue`: see [`TablePublisher::load_parked`].
     async fn open(
         &self,
-        plan: &Plan<'_>,
+        plan: &RecoveryPlan<'_>,
         requeue: Option<&Config>,
     ) -> CommandResult<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.args.backfill { Origin::Backfill } else { Origin::Recover });

@@ -27,7 +27,7 @@ use crate::relay::table_publisher::{TablePublisher, TableSource};
 use crate::table::cleanup::Outbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
-use crate::table::replay::{self, Choice, ChoiceError};
+use crate::table::replay::{self, ReplayFilter, ReplayFilterError};
 use crate::units::counted;
 
 mod slot_lock;
@@ -95,13 +95,13 @@ fn ids(text: &str) -> Result<(i64, i64), &'static str> {
 }
 
 impl ReplayArgs {
-    fn choice(&self) -> Choice {
+    fn choice(&self) -> ReplayFilter {
         let ReplayArgs { since, until, ids, aggregate_type, aggregate_ids, message_ids, .. } = self.clone();
-        Choice { since, until, ids, aggregate_type, aggregate_ids, message_ids }
+        ReplayFilter { since, until, ids, aggregate_type, aggregate_ids, message_ids }
     }
 
     pub async fn run(&self, mut config: &Config, console: &mut Console<'_>) -> CommandResult {
-        if self.choice() == Choice::default() && !self.all {
+        if self.choice() == ReplayFilter::default() && !self.all {
             let remedy = "use --since, --until, --ids, --type, --key, --message or --all";
             return Err(CommandError::new(exit::USAGE, "no rows are selected", remedy));
         }
@@ -191,10 +191,10 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         lock.sign_off(&session).await;
     }
     let tally = &publisher.tally;
-    if tally.at_home > 0 {
+    if tally.in_own_topic > 0 {
         tracing::warn!(
             "{} left out, because --to names their own topic, where they would stand among newer ones: leave out --to, and stop the relay",
-            counted(tally.at_home, "row")
+            counted(tally.in_own_topic, "row")
         );
     }
     if args.json {
@@ -231,12 +231,14 @@ async fn unless_stopped(
     result.map_err(|error| CommandError::new(error.exit_code(), error.to_string(), remedy))
 }
 
-impl From<ChoiceError> for CommandError {
-    fn from(error: ChoiceError) -> CommandError {
+impl From<ReplayFilterError> for CommandError {
+    fn from(error: ReplayFilterError) -> CommandError {
         let code = match &error {
             // A time that Postgres cannot parse.
-            ChoiceError::Read(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => exit::USAGE,
-            ChoiceError::Read(error) => by_sqlstate(error.sqlstate()),
+            ReplayFilterError::Read(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
+                exit::USAGE
+            }
+            ReplayFilterError::Read(error) => by_sqlstate(error.sqlstate()),
             _ => exit::CONFIGURATION,
         };
         CommandError::caused_by(code, error)

@@ -18,13 +18,13 @@ use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, Session};
 use crate::relay::shutdown::Shutdown;
-use crate::relay::start::{Prepare, StartBlocked, held};
+use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::relay::{Relay, RunOptions};
 use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, Traces};
 
 mod fleet;
-mod sweeper;
+mod cleanup;
 mod systemd;
 pub mod to_stdout;
 
@@ -88,7 +88,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost starts: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    sweeper::start(&config, &status, &shutdown)?;
+    cleanup::start(&config, &status, &shutdown)?;
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown).await;
     systemd::stopping();
@@ -141,15 +141,15 @@ async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandRe
 }
 
 /// What `run --setup` does before the first look: the same as `walpost setup`.
-pub fn setup(config: &Config) -> Box<dyn Prepare> {
-    Box::new(Setup { config: config.clone() })
+pub fn setup(config: &Config) -> Box<dyn SetupHook> {
+    Box::new(StartupSetup { config: config.clone() })
 }
 
-struct Setup {
+struct StartupSetup {
     config: Config,
 }
 
-impl Prepare for Setup {
+impl SetupHook for StartupSetup {
     fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
             let mut setup =

@@ -6,14 +6,14 @@ use std::io::Write;
 use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, DesiredState, Plan, Step, StepKind};
+use crate::catalog::setup_plan::{self, DesiredState, SetupPlan, SetupStep, StepKind};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns};
 use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
-use crate::store::checkpoint::{self, Beginning, Checkpoint, Replaces, State};
-use crate::store::steps::{self, Follow, StepError};
+use crate::store::checkpoint::{self, Checkpoint, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
@@ -104,7 +104,7 @@ impl SetupArgs {
     }
 
     /// `shard_filter` replaces `route.row_filter`, but only in a publication that the plan creates.
-    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<Plan> {
+    fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<SetupPlan> {
         let mut wanted = self.wanted(config, &database.table_name);
         let new_table = wanted.create_table.map(setup_plan::preset_table);
         let table = database.table().or(new_table.as_ref());
@@ -283,7 +283,7 @@ impl Setup<'_> {
         Ok(has_schema)
     }
 
-    async fn run_step(&mut self, step: &Step, follow: Option<Follow<'_>>) -> CommandResult {
+    async fn run_step(&mut self, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> CommandResult {
         if !step.done {
             steps::run(self.client, step, follow).await?;
         }
@@ -292,17 +292,17 @@ impl Setup<'_> {
 
     async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> CommandResult {
         let (slot, relay) = (&config.postgres.slot, &config.name);
-        let new = Beginning {
+        let new = NewCheckpoint {
             slot,
             relay,
             identity: &database.identity,
             table_oid: database.usable_table()?.oid,
             kafka_cluster_id: None,
             fingerprint: &database.fingerprint,
-            state: State::SignedOff,
-            replaces: Replaces::Any,
+            state: CheckpointState::SignedOff,
+            replaces: ReplacedCheckpoint::Any,
         };
-        let checkpoint::Begun { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
+        let checkpoint::EpochStart { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
         writeln!(
             self.out,
             "checkpoint of slot {slot}: created for relay {relay:?}, epoch {epoch}, confirmed up to {lsn}"
@@ -311,9 +311,14 @@ impl Setup<'_> {
     }
 }
 
-fn following<'a>(checkpoint: &'a Checkpoint, publication: &'a str, table: &'a TableFacts, version: u32) -> Follow<'a> {
+fn following<'a>(
+    checkpoint: &'a Checkpoint,
+    publication: &'a str,
+    table: &'a TableFacts,
+    version: u32,
+) -> FingerprintUpdate<'a> {
     let (slot, fingerprint) = (&checkpoint.slot_name, &checkpoint.fingerprint);
-    Follow { slot, fingerprint, publication, table, version, alone: false }
+    FingerprintUpdate { slot, fingerprint, publication, table, version, alone: false }
 }
 
 fn step_failed_with(error: &CommandError, sqlstate: &str) -> bool {

@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::postgres::{Client, Connector, QueryError};
-use crate::store::division::{self, ShardState};
+use crate::store::shard_layout::{self, ShardState};
 
 /// The settings of each open or closing shard. Those of the outbox itself if it is not sharded, or if Postgres cannot be asked:
 /// the command then reports why.
@@ -16,7 +16,7 @@ pub async fn each(config: &Config) -> Vec<Config> {
 
 /// The same over an open session.
 pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryError> {
-    let division = division::read(client, &config.postgres.slot).await?;
+    let division = shard_layout::read(client, &config.postgres.slot).await?;
     if !division.is_divided() {
         return Ok(vec![config.clone()]);
     }

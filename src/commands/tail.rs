@@ -18,7 +18,7 @@ use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
-use crate::store::division::{self, ShardState};
+use crate::store::shard_layout::{self, ShardState};
 use crate::units::{Lsn, counted, human_bytes};
 
 mod compare;
@@ -134,7 +134,7 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 
 /// The publications that a relay of these settings reads: one, or one for each shard.
 async fn publications(control: &Session, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
-    let division = division::read(control, &config.postgres.slot).await?;
+    let division = shard_layout::read(control, &config.postgres.slot).await?;
     let open =
         division.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();

@@ -5,12 +5,12 @@ use std::io::Write;
 
 use super::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use super::{CommandError, CommandResult, Console};
-use crate::catalog::history::Verdict;
+use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
-use crate::store::{backlog, checkpoint, division, first_rows, steps};
+use crate::store::{backlog, checkpoint, first_rows, shard_layout, steps};
 use crate::units::counted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -28,7 +28,7 @@ impl TeardownArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
         let outbox = &config.postgres.slot;
-        let division = division::read(client, outbox).await?;
+        let division = shard_layout::read(client, outbox).await?;
         if !division.is_divided() {
             return self.one_slot(client, config, console).await;
         }
@@ -52,7 +52,7 @@ impl TeardownArgs {
         let _ = first_rows::forget(client, outbox).await;
         // Last, so that after an interruption a shard without its slot is reported.
         for shard in &division.places {
-            division::forget(client, &shard.slot).await?;
+            shard_layout::forget(client, &shard.slot).await?;
         }
         Ok(())
     }
@@ -61,7 +61,7 @@ impl TeardownArgs {
     pub async fn one_slot(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
         let (name, publication_name) = (&config.postgres.slot, quote_ident(&config.postgres.publication));
         let database = inspect(client, config).await?.permitted()?;
-        if let Verdict::Refused(diagnosis) = database.verdict(config, None) {
+        if let ResumeVerdict::Refused(diagnosis) = database.verdict(config, None) {
             return refuse(diagnosis.reason, diagnosis.remedy);
         }
         // No publication is exempt: the settings may name that of the other outbox, too.

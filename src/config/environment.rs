@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::accept::RawValue;
 use super::load::{Assignment, AssignmentTarget};
-use super::problem::{Problem, Source, nearest};
+use super::problem::{Problem, SettingSource, nearest};
 use super::settings::SETTINGS;
 use super::written::fold;
 use super::{aliases, kafka, written};
@@ -76,17 +76,21 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
         let found = setting.foreign.iter().find_map(|name| Some((name, environment.get_foreign(name)?)));
         if let Some((name, value)) = found {
             let target = AssignmentTarget::Setting(setting);
-            entries.push(Assignment { raw: raw(&target, value), target, source: Source::Foreign((*name).to_owned()) });
+            entries.push(Assignment {
+                raw: raw(&target, value),
+                target,
+                source: SettingSource::Foreign((*name).to_owned()),
+            });
         }
     }
     for name in environment.unreadable.iter().filter(|name| name.starts_with(PREFIX)) {
-        problems.push(Problem::at(&Source::Variable(name.clone()), "", "the value is not valid UTF-8"));
+        problems.push(Problem::at(&SettingSource::Variable(name.clone()), "", "the value is not valid UTF-8"));
     }
     for (name, value) in &environment.variables {
         if name == FILE_VARIABLE || is_service_link(name, value) || is_of_scripts(name) {
             continue;
         }
-        let source = Source::Variable(name.clone());
+        let source = SettingSource::Variable(name.clone());
         match target(name) {
             Some(target) if target.is_file() && written::clean(value).is_empty() => {
                 problems.push(Problem::at(&source, target.key(), "is empty: name a file, or unset it"));
@@ -171,7 +175,7 @@ pub(super) fn names_a_database(environment: &Environment) -> bool {
 pub(super) fn file_variable(environment: &Environment, problems: &mut Vec<Problem>) -> Option<PathBuf> {
     let value = written::clean(written::without_comment(environment.get(FILE_VARIABLE)?));
     if value.is_empty() {
-        let source = Source::Variable(FILE_VARIABLE.to_owned());
+        let source = SettingSource::Variable(FILE_VARIABLE.to_owned());
         problems.push(Problem::at(&source, "", "is empty: name a file, or unset it"));
         return None;
     }

@@ -11,7 +11,7 @@ use super::accept::RawValue;
 use super::further::{self, TABLES, TableSection};
 use super::kafka::PROPERTIES;
 use super::load::{Assignment, AssignmentTarget};
-use super::problem::{Problem, Source, nearest};
+use super::problem::{Problem, SettingSource, nearest};
 use super::settings::{self, Kind, SETTINGS};
 use super::written::fold;
 use super::{aliases, kafka, redact, written};
@@ -27,7 +27,7 @@ pub(super) struct FileSettings {
 
 /// What the file at `path` gives; `named_by` is the flag or variable that named it. None: the file could not be read at
 /// all, so that nothing is known about what it sets.
-pub(super) fn read(path: &Path, named_by: &Source, problems: &mut Vec<Problem>) -> Option<FileSettings> {
+pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     match written::file(path) {
         Ok(text) => parse(&text, path, problems),
         Err(error) => {
@@ -39,7 +39,8 @@ pub(super) fn read(path: &Path, named_by: &Source, problems: &mut Vec<Problem>) 
 }
 
 fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSettings> {
-    let problem = |line, text| Problem { source: Some(Source::File { path: path.to_owned(), line }), key: None, text };
+    let problem =
+        |line, text| Problem { source: Some(SettingSource::File { path: path.to_owned(), line }), key: None, text };
     let tidied = layout::tidied(text);
     let is_toml = |text: &str| DeTable::parse_recoverable(text).1.is_empty();
     let text = if !is_toml(text) && is_toml(&tidied) { &tidied } else { text };
@@ -90,7 +91,7 @@ impl TomlVisitor<'_> {
         }
     }
 
-    fn member(&mut self, key: String, value: &Spanned<DeValue<'_>>, source: Source) {
+    fn member(&mut self, key: String, value: &Spanned<DeValue<'_>>, source: SettingSource) {
         let section = section(&key);
         let exact = settings::find(&key);
         match (value.get_ref(), section) {
@@ -151,7 +152,7 @@ impl TomlVisitor<'_> {
         }
     }
 
-    fn further_table(&mut self, name: String, own: &DeTable<'_>, source: Source) {
+    fn further_table(&mut self, name: String, own: &DeTable<'_>, source: SettingSource) {
         let before = std::mem::take(&mut self.entries);
         self.table("", own);
         let entries = std::mem::replace(&mut self.entries, before);
@@ -174,7 +175,7 @@ impl TomlVisitor<'_> {
         }
     }
 
-    fn property(&mut self, name: &str, key: &str, value: &DeValue<'_>, source: Source) {
+    fn property(&mut self, name: &str, key: &str, value: &DeValue<'_>, source: SettingSource) {
         if let DeValue::Table(table) = value {
             self.properties(name, table);
         } else if let Some(property) = kafka::canonical(name) {
@@ -200,7 +201,7 @@ impl TomlVisitor<'_> {
     }
 
     /// `properties = "linger.ms=5,batch.size=1000"`.
-    fn properties_in_a_text(&mut self, key: &str, text: &str, source: &Source) {
+    fn properties_in_a_text(&mut self, key: &str, text: &str, source: &SettingSource) {
         match written::members(text) {
             Err(wrong) => self.problems.push(Problem::at(source, key, wrong)),
             Ok(members) => members.into_iter().for_each(|(name, value)| {
@@ -214,7 +215,7 @@ impl TomlVisitor<'_> {
         written::path(path, self.path.parent().unwrap_or(Path::new(""))).to_string_lossy().into_owned()
     }
 
-    fn secret_file(&mut self, target: AssignmentTarget, key: &str, value: &DeValue<'_>, source: Source) {
+    fn secret_file(&mut self, target: AssignmentTarget, key: &str, value: &DeValue<'_>, source: SettingSource) {
         match value {
             DeValue::String(path) if !path.is_empty() => {
                 let raw = RawValue::Text(self.beside_this(path));
@@ -224,8 +225,8 @@ impl TomlVisitor<'_> {
         }
     }
 
-    fn source(&self, offset: usize) -> Source {
-        Source::File { path: self.path.to_owned(), line: Some(line(self.text, offset)) }
+    fn source(&self, offset: usize) -> SettingSource {
+        SettingSource::File { path: self.path.to_owned(), line: Some(line(self.text, offset)) }
     }
 }
 
@@ -275,7 +276,7 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
 }
 
 /// A key that is like none is not repeated: it may be a secret that stands where its name belongs.
-fn unknown(key: &str, source: &Source) -> Problem {
+fn unknown(key: &str, source: &SettingSource) -> Problem {
     let sections = SETTINGS.iter().filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
     let right = if let Some(setting) = aliases::suggestion(key) {
         let place = match setting.key.contains('.') || !key.contains('.') {

@@ -5,7 +5,7 @@ use std::iter::once;
 
 use super::Config;
 use super::load::{Assignment, AssignmentTarget, EffectiveSetting};
-use super::problem::{Problem, Source};
+use super::problem::{Problem, SettingSource};
 use super::settings::{self, Setting};
 use crate::names::TableName;
 
@@ -31,7 +31,7 @@ const TABLES_MAX: usize = 64;
 /// A table that the file names.
 pub(super) struct TableSection {
     pub name: String,
-    pub source: Source,
+    pub source: SettingSource,
     pub entries: Vec<Assignment>,
 }
 
@@ -140,13 +140,13 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::config::{AfterPublish, Environment, Given, Needs, load};
+    use crate::config::{AfterPublish, CommandLineSettings, Environment, RequiredServers, load};
 
     fn loaded(text: &str) -> Result<Config, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), text).unwrap();
-        let given = Given { file: Some(file.path().to_owned()), ..Given::default() };
-        let loaded = load(&given, &Environment::default(), Needs::default());
+        let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
+        let loaded = load(&given, &Environment::default(), RequiredServers::default());
         loaded.map(|loaded| loaded.config).map_err(|errors| errors.to_string())
     }
 

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use super::accept::{HIDDEN, RawValue};
 use super::defaults;
 use super::environment::{self, Environment};
-use super::problem::{ConfigErrors, Problem, Source};
+use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
 use super::{Config, Secret, SecretSource, amounts, file, further, kafka, redact, values, written};
 use crate::diagnosis::ErrorText as _;
 
 /// What the command line gives.
 #[derive(Default)]
-pub struct Given {
+pub struct CommandLineSettings {
     /// Key, flag with dashes, value.
     pub settings: Vec<(&'static str, String, Secret)>,
     /// `-X name=value`: the name and the value.
@@ -25,14 +25,14 @@ pub struct Given {
 
 /// Which ends a command cannot do without.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct RequiredServers {
     pub postgres: bool,
     pub kafka: bool,
 }
 
 /// A configuration, and how it came about.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     /// For the log of anyone who starts: sentences that read alone.
     pub warnings: Vec<String>,
@@ -49,14 +49,14 @@ pub struct EffectiveSetting {
     pub value: Option<toml::Value>,
     /// What being unset means, where it is.
     pub unset: &'static str,
-    pub source: Source,
+    pub source: SettingSource,
 }
 
 /// What a layer says about one setting.
 pub(super) struct Assignment {
     pub target: AssignmentTarget,
     pub raw: RawValue,
-    pub source: Source,
+    pub source: SettingSource,
 }
 
 #[derive(Clone, Copy)]
@@ -102,7 +102,11 @@ impl AssignmentTarget {
 }
 
 /// Reads all layers. `needs` says what must be there in the end.
-pub fn load(given: &Given, environment: &Environment, needs: Needs) -> Result<Loaded, ConfigErrors> {
+pub fn load(
+    given: &CommandLineSettings,
+    environment: &Environment,
+    needs: RequiredServers,
+) -> Result<LoadedConfig, ConfigErrors> {
     let mut problems = Vec::new();
     let (mut entries, tables, file_is_known) = gather(given, environment, &mut problems);
     entries.sort_by_key(|entry| entry.source.layer());
@@ -128,22 +132,22 @@ pub fn load(given: &Given, environment: &Environment, needs: Needs) -> Result<Lo
         return Err(ConfigErrors { problems });
     }
     let warnings = warnings(given, &config);
-    Ok(Loaded { config, warnings, sources })
+    Ok(LoadedConfig { config, warnings, sources })
 }
 
 /// All entries of all layers, the further tables of the file; and whether that, if one is named, could be read.
 fn gather(
-    given: &Given,
+    given: &CommandLineSettings,
     environment: &Environment,
     problems: &mut Vec<Problem>,
 ) -> (Vec<Assignment>, Vec<further::TableSection>, bool) {
     let path = match &given.file {
         Some(path) => {
             let path = path.to_str().map_or_else(|| path.clone(), |path| written::path(path, Path::new("")));
-            Some((path, Source::Flag("--config".to_owned())))
+            Some((path, SettingSource::Flag("--config".to_owned())))
         }
         None => environment::file_variable(environment, problems)
-            .map(|path| (path, Source::Variable(environment::FILE_VARIABLE.to_owned()))),
+            .map(|path| (path, SettingSource::Variable(environment::FILE_VARIABLE.to_owned()))),
     };
     let from_file = path.as_ref().map(|(path, named_by)| file::read(path, named_by, problems));
     let file_is_known = !matches!(from_file, Some(None));
@@ -151,7 +155,7 @@ fn gather(
     entries.extend(environment::read(environment, problems));
     for (key, flag, value) in &given.settings {
         if let Some(setting) = settings::find(key) {
-            let source = Source::Flag(flag.clone());
+            let source = SettingSource::Flag(flag.clone());
             entries.push(Assignment {
                 target: AssignmentTarget::Setting(setting),
                 raw: RawValue::Text(value.expose().to_owned()),
@@ -163,10 +167,10 @@ fn gather(
         let target = kafka::canonical(name).map(AssignmentTarget::Property);
         match target.or_else(|| kafka::of_secret_file(name).map(AssignmentTarget::PropertyFile)) {
             Some(target) => {
-                let source = Source::Flag(format!("--kafka {}", target.subject()));
+                let source = SettingSource::Flag(format!("--kafka {}", target.subject()));
                 entries.push(Assignment { target, raw: RawValue::Text(value.expose().to_owned()), source });
             }
-            None => problems.push(Problem::at(&Source::Flag("--kafka".to_owned()), "", kafka::unknown(name))),
+            None => problems.push(Problem::at(&SettingSource::Flag("--kafka".to_owned()), "", kafka::unknown(name))),
         }
     }
     (entries, tables, file_is_known)
@@ -178,7 +182,7 @@ fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
     for entry in entries {
         if let Some(first) = seen.insert((entry.source.layer(), entry.target.subject()), entry) {
             let other = match &first.source {
-                Source::File { line: Some(line), .. } => format!("{} in line {line}", first.target.key()),
+                SettingSource::File { line: Some(line), .. } => format!("{} in line {line}", first.target.key()),
                 source => source.to_string(),
             };
             let text = format!("{} is given twice, here and by {other}: keep one", entry.target.subject());
@@ -202,7 +206,7 @@ fn apply_setting(
     let mut shown = None;
     for (position, entry) in given.iter().enumerate() {
         let counts = position == last;
-        if matches!(entry.source, Source::Foreign(_)) && !counts {
+        if matches!(entry.source, SettingSource::Foreign(_)) && !counts {
             continue;
         }
         let result = match (&entry.target, &setting.kind, &entry.raw) {
@@ -227,7 +231,7 @@ fn apply_setting(
             key: setting.key.to_owned(),
             value: defaults::default_value(setting, config),
             unset: setting.unset,
-            source: Source::Default,
+            source: SettingSource::Default,
         },
     }
 }
@@ -285,7 +289,7 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
     effective.into_values().collect()
 }
 
-fn missing(config: &Config, environment: &Environment, needs: Needs, problems: &mut Vec<Problem>) {
+fn missing(config: &Config, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {
     let mut missing = |key: &str, text: &str| {
         if !problems.iter().any(|problem| problem.key.as_deref().is_some_and(|other| other.starts_with(key))) {
             problems.push(Problem { source: None, key: Some(key.to_owned()), text: text.to_owned() });
@@ -303,7 +307,7 @@ fn missing(config: &Config, environment: &Environment, needs: Needs, problems: &
     }
 }
 
-fn warnings(given: &Given, config: &Config) -> Vec<String> {
+fn warnings(given: &CommandLineSettings, config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     let address = given.settings.iter().find(|(key, _, _)| *key == "postgres.url");
     if address.is_some_and(|(_, _, address)| values::holds_password(address.expose())) {

@@ -45,8 +45,8 @@ mod values;
 mod written;
 
 pub use environment::Environment;
-pub use load::{Given, Loaded, Needs, load};
-pub use problem::{ConfigErrors, Problem, Source};
+pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
+pub use problem::{ConfigErrors, Problem, SettingSource};
 
 /// A duration of the command line, as the settings write it: `100ms`, `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -301,7 +301,7 @@ pub enum Preset {
 /// What happens with a message that can never be sent as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnPoison {
-    /// It is set aside in `walpost.parked_messages`, and later messages of its topic and key wait behind it. Where there is
+    /// It is parked in `walpost.parked_messages`, and later messages of its topic and key wait behind it. Where there is
     /// no such table, as [`OnPoison::Stop`].
     Park,
     /// The relay stays up, not ready, its position frozen.
@@ -318,11 +318,11 @@ pub enum OnRouteError {
     /// Try again with back-off, loudly.
     Wait,
     Stop,
-    /// The topic's messages are set aside.
+    /// The topic's messages are parked.
     Park,
 }
 
-/// Bounds of what is set aside; beyond them the relay stops.
+/// Bounds of what is parked; beyond them the relay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parked {
     /// `parked.max_rows`, default 100000.

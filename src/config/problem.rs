@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// Where a value came from, in the order of precedence: a later one wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum SettingSource {
     Default,
     /// A variable that other programs read as well, such as `DATABASE_URL`.
     Foreign(String),
@@ -20,26 +20,28 @@ pub enum Source {
     Flag(String),
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::Default => f.write_str("default"),
-            Source::Foreign(name) | Source::Variable(name) | Source::Flag(name) => f.write_str(name),
-            Source::File { path, line: Some(line) } => write!(f, "{}:{line}", path.display()),
-            Source::File { path, line: None } => write!(f, "{}", path.display()),
+            SettingSource::Default => f.write_str("default"),
+            SettingSource::Foreign(name) | SettingSource::Variable(name) | SettingSource::Flag(name) => {
+                f.write_str(name)
+            }
+            SettingSource::File { path, line: Some(line) } => write!(f, "{}:{line}", path.display()),
+            SettingSource::File { path, line: None } => write!(f, "{}", path.display()),
         }
     }
 }
 
-impl Source {
+impl SettingSource {
     /// The layer alone: two values of one layer contradict each other, two of different layers do not.
     pub(super) fn layer(&self) -> u8 {
         match self {
-            Source::Default => 0,
-            Source::Foreign(_) => 1,
-            Source::File { .. } => 2,
-            Source::Variable(_) => 3,
-            Source::Flag(_) => 4,
+            SettingSource::Default => 0,
+            SettingSource::Foreign(_) => 1,
+            SettingSource::File { .. } => 2,
+            SettingSource::Variable(_) => 3,
+            SettingSource::Flag(_) => 4,
         }
     }
 }
@@ -48,7 +50,7 @@ impl Source {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// None where nothing was written: a setting that is missing.
-    pub source: Option<Source>,
+    pub source: Option<SettingSource>,
     /// The setting in question, as in the file.
     pub key: Option<String>,
     /// What is wrong, and what would be right.
@@ -56,7 +58,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    pub(super) fn at(source: &Source, key: impl Into<String>, text: impl Into<String>) -> Self {
+    pub(super) fn at(source: &SettingSource, key: impl Into<String>, text: impl Into<String>) -> Self {
         Problem { source: Some(source.clone()), key: Some(key.into()), text: text.into() }
     }
 }
@@ -68,7 +70,7 @@ impl fmt::Display for Problem {
         }
         // A flag or a variable names its setting already; a place in a file does not.
         let key = self.key.as_deref().filter(|key| !key.is_empty());
-        if let (Some(key), None | Some(Source::File { .. } | Source::Default)) = (key, &self.source) {
+        if let (Some(key), None | Some(SettingSource::File { .. } | SettingSource::Default)) = (key, &self.source) {
             write!(f, "{key}: ")?;
         }
         f.write_str(&self.text)

@@ -123,7 +123,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use crate::config::{Environment, Given, Needs, load, show, template};
+    use crate::config::{CommandLineSettings, Environment, RequiredServers, load, show, template};
 
     /// A validator that is not ours, of Debian's package python3-jsonschema.
     const VALIDATOR: &str = "
@@ -193,9 +193,10 @@ print(json.dumps([[error.message for error in validator.iter_errors(file)] for f
         let (mut both_take, mut both_refuse) = (0, 0);
         for (text, complaints) in files.iter().zip(complaints) {
             std::fs::write(&path, text).unwrap();
-            let given = Given { file: Some(path.clone()), ..Given::default() };
-            let loaded = load(&given, &Environment::default(), Needs::default());
-            let is_plain = |loaded: &crate::config::Loaded| show::toml(loaded).contains(text.lines().last().unwrap());
+            let given = CommandLineSettings { file: Some(path.clone()), ..CommandLineSettings::default() };
+            let loaded = load(&given, &Environment::default(), RequiredServers::default());
+            let is_plain =
+                |loaded: &crate::config::LoadedConfig| show::toml(loaded).contains(text.lines().last().unwrap());
             let is_taken = loaded.as_ref().is_ok_and(is_plain);
             assert!(!is_taken || complaints.is_empty(), "walpost takes {text}: {complaints:?}");
             both_take += usize::from(is_taken);

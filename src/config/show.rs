@@ -1,14 +1,14 @@
-//! The effective settings, each with where it came from, as TOML or JSON. What is shown comes from [`Loaded::sources`],
+//! The effective settings, each with where it came from, as TOML or JSON. What is shown comes from [`LoadedConfig::sources`],
 //! which holds no secret.
 
 use std::fmt::Write as _;
 
-use super::Loaded;
+use super::LoadedConfig;
 use super::kafka::PROPERTIES;
 use super::load::EffectiveSetting;
 
 /// TOML, the source of each value behind it as a comment.
-pub fn toml(loaded: &Loaded) -> String {
+pub fn toml(loaded: &LoadedConfig) -> String {
     let mut lines: Vec<(String, String)> = Vec::new();
     let mut section = "";
     for effective in &loaded.sources {
@@ -39,7 +39,7 @@ pub fn toml(loaded: &Loaded) -> String {
 }
 
 /// One member for each setting: `{"window.bytes": {"value": "32MiB", "source": "default"}}`.
-pub fn json(loaded: &Loaded) -> serde_json::Value {
+pub fn json(loaded: &LoadedConfig) -> serde_json::Value {
     let member = |effective: &EffectiveSetting| {
         let value = serde_json::to_value(&effective.value).unwrap_or(serde_json::Value::Null);
         let source = effective.source.to_string();

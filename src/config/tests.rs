@@ -64,26 +64,30 @@ impl File {
         std::fs::write(directory.path().join("walpost.toml"), text).unwrap();
         File { directory }
     }
-    fn given(&self) -> Given {
-        Given { file: Some(self.directory.path().join("walpost.toml")), ..Given::default() }
+    fn given(&self) -> CommandLineSettings {
+        CommandLineSettings { file: Some(self.directory.path().join("walpost.toml")), ..CommandLineSettings::default() }
     }
 }
 
-fn from_file(text: &str) -> Result<Loaded, ConfigErrors> {
-    load(&File::new(text).given(), &Environment::default(), Needs::default())
+fn from_file(text: &str) -> Result<LoadedConfig, ConfigErrors> {
+    load(&File::new(text).given(), &Environment::default(), RequiredServers::default())
 }
 
-fn from_environment<const N: usize>(variables: [(&str, &str); N]) -> Result<Loaded, ConfigErrors> {
-    load(&Given::default(), &environment(variables), Needs::default())
+fn from_environment<const N: usize>(variables: [(&str, &str); N]) -> Result<LoadedConfig, ConfigErrors> {
+    load(&CommandLineSettings::default(), &environment(variables), RequiredServers::default())
 }
 
-fn from_flag(key: &'static str, value: &str) -> Result<Loaded, ConfigErrors> {
+fn from_flag(key: &'static str, value: &str) -> Result<LoadedConfig, ConfigErrors> {
     let flag = format!("--{}", find(key).unwrap().flag.unwrap());
     let settings = vec![(key, flag, Secret::new(value))];
-    load(&Given { settings, ..Given::default() }, &Environment::default(), Needs::default())
+    load(
+        &CommandLineSettings { settings, ..CommandLineSettings::default() },
+        &Environment::default(),
+        RequiredServers::default(),
+    )
 }
 
-fn problems(result: Result<Loaded, ConfigErrors>) -> Vec<String> {
+fn problems(result: Result<LoadedConfig, ConfigErrors>) -> Vec<String> {
     result.unwrap_err().problems.iter().map(Problem::to_string).collect()
 }
 
@@ -144,29 +148,34 @@ fn a_flag_wins_over_the_environment_over_the_file_over_foreign_variables_over_th
     for setting in SETTINGS {
         let (text, toml) = other_value(setting);
         let key = setting.key;
-        let source_of = |loaded: &Loaded| loaded.sources.iter().find(|e| e.key == key).unwrap().source.clone();
+        let source_of = |loaded: &LoadedConfig| loaded.sources.iter().find(|e| e.key == key).unwrap().source.clone();
         let file = File::new(&in_section(setting, toml));
         let mut given = file.given();
         let mut variables: Vec<(String, String)> = Vec::new();
-        let empty = load(&Given::default(), &Environment::default(), Needs::default()).unwrap();
-        assert_eq!(source_of(&empty), Source::Default, "{key}");
+        let empty = load(&CommandLineSettings::default(), &Environment::default(), RequiredServers::default()).unwrap();
+        assert_eq!(source_of(&empty), SettingSource::Default, "{key}");
 
         variables.extend(setting.foreign.iter().map(|name| ((*name).to_owned(), text.to_owned())));
         if let Some(first) = setting.foreign.first() {
-            let loaded = load(&Given::default(), &variables.clone().into_iter().collect(), Needs::default()).unwrap();
-            assert_eq!(source_of(&loaded), Source::Foreign((*first).to_owned()), "{key}");
+            let loaded = load(
+                &CommandLineSettings::default(),
+                &variables.clone().into_iter().collect(),
+                RequiredServers::default(),
+            )
+            .unwrap();
+            assert_eq!(source_of(&loaded), SettingSource::Foreign((*first).to_owned()), "{key}");
         }
-        let loaded = load(&given, &variables.clone().into_iter().collect(), Needs::default()).unwrap();
-        assert!(matches!(source_of(&loaded), Source::File { line: Some(1 | 2), .. }), "{key}");
+        let loaded = load(&given, &variables.clone().into_iter().collect(), RequiredServers::default()).unwrap();
+        assert!(matches!(source_of(&loaded), SettingSource::File { line: Some(1 | 2), .. }), "{key}");
 
         variables.push((setting.variable().into_owned(), text.to_owned()));
-        let loaded = load(&given, &variables.clone().into_iter().collect(), Needs::default()).unwrap();
-        assert_eq!(source_of(&loaded), Source::Variable(setting.variable().into_owned()), "{key}");
+        let loaded = load(&given, &variables.clone().into_iter().collect(), RequiredServers::default()).unwrap();
+        assert_eq!(source_of(&loaded), SettingSource::Variable(setting.variable().into_owned()), "{key}");
 
         if let Some(flag) = setting.flag {
             given.settings.push((key, format!("--{flag}"), Secret::new(text)));
-            let loaded = load(&given, &variables.into_iter().collect(), Needs::default()).unwrap();
-            assert_eq!(source_of(&loaded), Source::Flag(format!("--{flag}")), "{key}");
+            let loaded = load(&given, &variables.into_iter().collect(), RequiredServers::default()).unwrap();
+            assert_eq!(source_of(&loaded), SettingSource::Flag(format!("--{flag}")), "{key}");
         }
     }
 }
@@ -176,7 +185,7 @@ fn the_winning_layer_gives_the_value() {
     let file = File::new("[postgres]\nslot = \"from_file\"\n[kafka.properties]\nlinger.ms = 3\nbatch.size = 9");
     let mut given = file.given();
     let variables = environment([("WALPOST_SLOT", "from_variable"), ("WALPOST_KAFKA_LINGER_MS", "4")]);
-    let loaded = load(&given, &variables, Needs::default()).unwrap();
+    let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
     assert_eq!(loaded.config.postgres.slot, "from_variable");
     assert_eq!(loaded.config.kafka.properties["linger.ms"].expose(), "4");
     assert_eq!(loaded.config.kafka.properties["batch.size"].expose(), "9");
@@ -184,7 +193,7 @@ fn the_winning_layer_gives_the_value() {
     given.settings.push(("postgres.slot", "--slot".to_owned(), Secret::new("from_flag")));
     // The other name of linger.ms.
     given.properties.push(("queue.buffering.max.ms".to_owned(), Secret::new("5")));
-    let loaded = load(&given, &variables, Needs::default()).unwrap();
+    let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
     assert_eq!(loaded.config.postgres.slot, "from_flag");
     assert_eq!(loaded.config.kafka.properties["linger.ms"].expose(), "5");
 }
@@ -250,7 +259,7 @@ fn all_problems_are_reported_at_once_each_with_its_place() {
         ("WALPOST_KAFKA_GROUP_ID", "x"),
         ("WALPOST_PUBLICATION", ""),
     ]);
-    let problems = problems(load(&given, &variables, Needs { postgres: true, kafka: true }));
+    let problems = problems(load(&given, &variables, RequiredServers { postgres: true, kafka: true }));
     let expected = [
         ("walpost.toml:1: on_poison: ", "park, stop, dead_letter or skip"),
         ("walpost.toml:3: postgres.tabel: ", "did you mean postgres.table?"),
@@ -274,12 +283,13 @@ fn all_problems_are_reported_at_once_each_with_its_place() {
 
 #[test]
 fn a_missing_end_is_a_problem_only_where_it_is_needed() {
-    let needs = Needs { postgres: true, kafka: false };
-    assert!(load(&Given::default(), &Environment::default(), needs).is_err());
-    assert!(load(&Given::default(), &environment([("PGHOST", "/run/postgresql")]), needs).is_ok());
-    assert!(load(&Given::default(), &environment([("DATABASE_URL", "postgres://h/d")]), needs).is_ok());
+    let needs = RequiredServers { postgres: true, kafka: false };
+    assert!(load(&CommandLineSettings::default(), &Environment::default(), needs).is_err());
+    assert!(load(&CommandLineSettings::default(), &environment([("PGHOST", "/run/postgresql")]), needs).is_ok());
+    assert!(load(&CommandLineSettings::default(), &environment([("DATABASE_URL", "postgres://h/d")]), needs).is_ok());
     // The file could name them, had it been readable: it is the one problem.
-    let given = Given { file: Some("/nonexistent/walpost.toml".into()), ..Given::default() };
+    let given =
+        CommandLineSettings { file: Some("/nonexistent/walpost.toml".into()), ..CommandLineSettings::default() };
     let problems = problems(load(&given, &Environment::default(), needs));
     assert!(matches!(problems.as_slice(), [one] if one.starts_with("--config: ")), "{problems:?}");
 }
@@ -352,7 +362,7 @@ fn every_secret_can_be_a_file_and_loses_its_line_end() {
         let file = File::new(text);
         let path = file.directory.path().join("secret");
         std::fs::write(&path, "hunter2\n\n").unwrap();
-        let by_file = load(&file.given(), &Environment::default(), Needs::default()).unwrap();
+        let by_file = load(&file.given(), &Environment::default(), RequiredServers::default()).unwrap();
         let by_variable = from_environment([(variable, path.to_str().unwrap())]).unwrap();
         for loaded in [by_file, by_variable] {
             let config = everything(&loaded.config);
@@ -383,7 +393,7 @@ fn one_layer_may_say_a_thing_only_once() {
     let file =
         File::new("[postgres]\nurl_file = \"nowhere\"\n[kafka.properties]\n\"sasl.password_file\" = \"nowhere\"");
     let variables = environment([("WALPOST_DATABASE_URL", "x"), ("WALPOST_KAFKA_SASL_PASSWORD", "y")]);
-    assert!(load(&file.given(), &variables, Needs::default()).is_ok());
+    assert!(load(&file.given(), &variables, RequiredServers::default()).is_ok());
 }
 
 #[test]
@@ -406,8 +416,8 @@ fn a_password_on_the_command_line_is_taken_with_a_warning() {
         assert!(from_flag("postgres.url", address).unwrap().warnings.is_empty(), "{address}");
     }
     let properties = vec![("sasl.password".to_owned(), Secret::new("pw"))];
-    let given = Given { properties, ..Given::default() };
-    let loaded = load(&given, &Environment::default(), Needs::default()).unwrap();
+    let given = CommandLineSettings { properties, ..CommandLineSettings::default() };
+    let loaded = load(&given, &Environment::default(), RequiredServers::default()).unwrap();
     assert!(loaded.warnings.iter().any(|warning| warning.contains("WALPOST_KAFKA_SASL_PASSWORD_FILE")));
     assert!(from_environment([("WALPOST_DATABASE_URL", visible[0])]).unwrap().warnings.is_empty());
 }
@@ -447,7 +457,7 @@ fn every_line_of_the_template_is_right_when_its_mark_is_taken_away() {
     let loaded = from_file(&uncommented).unwrap_or_else(|errors| panic!("{errors}\n{uncommented}"));
     for setting in SETTINGS {
         let effective = loaded.sources.iter().find(|effective| effective.key == setting.key).unwrap();
-        assert!(matches!(effective.source, Source::File { .. }), "{}", setting.key);
+        assert!(matches!(effective.source, SettingSource::File { .. }), "{}", setting.key);
         // A default that is written out is the default.
         if let (Some(default), false) = (setting.default, setting.is_secret()) {
             let shown = effective.value.as_ref().unwrap();
@@ -461,7 +471,7 @@ fn every_line_of_the_template_is_right_when_its_mark_is_taken_away() {
 fn what_show_prints_is_toml_with_sources_and_loads_again() {
     let file = File::new("[window]\nbytes = \"64MB\"\n[kafka.properties]\nlinger.ms = 3");
     let variables = environment([("WALPOST_TOPICS_CREATE", "partitions=6,replication=3")]);
-    let loaded = load(&file.given(), &variables, Needs::default()).unwrap();
+    let loaded = load(&file.given(), &variables, RequiredServers::default()).unwrap();
     let shown = show::toml(&loaded);
     assert!(shown.lines().any(|line| line.starts_with("bytes = \"64MB\"") && line.ends_with("walpost.toml:2")));
     assert!(shown.lines().any(|line| line.starts_with("create = ") && line.ends_with("# WALPOST_TOPICS_CREATE")));

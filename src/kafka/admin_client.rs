@@ -15,7 +15,7 @@ use rdkafka::producer::{Producer as _, ThreadedProducer};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::context::{QuietContext, ReportingContext};
 use crate::kafka::mailbox::{Inbox, Mailbox};
-use crate::kafka::metadata::{ClusterIdentity, ProbeResult, Short, TopicInfo, topics_by_name};
+use crate::kafka::metadata::{ClusterIdentity, ProbeResult, TopicInfo, UnderMinIsr, topics_by_name};
 use crate::kafka::refusal::{CreationObstacle, TopicProblem, code_of, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
 use crate::kafka::{SettingsRefused, properties};
@@ -242,11 +242,11 @@ impl AdminClient {
         let mut found = Vec::from_iter(names.iter().filter_map(|name| topics.get(&**name)));
         found.sort_by_key(|topic| topic.partitions().iter().all(|it| it.isr().len() >= it.replicas().len()));
         let settings = fresh.settings(found.iter().take(PROBED_TOPICS_MAX).map(|topic| topic.name()));
-        let under_min_isr = found.iter().filter_map(|topic| Short::find(topic, settings.get(topic.name())?.1?));
+        let under_min_isr = found.iter().filter_map(|topic| UnderMinIsr::find(topic, settings.get(topic.name())?.1?));
         ProbeResult {
             healthy: found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok()),
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),
-            under_min_isr: under_min_isr.max_by_key(Short::is_certain),
+            under_min_isr: under_min_isr.max_by_key(UnderMinIsr::is_certain),
         }
     }
 }

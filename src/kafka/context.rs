@@ -17,7 +17,7 @@ use crate::config::kafka::without_secrets;
 use crate::kafka::ffi;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
 use crate::kafka::refusal::code_of;
-use crate::message::router::intern::Names;
+use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
 
 /// For producers: logs warnings, and puts errors and reports into the mailbox.
@@ -28,7 +28,7 @@ pub struct ReportingContext {
     /// Silences the errors that a purge causes.
     pub purging: AtomicBool,
     /// Shared by returned records: after an outage that is the whole window.
-    names: Mutex<Names>,
+    names: Mutex<InternedNames>,
     /// Partition and reported offset of the next record in a batch without offsets; the offset is -1 outside of one.
     next_without_offset: (AtomicI32, AtomicI64),
 }

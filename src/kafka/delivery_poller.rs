@@ -11,7 +11,7 @@ use rdkafka::bindings as native;
 use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
 
-use crate::kafka::ffi::Owned;
+use crate::kafka::ffi::OwnedPointer;
 use crate::kafka::worker;
 
 /// Bounds the delay if a wake-up is ever lost.
@@ -54,7 +54,7 @@ impl<C: ProducerContext + 'static> Drop for DeliveryPoller<C> {
 fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Instant>) {
     let this = thread::current();
     // SAFETY: the queue is dropped before the client and before `this`, and `release` ends the calls of `wake`.
-    let queue = unsafe { Owned::new(native::rd_kafka_queue_get_main(producer.client().native_ptr()), release) };
+    let queue = unsafe { OwnedPointer::new(native::rd_kafka_queue_get_main(producer.client().native_ptr()), release) };
     let queue = queue.expect("every client has a main queue");
     unsafe { native::rd_kafka_queue_cb_event_enable(queue.ptr(), Some(wake), ptr::from_ref(&this).cast_mut().cast()) };
     loop {
@@ -93,7 +93,7 @@ mod tests {
     use rdkafka::producer::{BaseRecord, DeliveryResult};
 
     use super::*;
-    use crate::kafka::stand_in::StandIn;
+    use crate::kafka::mock_broker::MockBroker;
 
     /// Tells of each record whether it was delivered.
     struct Reports(Sender<(usize, bool)>);
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_report_wakes_the_thread() {
-        let broker = StandIn::start().expect("a mock cluster");
+        let broker = MockBroker::start().expect("a mock cluster");
         let (poller, reported) = poller(&broker.brokers());
         // One after the other, so that the thread sleeps before each; were it not woken, each would take POLL_EVERY.
         let begun = Instant::now();
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn what_is_still_out_at_the_end_comes_back() {
-        let broker = StandIn::unreachable();
+        let broker = MockBroker::unreachable();
         let (poller, reported) = poller(&broker.brokers());
         for ticket in 0..1_000 {
             send(&poller, ticket);

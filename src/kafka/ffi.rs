@@ -7,19 +7,19 @@ use std::time::Duration;
 use rdkafka::bindings as native;
 
 /// A librdkafka object that is destroyed on drop.
-pub struct Owned<T> {
+pub struct OwnedPointer<T> {
     pointer: *mut T,
     destroy: unsafe extern "C" fn(*mut T),
 }
 
-impl<T> Owned<T> {
+impl<T> OwnedPointer<T> {
     /// None for a null pointer.
     ///
     /// # Safety
     ///
     /// The caller must own the object, pass its destructor, and drop it before the client that it belongs to.
-    pub unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> Option<Owned<T>> {
-        if pointer.is_null() { None } else { Some(Owned { pointer, destroy }) }
+    pub unsafe fn new(pointer: *mut T, destroy: unsafe extern "C" fn(*mut T)) -> Option<OwnedPointer<T>> {
+        if pointer.is_null() { None } else { Some(OwnedPointer { pointer, destroy }) }
     }
 
     pub fn ptr(&self) -> *mut T {
@@ -27,19 +27,21 @@ impl<T> Owned<T> {
     }
 }
 
-impl<T> Drop for Owned<T> {
+impl<T> Drop for OwnedPointer<T> {
     fn drop(&mut self) {
         // SAFETY: by the contract of `new`.
         unsafe { (self.destroy)(self.pointer) }
     }
 }
 
-impl Owned<native::rd_kafka_queue_t> {
+impl OwnedPointer<native::rd_kafka_queue_t> {
     /// # Safety
     ///
     /// The event must be dropped before the queue's client.
-    pub unsafe fn poll(&self, timeout: Duration) -> Option<Owned<native::rd_kafka_event_t>> {
-        unsafe { Owned::new(native::rd_kafka_queue_poll(self.ptr(), millis(timeout)), native::rd_kafka_event_destroy) }
+    pub unsafe fn poll(&self, timeout: Duration) -> Option<OwnedPointer<native::rd_kafka_event_t>> {
+        unsafe {
+            OwnedPointer::new(native::rd_kafka_queue_poll(self.ptr(), millis(timeout)), native::rd_kafka_event_destroy)
+        }
     }
 }
 

@@ -65,13 +65,13 @@ pub struct ProbeResult {
     /// All topics exist and have leaders.
     pub healthy: bool,
     pub missing: Option<Arc<str>>,
-    pub under_min_isr: Option<Short>,
+    pub under_min_isr: Option<UnderMinIsr>,
 }
 
 /// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them with
 /// everything behind them on the connection, and the producer retries silently.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Short {
+pub struct UnderMinIsr {
     pub topic: Arc<str>,
     pub partition: i32,
     pub in_sync: usize,
@@ -79,7 +79,7 @@ pub struct Short {
     pub replicas: usize,
 }
 
-impl Short {
+impl UnderMinIsr {
     /// The first such partition, preferring a certain one.
     pub(super) fn find(topic: &MetadataTopic, wanted: usize) -> Option<Self> {
         let found = topic.partitions().iter().filter(|partition| partition.isr().len() < wanted).map(|partition| {

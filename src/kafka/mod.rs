@@ -32,7 +32,7 @@ pub mod reader;
 pub mod refusal;
 pub mod rights;
 pub mod sink;
-pub mod stand_in;
+pub mod mock_broker;
 pub mod tail;
 mod topic_handles;
 mod worker;
@@ -62,7 +62,7 @@ pub struct TopicId(pub u32);
 
 /// What the sink waits for, for the state that the probes show.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Waiting {
+pub enum WaitReason {
     Topic(BlockedTopic),
     /// The producer is being drained and restarted.
     Rebuild {
@@ -101,7 +101,7 @@ impl BlockedTopic {
 
 /// The oldest record that the broker has not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Oldest {
+pub struct OldestPendingRecord {
     pub ticket: Ticket,
     pub topic: Arc<str>,
     pub partition: u32,

@@ -23,11 +23,11 @@ pub struct Producer {
     generation: u32,
     mailbox: Arc<Mailbox>,
     /// Disconnects without a value if creation fails.
-    starting: Receiver<Running>,
-    running: OnceCell<Running>,
+    starting: Receiver<RunningProducer>,
+    running: OnceCell<RunningProducer>,
 }
 
-struct Running {
+struct RunningProducer {
     /// Declared first, so that they are dropped before their client.
     topics: RefCell<TopicHandles>,
     poller: DeliveryPoller<ReportingContext>,
@@ -46,10 +46,10 @@ impl Producer {
         let (started, starting) = mpsc::channel();
         let create = move || -> KafkaResult<()> {
             let poller = DeliveryPoller::start(settings.create_with_context(context)?)?;
-            // SAFETY: `Running` drops the handles first.
+            // SAFETY: `RunningProducer` drops the handles first.
             let topics = RefCell::new(unsafe { TopicHandles::of(poller.producer().client().native_ptr()) });
             // If the producer was closed meanwhile, this drops it.
-            let _ = started.send(Running { topics, poller });
+            let _ = started.send(RunningProducer { topics, poller });
             Ok(())
         };
         if background {
@@ -67,7 +67,7 @@ impl Producer {
         Ok(Producer { generation, mailbox: mailbox.clone(), starting, running: OnceCell::new() })
     }
 
-    fn running(&self) -> Result<&Running, TryRecvError> {
+    fn running(&self) -> Result<&RunningProducer, TryRecvError> {
         match self.running.get() {
             Some(running) => Ok(running),
             None => self.starting.try_recv().map(|running| self.running.get_or_init(|| running)),
@@ -93,14 +93,14 @@ impl Produce for Producer {
     }
 
     fn purge_queue(&self) {
-        let Ok(Running { poller, .. }) = self.running() else { return };
+        let Ok(RunningProducer { poller, .. }) = self.running() else { return };
         poller.producer().context().purging.store(true, Ordering::Relaxed);
         // A blocking purge waits for each of librdkafka's threads, and one may be resolving a broker's name.
         poller.producer().purge(PurgeConfig::default().queue().non_blocking());
     }
 
     fn close(self: Box<Self>) {
-        if let Ok(Running { poller, .. }) = self.running() {
+        if let Ok(RunningProducer { poller, .. }) = self.running() {
             poller.producer().context().purging.store(true, Ordering::Relaxed);
         }
         let (generation, mailbox) = (self.generation, self.mailbox.clone());

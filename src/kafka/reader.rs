@@ -38,7 +38,7 @@ pub enum ReadError {
 
 /// A consumed record.
 #[derive(Clone, Debug)]
-pub struct Arrival {
+pub struct ConsumedRecord {
     pub topic: String,
     pub partition: i32,
     pub offset: i64,
@@ -49,11 +49,11 @@ pub struct Arrival {
     pub at: Instant,
 }
 
-impl Arrival {
-    fn of(message: &BorrowedMessage<'_>) -> Arrival {
+impl ConsumedRecord {
+    fn of(message: &BorrowedMessage<'_>) -> ConsumedRecord {
         // SAFETY: the headers are copied while the message is borrowed.
         let headers = unsafe { ffi::headers(message.ptr()) };
-        Arrival {
+        ConsumedRecord {
             topic: message.topic().to_owned(),
             partition: message.partition(),
             offset: message.offset(),
@@ -74,14 +74,14 @@ impl Arrival {
 }
 
 /// Follows topics from their beginning, on its own thread. Dropping it waits for the thread: two seconds if no broker responds.
-pub struct Reader {
-    records: mpsc::Receiver<KafkaResult<Arrival>>,
+pub struct TopicReader {
+    records: mpsc::Receiver<KafkaResult<ConsumedRecord>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Reader {
+impl TopicReader {
     /// Neither the brokers nor the topics need to exist yet.
-    pub fn start(brokers: &str, topics: &[&str]) -> Result<Reader, ReadError> {
+    pub fn start(brokers: &str, topics: &[&str]) -> Result<TopicReader, ReadError> {
         let (consumer, (sender, records)) = (consumer(brokers)?, mpsc::channel(QUEUE_RECORDS));
         let mut missing = Vec::from_iter(topics.iter().map(|topic| (*topic).to_owned()));
         let thread = worker::spawn("kafka-reader", move || {
@@ -98,16 +98,16 @@ impl Reader {
                 }
             }
         })?;
-        Ok(Reader { records, thread: Some(thread) })
+        Ok(TopicReader { records, thread: Some(thread) })
     }
 
     /// Cancel-safe.
-    pub async fn next(&mut self) -> Result<Arrival, ReadError> {
+    pub async fn next(&mut self) -> Result<ConsumedRecord, ReadError> {
         Ok(self.records.recv().await.ok_or(ReadError::Ended)??)
     }
 }
 
-impl Drop for Reader {
+impl Drop for TopicReader {
     fn drop(&mut self) {
         self.records.close();
         // A panic of the thread has already been printed.
@@ -116,7 +116,7 @@ impl Drop for Reader {
 }
 
 /// All records of all topics, by topic, partition and offset. Blocks.
-pub fn everything(brokers: &str) -> Result<Vec<Arrival>, ReadError> {
+pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
     let (consumer, mut records) = (consumer(brokers)?, Vec::new());
     for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
         for partition in topic.partitions() {
@@ -148,7 +148,7 @@ pub fn recent_keys(config: &Config, topic: &str, partitions: u32) -> Result<Vec<
             None => {}
             Some(Err(KafkaError::PartitionEOF(partition))) => _ = open.remove(&partition),
             Some(message) => {
-                let Arrival { partition, key, .. } = Arrival::of(&message?);
+                let ConsumedRecord { partition, key, .. } = ConsumedRecord::of(&message?);
                 keys.extend(key.filter(|key| !key.is_empty()).map(|key| (partition.cast_unsigned(), key)));
             }
         }
@@ -186,14 +186,14 @@ fn assign_if_available(consumer: &Consumer, topic: &str) -> Option<()> {
 }
 
 /// Skips the errors that librdkafka retries. None after the timeout.
-fn poll(consumer: &Consumer, timeout: Duration) -> Option<KafkaResult<Arrival>> {
+fn poll(consumer: &Consumer, timeout: Duration) -> Option<KafkaResult<ConsumedRecord>> {
     let until = Instant::now() + timeout;
     loop {
         let polled = consumer.poll(until - Instant::now())?;
         match polled.as_ref().map_err(code_of) {
             Err(Code::LeaderNotAvailable | Code::NotLeaderForPartition) => {}
             Err(code) if is_unreachable(code) || is_missing(code) => {}
-            _ => return Some(polled.map(|message| Arrival::of(&message))),
+            _ => return Some(polled.map(|message| ConsumedRecord::of(&message))),
         }
     }
 }
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_header_is_found_by_its_name_and_only_as_text() {
-        let arrival = Arrival {
+        let arrival = ConsumedRecord {
             topic: "t".into(),
             partition: 0,
             offset: 0,

@@ -8,7 +8,7 @@ use rdkafka::bindings::{self as native, rd_kafka_AclOperation_t as Operation, rd
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::kafka::ffi::{Owned, millis};
+use crate::kafka::ffi::{OwnedPointer, millis};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicAccess {
@@ -34,13 +34,13 @@ pub(super) fn describe(client: &Client<impl ClientContext>, topic: &str, timeout
     // SAFETY: the client outlives everything created here, and the result belongs to the event.
     unsafe {
         let topics = native::rd_kafka_TopicCollection_of_topic_names(&mut name.as_ptr(), 1);
-        let topics = Owned::new(topics, native::rd_kafka_TopicCollection_destroy)?;
+        let topics = OwnedPointer::new(topics, native::rd_kafka_TopicCollection_destroy)?;
         let options = native::rd_kafka_AdminOptions_new(client, AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS);
-        let options = Owned::new(options, native::rd_kafka_AdminOptions_destroy)?;
-        let queue = Owned::new(native::rd_kafka_queue_new(client), native::rd_kafka_queue_destroy)?;
+        let options = OwnedPointer::new(options, native::rd_kafka_AdminOptions_destroy)?;
+        let queue = OwnedPointer::new(native::rd_kafka_queue_new(client), native::rd_kafka_queue_destroy)?;
         native::rd_kafka_AdminOptions_set_request_timeout(options.ptr(), millis(timeout), ptr::null_mut(), 0);
         let error = native::rd_kafka_AdminOptions_set_include_authorized_operations(options.ptr(), 1);
-        drop(Owned::new(error, native::rd_kafka_error_destroy));
+        drop(OwnedPointer::new(error, native::rd_kafka_error_destroy));
         native::rd_kafka_DescribeTopics(client, topics.ptr(), options.ptr(), queue.ptr());
         // The request's own timeout also arrives as an event.
         let event = queue.poll(timeout + Duration::from_secs(1))?;

@@ -18,15 +18,15 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::kafka::client::{Client, Librdkafka};
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
-use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, Short};
-use crate::kafka::{Delivery, Oldest, SettingsRefused, Ticket, TopicId, Waiting};
+use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
+use crate::kafka::{Delivery, OldestPendingRecord, SettingsRefused, Ticket, TopicId, WaitReason};
 use crate::message::router::Record;
 use crate::units::Lsn;
 
 mod broker_watch;
 mod decisions;
 mod deduplication;
-mod healing;
+mod failures;
 mod held;
 mod partitions;
 mod pending;
@@ -50,7 +50,7 @@ pub struct KafkaSink {
     mailbox: Arc<Mailbox>,
     /// Kept for its allocations.
     inbox: Inbox,
-    mode: Mode,
+    mode: SinkMode,
     pending: PendingRecords,
     producers: Producers,
     topics: Topics,
@@ -61,7 +61,7 @@ pub struct KafkaSink {
     rebuilds: Vec<&'static str>,
 }
 
-enum Mode {
+enum SinkMode {
     /// `not_before` is the end of a back-off.
     Producing { not_before: Option<Instant> },
     /// Waiting for every report of the current producer.
@@ -74,7 +74,7 @@ enum Mode {
 
 /// A record that cannot be accepted now. It must be offered again, before any later one.
 #[derive(Debug)]
-pub struct Busy(pub Record);
+pub struct SinkBusy(pub Record);
 
 impl KafkaSink {
     /// Does not wait for a broker.
@@ -94,7 +94,7 @@ impl KafkaSink {
             client,
             mailbox,
             inbox: Inbox::default(),
-            mode: Mode::Producing { not_before: None },
+            mode: SinkMode::Producing { not_before: None },
             pending: PendingRecords::default(),
             producers,
             topics,
@@ -110,12 +110,12 @@ impl KafkaSink {
         self.mailbox.woken().await;
     }
 
-    /// None until the cluster responds. After an error, retry with [`KafkaSink::ask_cluster`].
+    /// None until the cluster responds. After an error, retry with [`KafkaSink::request_cluster`].
     pub fn cluster(&self) -> Option<&Result<ClusterIdentity, String>> {
         self.brokers.cluster.as_ref()
     }
 
-    pub fn ask_cluster(&mut self) {
+    pub fn request_cluster(&mut self) {
         self.brokers.cluster = None;
         self.client.request(MetadataRequest::Cluster);
     }
@@ -130,17 +130,17 @@ impl KafkaSink {
     }
 
     /// What production waits for, other than the brokers.
-    pub fn waiting(&self) -> Option<Waiting> {
+    pub fn waiting(&self) -> Option<WaitReason> {
         match &self.mode {
-            Mode::Draining { text, since, .. } => Some(Waiting::Rebuild { reason: text.clone(), since: *since }),
-            _ => self.topics.blocked().map(Waiting::Topic),
+            SinkMode::Draining { text, since, .. } => Some(WaitReason::Rebuild { reason: text.clone(), since: *since }),
+            _ => self.topics.blocked().map(WaitReason::Topic),
         }
     }
 
     /// A retry is not enough: the session must restart from the watermark, and publish everything after it again.
     pub fn fault(&self) -> Option<&str> {
         match &self.mode {
-            Mode::Broken(reason) => Some(reason),
+            SinkMode::Broken(reason) => Some(reason),
             _ => None,
         }
     }
@@ -150,13 +150,17 @@ impl KafkaSink {
         std::mem::take(&mut self.rebuilds)
     }
 
-    pub fn oldest(&self) -> Option<Oldest> {
+    pub fn oldest(&self) -> Option<OldestPendingRecord> {
         let (ticket, entry) = self.pending.iter().next()?;
-        Some(Oldest { ticket: Ticket(ticket), topic: self.topic_name(entry.topic), partition: entry.partition })
+        Some(OldestPendingRecord {
+            ticket: Ticket(ticket),
+            topic: self.topic_name(entry.topic),
+            partition: entry.partition,
+        })
     }
 
     /// A partition that was below `min.insync.replicas` at the last probe.
-    pub fn short(&self) -> Option<&Short> {
+    pub fn short(&self) -> Option<&UnderMinIsr> {
         self.brokers.under_min_isr.as_ref()
     }
 
@@ -166,7 +170,7 @@ impl KafkaSink {
     }
 
     /// No record is in flight.
-    pub fn nothing_out(&self) -> bool {
+    pub fn nothing_in_flight(&self) -> bool {
         self.pending.is_idle()
     }
 
@@ -213,7 +217,7 @@ impl KafkaSink {
 
     /// Whether a timer is running, so that [`KafkaSink::turn`] must be called without a wake-up.
     pub fn needs_turns(&self) -> bool {
-        !matches!(self.mode, Mode::Producing { not_before: None })
+        !matches!(self.mode, SinkMode::Producing { not_before: None })
             || !self.pending.held.is_empty()
             || !self.pending.duplicates.is_empty()
             || self.topics.has_unresolved()

@@ -2,7 +2,7 @@
 //!
 //! Each partition is read backwards in growing chunks, until walpost's oldest record in a chunk is below the confirmed LSN.
 //! LSNs in a partition need not ascend: a failover or a restore starts another history, and a frozen process may append old
-//! records late. Reading then stops too early, and the [`Tail`] lacks a record, or too late, which only costs time. **The
+//! records late. Reading then stops too early, and the [`PartitionTail`] lacks a record, or too late, which only costs time. **The
 //! worst case is a duplicate, never a lost row**: a tail contains only what was read.
 
 use std::sync::Arc;
@@ -44,15 +44,15 @@ const BYTES_MIN: u64 = 64 << 20;
 /// It keeps 16 bytes per record: half of the SHA-256 of commit LSN and message id. The chance of a false match between a
 /// million rows and a million records is below 10^-26, and collisions cannot be constructed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tail {
+pub struct PartitionTail {
     /// Sorted and distinct.
     known: Box<[u128]>,
-    truncation: Option<Truncation>,
+    truncation: Option<TailTruncation>,
 }
 
 /// Why a tail may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Truncation {
+pub enum TailTruncation {
     /// The partition's record limit was reached.
     Records,
     /// The topic's byte limit was reached.
@@ -62,17 +62,20 @@ pub enum Truncation {
     Replaced,
 }
 
-impl Tail {
-    fn new(mut known: Vec<u128>, truncation: Option<Truncation>) -> Tail {
+impl PartitionTail {
+    fn new(mut known: Vec<u128>, truncation: Option<TailTruncation>) -> PartitionTail {
         known.sort_unstable();
         known.dedup();
-        Tail { known: known.into_boxed_slice(), truncation }
+        PartitionTail { known: known.into_boxed_slice(), truncation }
     }
 
     /// From message ids and commit LSNs.
     #[cfg(any(test, feature = "simulation"))]
-    pub fn of<'a>(records: impl IntoIterator<Item = (&'a [u8], Lsn)>, truncation: Option<Truncation>) -> Tail {
-        Tail::new(records.into_iter().map(|(message_id, lsn)| digest(message_id, lsn)).collect(), truncation)
+    pub fn of<'a>(
+        records: impl IntoIterator<Item = (&'a [u8], Lsn)>,
+        truncation: Option<TailTruncation>,
+    ) -> PartitionTail {
+        PartitionTail::new(records.into_iter().map(|(message_id, lsn)| digest(message_id, lsn)).collect(), truncation)
     }
 
     /// `message_id` is the value of the record's header.
@@ -88,7 +91,7 @@ impl Tail {
         self.known.len()
     }
 
-    pub fn truncation(&self) -> Option<Truncation> {
+    pub fn truncation(&self) -> Option<TailTruncation> {
         self.truncation
     }
 }
@@ -125,7 +128,7 @@ impl TailError {
 }
 
 /// A tail for each requested partition; an empty one if the partition does not exist.
-pub type TailResult = Result<Vec<(u32, Tail)>, TailError>;
+pub type TailResult = Result<Vec<(u32, PartitionTail)>, TailError>;
 
 pub struct TailRequest {
     pub topic: Arc<str>,
@@ -143,7 +146,7 @@ pub struct TailResponse {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Limits {
+struct TailLimits {
     /// Per partition.
     records: u64,
     /// In total. A record counts as at least 256 bytes, so the digests take at most a sixteenth of this.
@@ -159,10 +162,10 @@ impl TailReader {
         let twice = |window: usize| (window as u64).saturating_mul(2);
         let records = twice(config.window.messages).max(RECORDS_MIN);
         let bytes = twice(config.window.bytes).max(BYTES_MIN);
-        TailReader::start_with(config, mailbox, Limits { records, bytes, within: READ_TIMEOUT })
+        TailReader::start_with(config, mailbox, TailLimits { records, bytes, within: READ_TIMEOUT })
     }
 
-    fn start_with(config: &Config, mailbox: Arc<Mailbox>, limits: Limits) -> KafkaResult<TailReader> {
+    fn start_with(config: &Config, mailbox: Arc<Mailbox>, limits: TailLimits) -> KafkaResult<TailReader> {
         let (settings, headers) = (properties::tail(config), IdentityHeaders::of(&config.headers));
         settings.create_native_config()?;
         Worker::spawn("kafka-tails", move |requests| {
@@ -175,7 +178,7 @@ struct TailWorker {
     requests: Requests<TailRequest>,
     settings: ClientConfig,
     headers: Result<IdentityHeaders, &'static str>,
-    limits: Limits,
+    limits: TailLimits,
     mailbox: Arc<Mailbox>,
     /// Created on demand.
     consumer: Option<Consumer>,
@@ -197,7 +200,7 @@ impl TailWorker {
         let started = Instant::now();
         let results = self.read(&batch).unwrap_or_else(|error| vec![Some(Err(error)); batch.len()]);
         // A consumer can hang forever, silently, once a broker has frozen. It also caches a denial.
-        let in_time = |(_, tail): &(u32, Tail)| tail.truncation != Some(Truncation::Time);
+        let in_time = |(_, tail): &(u32, PartitionTail)| tail.truncation != Some(TailTruncation::Time);
         if !results.iter().all(|result| matches!(result, Some(Ok(tails)) if tails.iter().all(in_time))) {
             self.close_consumer();
         }
@@ -245,11 +248,11 @@ mod tests {
     #[test]
     fn a_row_is_known_by_its_id_and_commit_lsn_together() {
         let known = vec![digest(b"a", Lsn(10)), digest(b"b", Lsn(20)), digest(b"a", Lsn(10))];
-        let tail = Tail::new(known, None);
+        let tail = PartitionTail::new(known, None);
         assert_eq!((tail.len(), tail.is_empty()), (2, false));
         assert!(tail.contains(b"a", Lsn(10)) && tail.contains(b"b", Lsn(20)));
         assert!(!tail.contains(b"a", Lsn(20)) && !tail.contains(b"b", Lsn(10)) && !tail.contains(b"", Lsn(10)));
-        assert!(Tail::default().is_empty() && !Tail::default().contains(b"a", Lsn(10)));
+        assert!(PartitionTail::default().is_empty() && !PartitionTail::default().contains(b"a", Lsn(10)));
     }
 
     #[test]
@@ -271,7 +274,7 @@ mod tests {
             seen in proptest::collection::hash_set((proptest::collection::vec(any::<u8>(), 0..40), any::<u64>()), 0..200),
             others in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 0..40), any::<u64>()), 0..50),
         ) {
-            let tail = Tail::new(seen.iter().map(|(id, lsn)| digest(id, Lsn(*lsn))).collect(), None);
+            let tail = PartitionTail::new(seen.iter().map(|(id, lsn)| digest(id, Lsn(*lsn))).collect(), None);
             prop_assert_eq!(tail.len(), seen.len());
             prop_assert!(seen.iter().all(|(id, lsn)| tail.contains(id, Lsn(*lsn))));
             prop_assert!(others.iter().all(|other| tail.contains(&other.0, Lsn(other.1)) == seen.contains(other)));

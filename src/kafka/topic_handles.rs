@@ -10,7 +10,7 @@ use rdkafka::bindings as native;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::types::RDKafka;
 
-use crate::kafka::ffi::Owned;
+use crate::kafka::ffi::OwnedPointer;
 use crate::message::router::{Header, Record};
 
 /// Must be dropped before the client. Queued records keep their topics alive.
@@ -18,7 +18,7 @@ pub struct TopicHandles {
     client: *mut RDKafka,
     /// Most records have the same topic as the previous one.
     last: Option<(Arc<str>, *mut native::rd_kafka_topic_t)>,
-    by_name: HashMap<Arc<str>, Owned<native::rd_kafka_topic_t>>,
+    by_name: HashMap<Arc<str>, OwnedPointer<native::rd_kafka_topic_t>>,
 }
 
 // SAFETY: a client and its topics may be used from any thread; the map is owned.
@@ -37,16 +37,16 @@ impl TopicHandles {
         let topic = self.topic(&record.topic)?;
         let headers = headers_of(&record.headers);
         let (value, key) = (memory(record.value.as_deref()), memory(record.key.as_deref()));
-        let opaque = Union { ptr: ptr::without_provenance_mut::<c_void>(ticket) };
+        let opaque = ProduceArgument { ptr: ptr::without_provenance_mut::<c_void>(ticket) };
         use native::rd_kafka_vtype_t as Type;
         let arguments = [
-            argument(Type::RD_KAFKA_VTYPE_RKT, Union { rkt: topic }),
-            argument(Type::RD_KAFKA_VTYPE_PARTITION, Union { i32_: partition }),
-            argument(Type::RD_KAFKA_VTYPE_MSGFLAGS, Union { i: native::RD_KAFKA_MSG_F_COPY }),
-            argument(Type::RD_KAFKA_VTYPE_VALUE, Union { mem: value }),
-            argument(Type::RD_KAFKA_VTYPE_KEY, Union { mem: key }),
+            argument(Type::RD_KAFKA_VTYPE_RKT, ProduceArgument { rkt: topic }),
+            argument(Type::RD_KAFKA_VTYPE_PARTITION, ProduceArgument { i32_: partition }),
+            argument(Type::RD_KAFKA_VTYPE_MSGFLAGS, ProduceArgument { i: native::RD_KAFKA_MSG_F_COPY }),
+            argument(Type::RD_KAFKA_VTYPE_VALUE, ProduceArgument { mem: value }),
+            argument(Type::RD_KAFKA_VTYPE_KEY, ProduceArgument { mem: key }),
             argument(Type::RD_KAFKA_VTYPE_OPAQUE, opaque),
-            argument(Type::RD_KAFKA_VTYPE_HEADERS, Union { headers }),
+            argument(Type::RD_KAFKA_VTYPE_HEADERS, ProduceArgument { headers }),
         ];
         // Without headers the last argument is left out: librdkafka takes no null there.
         let count = if headers.is_null() { arguments.len() - 1 } else { arguments.len() };
@@ -55,8 +55,8 @@ impl TopicHandles {
         let error = unsafe { native::rd_kafka_produceva(self.client, arguments.as_ptr(), count) };
         // SAFETY: we own the error, and after a failure the headers too.
         unsafe {
-            let Some(error) = Owned::new(error, native::rd_kafka_error_destroy) else { return Ok(()) };
-            drop(Owned::new(headers, native::rd_kafka_headers_destroy));
+            let Some(error) = OwnedPointer::new(error, native::rd_kafka_error_destroy) else { return Ok(()) };
+            drop(OwnedPointer::new(headers, native::rd_kafka_headers_destroy));
             Err(native::rd_kafka_error_code(error.ptr()).into())
         }
     }
@@ -73,7 +73,7 @@ impl TopicHandles {
             None => unsafe {
                 let text = CString::new(&**name).map_err(|_| Code::Unknown)?;
                 let handle = native::rd_kafka_topic_new(self.client, text.as_ptr(), ptr::null_mut());
-                let owned = Owned::new(handle, native::rd_kafka_topic_destroy);
+                let owned = OwnedPointer::new(handle, native::rd_kafka_topic_destroy);
                 self.by_name.insert(name.clone(), owned.ok_or_else(|| native::rd_kafka_last_error())?);
                 handle
             },
@@ -83,18 +83,18 @@ impl TopicHandles {
     }
 }
 
-type Union = native::rd_kafka_vu_s__bindgen_ty_1;
-type Memory = native::rd_kafka_vu_s__bindgen_ty_1__bindgen_ty_1;
+type ProduceArgument = native::rd_kafka_vu_s__bindgen_ty_1;
+type RawBytes = native::rd_kafka_vu_s__bindgen_ty_1__bindgen_ty_1;
 
-fn argument(vtype: native::rd_kafka_vtype_t, u: Union) -> native::rd_kafka_vu_t {
+fn argument(vtype: native::rd_kafka_vtype_t, u: ProduceArgument) -> native::rd_kafka_vu_t {
     native::rd_kafka_vu_t { vtype, u }
 }
 
 /// None is null, which is not the same as empty.
-fn memory(bytes: Option<&[u8]>) -> Memory {
+fn memory(bytes: Option<&[u8]>) -> RawBytes {
     match bytes {
-        Some(bytes) => Memory { ptr: bytes.as_ptr().cast_mut().cast(), size: bytes.len() },
-        None => Memory { ptr: ptr::null_mut(), size: 0 },
+        Some(bytes) => RawBytes { ptr: bytes.as_ptr().cast_mut().cast(), size: bytes.len() },
+        None => RawBytes { ptr: ptr::null_mut(), size: 0 },
     }
 }
 

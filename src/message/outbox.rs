@@ -30,13 +30,13 @@ mod reader;
 pub(crate) mod tests;
 mod whole_row;
 
-pub use describe::{Shown, object_json, row_json};
+pub use describe::{QuotedBytes, object_json, row_json};
 pub use due::is_ahead;
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::Mapping;
 pub use mapping_error::{MappingError, MissingColumn};
-pub use mark::{MARK, Mark};
+pub use mark::{MARK, PublishedMark};
 pub use poison::{Poison, PoisonReason};
 pub use reader::FieldReader;
 

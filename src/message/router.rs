@@ -16,8 +16,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, REPLACE_ROW, Shown, column_names,
-    nearest_name, table_name, topic_column,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW,
+    column_names, nearest_name, table_name, topic_column,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -40,9 +40,9 @@ mod token;
 mod topic;
 
 use binding::{RelationRouting, TopicPart, bound, topic_name};
-use intern::Names;
+use intern::InternedNames;
 use own_headers::OwnHeaders;
-use template::{Part, Template};
+use template::{Template, TemplatePart};
 
 pub use template::TemplateError;
 pub use token::{ParseTokenError, Token};
@@ -63,9 +63,10 @@ pub struct Record {
 impl Record {
     /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
     pub fn describe(&self) -> String {
-        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| Shown(key).to_string());
+        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
-        let headers: Vec<String> = headers.take(3).map(|(name, value)| format!("{name} {}", Shown(value))).collect();
+        let headers: Vec<String> =
+            headers.take(3).map(|(name, value)| format!("{name} {}", QuotedBytes(value))).collect();
         let bytes = self.value.as_ref().map_or(0, Bytes::len);
         format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
     }
@@ -120,7 +121,7 @@ enum RowSource {
 
 /// What becomes of a message that is no poison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Routed {
+pub enum RouteResult {
     Publish(Record),
     /// Not published, because the settings say so; counted by its reason.
     Skip(SkipReason),
@@ -153,8 +154,8 @@ pub struct Router {
     own: OwnHeaders,
     /// By the relation's OID.
     bindings: HashMap<u32, RelationRouting>,
-    topics: Names,
-    header_names: Names,
+    topics: InternedNames,
+    header_names: InternedNames,
     /// Where a topic's name is put together; kept for its capacity.
     scratch: Vec<u8>,
     /// Of the further tables.
@@ -177,8 +178,8 @@ impl Router {
             on_null_key: config.on_null_key,
             own: OwnHeaders::new(&config.headers),
             bindings: HashMap::new(),
-            topics: Names::default(),
-            header_names: Names::default(),
+            topics: InternedNames::default(),
+            header_names: InternedNames::default(),
             scratch: Vec::new(),
             further: config.further.iter().filter_map(of_table).collect::<Result<_, _>>()?,
         })
@@ -214,9 +215,9 @@ impl Router {
                 |error| MappingError::Expression { setting: setting.to_owned(), text: text.to_owned(), error };
             mapping.place(relation, text).map_err(expression)
         };
-        let source = |part: &Part| match part {
-            Part::Literal(text) => Ok(TopicPart::Literal(text.clone())),
-            Part::Column(name) => match place("route.topic", name)? {
+        let source = |part: &TemplatePart| match part {
+            TemplatePart::Literal(text) => Ok(TopicPart::Literal(text.clone())),
+            TemplatePart::Column(name) => match place("route.topic", name)? {
                 Some(reader) => Ok(TopicPart::Field(reader)),
                 None if may_lack(name) => Ok(TopicPart::Absent(name.clone())),
                 None => Err(MappingError::Template {
@@ -290,7 +291,7 @@ impl Router {
     ///
     /// When the row's relation was never bound: that is a fault of the caller, not of the row, and going on would
     /// park a valid row.
-    pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<Routed, Poison> {
+    pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<RouteResult, Poison> {
         self.of(&row.relation).record(message, row, RowSource::Log(token))
     }
 
@@ -300,13 +301,18 @@ impl Router {
     /// # Panics
     ///
     /// As [`Router::route`].
-    pub fn route_from_table(&mut self, message: &OutboxMessage, row: &Row, origin: Origin) -> Result<Routed, Poison> {
+    pub fn route_from_table(
+        &mut self,
+        message: &OutboxMessage,
+        row: &Row,
+        origin: Origin,
+    ) -> Result<RouteResult, Poison> {
         self.of(&row.relation).record(message, row, RowSource::Table(origin))
     }
 
-    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RowSource) -> Result<Routed, Poison> {
+    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RowSource) -> Result<RouteResult, Poison> {
         if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
-            return Ok(Routed::Skip(SkipReason::NullPayload));
+            return Ok(RouteResult::Skip(SkipReason::NullPayload));
         }
         let binding = bound(&self.bindings, row);
         if message.aggregate_id.as_ref().is_none_or(Bytes::is_empty) && self.on_null_key == OnNullKey::Error {
@@ -322,7 +328,7 @@ impl Router {
             // The partition is the hash modulo the number of partitions, so a number below that is its own.
             Some(number) => partition_number(number)?,
         };
-        Ok(Routed::Publish(Record {
+        Ok(RouteResult::Publish(Record {
             topic,
             key: message.aggregate_id.clone(),
             value: framed(message)?,
@@ -342,12 +348,12 @@ impl Router {
 
     /// What is known of a message that has no record: for the dead letters. The topic is empty where none can be told; the
     /// value is the payload, else the whole row.
-    pub fn as_it_is(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
+    pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
         self.of(&row.relation).bare(row, message, RowSource::Log(token))
     }
 
     /// The same of a row of the table.
-    pub fn as_it_is_in_the_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
+    pub fn fallback_record_from_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
         self.of(&row.relation).bare(row, message, RowSource::Table(origin))
     }
 
@@ -394,7 +400,7 @@ fn framed(message: &OutboxMessage) -> Result<Option<Bytes>, Poison> {
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
         return Err(Poison::new(
             PoisonReason::BadPayload,
-            format!("the schema's id is {}, which is no number from 0 to {}", Shown(schema_id), i32::MAX),
+            format!("the schema's id is {}, which is no number from 0 to {}", QuotedBytes(schema_id), i32::MAX),
         ));
     };
     let mut value = BytesMut::with_capacity(5 + payload.len());
@@ -410,7 +416,7 @@ fn partition_number(text: &[u8]) -> Result<u32, Poison> {
     number.ok_or_else(|| {
         let sentence = format!(
             "the row's partition is {}, which is no number from 0 on; columns.partition names its column",
-            Shown(text)
+            QuotedBytes(text)
         );
         Poison::new(PoisonReason::BadKey, sentence)
     })

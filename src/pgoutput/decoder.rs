@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::logical::LogicalMessages;
 use super::parser::{self, Message, PgoutputError};
-use super::{Ignored, Relation, Row, SourceEvent};
+use super::{IgnoredChange, Relation, Row, SourceEvent};
 use crate::units::Lsn;
 
 #[cfg(test)]
@@ -127,15 +127,15 @@ impl Decoder {
             Message::Origin { .. } => return Ok(None),
             Message::Update { .. } => {
                 self.inside("Update")?;
-                SourceEvent::Ignored(Ignored::Update)
+                SourceEvent::Ignored(IgnoredChange::Update)
             }
             Message::Delete { .. } => {
                 self.inside("Delete")?;
-                SourceEvent::Ignored(Ignored::Delete)
+                SourceEvent::Ignored(IgnoredChange::Delete)
             }
             Message::Truncate { .. } => {
                 self.inside("Truncate")?;
-                SourceEvent::Ignored(Ignored::Truncate)
+                SourceEvent::Ignored(IgnoredChange::Truncate)
             }
             Message::Logical { transactional, prefix, content, .. } => {
                 // One that is not transactional comes when it is written, also from a transaction that rolls back.
@@ -144,11 +144,11 @@ impl Decoder {
                 }
                 match self.messages.as_ref().filter(|messages| messages.has_prefix(&prefix)) {
                     Some(messages) if transactional => SourceEvent::Row(messages.row(&content)),
-                    Some(_) => SourceEvent::Ignored(Ignored::UnsafeMessage),
-                    None => SourceEvent::Ignored(Ignored::Message),
+                    Some(_) => SourceEvent::Ignored(IgnoredChange::UnsafeMessage),
+                    None => SourceEvent::Ignored(IgnoredChange::Message),
                 }
             }
-            Message::StreamAbort { .. } => SourceEvent::Ignored(Ignored::StreamAbort),
+            Message::StreamAbort { .. } => SourceEvent::Ignored(IgnoredChange::StreamAbort),
         };
         Ok(Some(event))
     }

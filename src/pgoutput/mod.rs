@@ -32,12 +32,12 @@ pub enum SourceEvent {
     /// The server has nothing before `wal_end` that it has not sent.
     Keepalive { wal_end: Lsn, reply_requested: bool },
     /// Anything other than an insert: the loop counts it.
-    Ignored(Ignored),
+    Ignored(IgnoredChange),
 }
 
 /// What pgoutput may send that an insert-only outbox does not relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Ignored {
+pub enum IgnoredChange {
     Update,
     Delete,
     Truncate,
@@ -49,16 +49,16 @@ pub enum Ignored {
     StreamAbort,
 }
 
-impl Ignored {
+impl IgnoredChange {
     /// The label of the metric.
     pub fn as_str(self) -> &'static str {
         match self {
-            Ignored::Update => "update",
-            Ignored::Delete => "delete",
-            Ignored::Truncate => "truncate",
-            Ignored::Message => "message",
-            Ignored::UnsafeMessage => "message_not_transactional",
-            Ignored::StreamAbort => "stream_abort",
+            IgnoredChange::Update => "update",
+            IgnoredChange::Delete => "delete",
+            IgnoredChange::Truncate => "truncate",
+            IgnoredChange::Message => "message",
+            IgnoredChange::UnsafeMessage => "message_not_transactional",
+            IgnoredChange::StreamAbort => "stream_abort",
         }
     }
 }
@@ -84,7 +84,7 @@ impl Row {
 }
 
 /// Columns as they are stored outside the log: name, type, text.
-type StoredColumn = (String, u32, KeptText);
+type StoredColumn = (String, u32, StoredText);
 
 /// A row as it is stored outside the log.
 #[derive(Deserialize)]
@@ -97,7 +97,7 @@ enum StoredRow {
 /// A text as JSON can hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum KeptText {
+pub enum StoredText {
     Text(Option<String>),
     /// Bytes that are no UTF-8, which a database in SQL_ASCII may hold: `{"hex": "ff78"}`.
     Bytes {
@@ -105,39 +105,39 @@ pub enum KeptText {
     },
 }
 
-impl KeptText {
-    pub fn of(bytes: Option<&[u8]>) -> KeptText {
-        let Some(bytes) = bytes else { return KeptText::Text(None) };
+impl StoredText {
+    pub fn of(bytes: Option<&[u8]>) -> StoredText {
+        let Some(bytes) = bytes else { return StoredText::Text(None) };
         match std::str::from_utf8(bytes) {
-            Ok(text) => KeptText::Text(Some(text.to_owned())),
-            Err(_) => KeptText::Bytes { hex: hex::encode(bytes) },
+            Ok(text) => StoredText::Text(Some(text.to_owned())),
+            Err(_) => StoredText::Bytes { hex: hex::encode(bytes) },
         }
     }
 
     /// The outer None: no bytes have such a text.
     pub fn bytes(self) -> Option<Option<Bytes>> {
         match self {
-            KeptText::Text(text) => Some(text.map(Bytes::from)),
-            KeptText::Bytes { hex } => hex::decode(hex).ok().map(|bytes| Some(bytes.into())),
+            StoredText::Text(text) => Some(text.map(Bytes::from)),
+            StoredText::Bytes { hex } => hex::decode(hex).ok().map(|bytes| Some(bytes.into())),
         }
     }
 }
 
 impl Row {
     /// The columns as JSON, `[[name, type oid, text or null], ...]`: enough to make the row again. A text that is no UTF-8
-    /// stands as [`KeptText::Bytes`].
+    /// stands as [`StoredText::Bytes`].
     pub fn to_json(&self) -> String {
-        self.to_json_but(|_, _| None)
+        self.to_json_replacing(|_, _| None)
     }
 
     /// The same, with something else in the place of some texts.
-    pub fn to_json_but(&self, instead: impl Fn(usize, &[u8]) -> Option<serde_json::Value>) -> String {
+    pub fn to_json_replacing(&self, instead: impl Fn(usize, &[u8]) -> Option<serde_json::Value>) -> String {
         let columns = self.relation.columns.iter().enumerate();
         let kept: Vec<(&str, u32, serde_json::Value)> = columns
             .map(|(index, column)| {
                 let text = self.text(index);
                 let kept = text.as_deref().and_then(|text| instead(index, text));
-                let kept = kept.unwrap_or_else(|| serde_json::json!(KeptText::of(text.as_deref())));
+                let kept = kept.unwrap_or_else(|| serde_json::json!(StoredText::of(text.as_deref())));
                 (column.name.as_str(), column.type_oid, kept)
             })
             .collect();

@@ -1,14 +1,14 @@
 //! Why no connection to Postgres was made, over all the servers and addresses that were tried.
 
 use crate::postgres::address::{AddressError, PasswordSource};
-use crate::postgres::error::{ErrorKind, Failure};
+use crate::postgres::error::{ConnectionFailure, ErrorKind};
 
 /// One try to connect: to what, and how it ended.
 #[derive(Debug)]
 pub struct ConnectAttempt {
     /// Host, port and IP address, or the path of the socket.
     pub target: String,
-    pub failure: Failure,
+    pub failure: ConnectionFailure,
 }
 
 /// A connection could not be made, or a command on it failed.
@@ -25,7 +25,7 @@ pub enum ConnectError {
         attempts: Vec<ConnectAttempt>,
     },
     #[error("{operation} failed at {server}: {failure}")]
-    Command { operation: String, server: String, user: String, database: String, failure: Failure },
+    Command { operation: String, server: String, user: String, database: String, failure: ConnectionFailure },
 }
 
 fn list(attempts: &[ConnectAttempt]) -> String {
@@ -37,7 +37,7 @@ fn list(attempts: &[ConnectAttempt]) -> String {
 impl ConnectError {
     /// The failure that says most: with several tries, the last that got an answer from a server. That a standby is one says
     /// least: where hosts are listed for a failover, one always does.
-    pub fn failure(&self) -> Option<&Failure> {
+    pub fn failure(&self) -> Option<&ConnectionFailure> {
         match self {
             ConnectError::Address(_) => None,
             ConnectError::Connect { attempts, .. } => {
@@ -53,11 +53,11 @@ impl ConnectError {
     }
 
     pub fn kind(&self) -> ErrorKind {
-        self.failure().map_or(ErrorKind::Other, Failure::kind)
+        self.failure().map_or(ErrorKind::Other, ConnectionFailure::kind)
     }
 
     pub fn sqlstate(&self) -> Option<&str> {
-        self.failure().and_then(Failure::sqlstate)
+        self.failure().and_then(ConnectionFailure::sqlstate)
     }
 
     /// What to do about it, in one sentence.
@@ -84,11 +84,15 @@ mod tests {
 
     #[test]
     fn the_answer_of_a_server_counts_more_than_a_silence() {
-        let refused = || Failure::Connect(io::ErrorKind::ConnectionRefused.into());
+        let refused = || ConnectionFailure::Connect(io::ErrorKind::ConnectionRefused.into());
         let server = |sqlstate: &str| {
-            Failure::server(ServerError { sqlstate: sqlstate.into(), message: "no".into(), ..ServerError::default() })
+            ConnectionFailure::server(ServerError {
+                sqlstate: sqlstate.into(),
+                message: "no".into(),
+                ..ServerError::default()
+            })
         };
-        let error = |failures: Vec<Failure>| ConnectError::Connect {
+        let error = |failures: Vec<ConnectionFailure>| ConnectError::Connect {
             user: "relay".into(),
             database: "shop".into(),
             password_from: PasswordSource::Variable("PGPASSWORD"),
@@ -105,7 +109,7 @@ mod tests {
             "cannot connect to Postgres as \"relay\" to database \"shop\": h0:5432 (IPv4 10.0.0.0): connection refused; \
              h1:5432 (IPv4 10.0.0.1): ERROR: no (SQLSTATE 57P03); h2:5432 (IPv4 10.0.0.2): connection refused"
         );
-        let standby = || Failure::SessionAttrs { wanted: "read-write", found: "read-only" };
+        let standby = || ConnectionFailure::SessionAttrs { wanted: "read-write", found: "read-only" };
         assert_eq!(error(vec![server("57P03"), standby()]).kind(), ErrorKind::ShuttingDown);
         assert_eq!(error(vec![standby(), refused()]).kind(), ErrorKind::ReadOnly);
         assert_eq!(error(vec![refused()]).kind(), ErrorKind::Unreachable);

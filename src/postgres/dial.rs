@@ -14,7 +14,7 @@ use tokio::net::{TcpStream, UnixStream, lookup_host};
 use crate::config::Secret;
 use crate::postgres::address::{Address, Host, Keepalive, PasswordSource, Server, SessionAttrs};
 use crate::postgres::connect_error::{ConnectAttempt, ConnectError};
-use crate::postgres::error::{ErrorKind, Failure};
+use crate::postgres::error::{ConnectionFailure, ErrorKind};
 use crate::postgres::passfile;
 use crate::postgres::replication::protocol::ProtocolError;
 use crate::postgres::socket::Socket;
@@ -30,7 +30,7 @@ pub(crate) trait Login: Sync {
         &self,
         socket: Socket,
         entry: &LoginContext,
-    ) -> impl Future<Output = Result<Self::Session, Failure>> + Send;
+    ) -> impl Future<Output = Result<Self::Session, ConnectionFailure>> + Send;
 }
 
 /// With what to enter at the server that was reached.
@@ -45,7 +45,7 @@ pub(crate) struct LoginContext<'a> {
 impl LoginContext<'_> {
     /// Is this the kind of server that target_session_attrs asks for? Since PostgreSQL 14 it says so by itself, in two
     /// parameters; where it does not, it is taken.
-    pub(crate) fn check_attrs(&self, parameter: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
+    pub(crate) fn check_attrs(&self, parameter: impl Fn(&str) -> Option<String>) -> Result<(), ConnectionFailure> {
         let on = |name| parameter(name).map(|value| value == "on");
         let standby = on("in_hot_standby");
         let read_only = match (standby, on("default_transaction_read_only")) {
@@ -59,7 +59,7 @@ impl LoginContext<'_> {
             SessionAttrs::Primary => ("primary", standby == Some(true), "a standby"),
             SessionAttrs::Standby => ("standby", standby == Some(false), "a primary"),
         };
-        if refused { Err(Failure::SessionAttrs { wanted, found }) } else { Ok(()) }
+        if refused { Err(ConnectionFailure::SessionAttrs { wanted, found }) } else { Ok(()) }
     }
 }
 
@@ -128,17 +128,20 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
     Err(refused(attempts))
 }
 
-async fn within<T>(address: &Address, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+async fn within<T>(
+    address: &Address,
+    work: impl Future<Output = Result<T, ConnectionFailure>>,
+) -> Result<T, ConnectionFailure> {
     match address.connect_timeout {
         Some(limit) => {
-            tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(Failure::Timeout(limit.as_secs())))
+            tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(ConnectionFailure::Timeout(limit.as_secs())))
         }
         None => work.await,
     }
 }
 
 /// A server that answered and refused us will refuse us everywhere; the others may be tried for the rest.
-fn ends_the_search(failure: &Failure) -> bool {
+fn ends_the_search(failure: &ConnectionFailure) -> bool {
     use ErrorKind::*;
     !matches!(failure.kind(), Unreachable | ShuttingDown | TooManyConnections | ReadOnly | Tls | Protocol)
 }
@@ -162,7 +165,7 @@ enum Endpoint {
     Unix(PathBuf),
 }
 
-async fn endpoints(server: &Server) -> Result<Vec<Endpoint>, Failure> {
+async fn endpoints(server: &Server) -> Result<Vec<Endpoint>, ConnectionFailure> {
     if let Some(ip) = server.hostaddr {
         return Ok(vec![Endpoint::Tcp(SocketAddr::new(ip, server.port))]);
     }
@@ -178,9 +181,9 @@ async fn endpoints(server: &Server) -> Result<Vec<Endpoint>, Failure> {
         }
     };
     let found: Vec<Endpoint> =
-        lookup_host((name, server.port)).await.map_err(Failure::Resolve)?.map(Endpoint::Tcp).collect();
+        lookup_host((name, server.port)).await.map_err(ConnectionFailure::Resolve)?.map(Endpoint::Tcp).collect();
     if found.is_empty() {
-        return Err(Failure::Resolve(io::Error::new(io::ErrorKind::NotFound, "it has no address")));
+        return Err(ConnectionFailure::Resolve(io::Error::new(io::ErrorKind::NotFound, "it has no address")));
     }
     Ok(found)
 }
@@ -251,13 +254,13 @@ fn steps(mode: SslMode, endpoint: &Endpoint) -> &'static [TlsAttempt] {
 }
 
 /// Would the mode's next way have a chance? Not after a wrong password: it would be sent a second time.
-fn helped_by_other_way(step: TlsAttempt, failure: &Failure) -> bool {
+fn helped_by_other_way(step: TlsAttempt, failure: &ConnectionFailure) -> bool {
     let refused = failure
         .sqlstate()
         .is_some_and(|sqlstate| (sqlstate.starts_with("28") && sqlstate != "28P01") || sqlstate.starts_with("08"));
     match step {
         TlsAttempt::Plain => refused,
-        TlsAttempt::Offered => refused || matches!(failure, Failure::Tls(_)),
+        TlsAttempt::Offered => refused || matches!(failure, ConnectionFailure::Tls(_)),
         TlsAttempt::Tls => false,
     }
 }
@@ -268,12 +271,12 @@ async fn open(
     step: TlsAttempt,
     tls: Option<&Tls>,
     address: &Address,
-) -> Result<Socket, Failure> {
+) -> Result<Socket, ConnectionFailure> {
     let mut raw = match endpoint {
-        Endpoint::Unix(path) => Socket::unix(UnixStream::connect(path).await.map_err(Failure::Connect)?),
+        Endpoint::Unix(path) => Socket::unix(UnixStream::connect(path).await.map_err(ConnectionFailure::Connect)?),
         Endpoint::Tcp(socket) => {
-            let stream = TcpStream::connect(socket).await.map_err(Failure::Connect)?;
-            tune(&stream, &address.keepalive).map_err(Failure::Connect)?;
+            let stream = TcpStream::connect(socket).await.map_err(ConnectionFailure::Connect)?;
+            tune(&stream, &address.keepalive).map_err(ConnectionFailure::Connect)?;
             Socket::tcp(stream)
         }
     };
@@ -294,12 +297,12 @@ async fn open(
 
 /// Asks whether the server speaks TLS. Exactly one byte is read: what a man in the middle puts behind it goes into the
 /// handshake and breaks it.
-async fn offers_tls(raw: &mut Socket) -> Result<bool, Failure> {
+async fn offers_tls(raw: &mut Socket) -> Result<bool, ConnectionFailure> {
     const DURING: &str = "asking for TLS";
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
-    raw.write_all(&request).await.map_err(|error| Failure::io(DURING, error))?;
-    match raw.read_u8().await.map_err(|error| Failure::io(DURING, error))? {
+    raw.write_all(&request).await.map_err(|error| ConnectionFailure::io(DURING, error))?;
+    match raw.read_u8().await.map_err(|error| ConnectionFailure::io(DURING, error))? {
         b'S' => Ok(true),
         b'N' => Ok(false),
         // An error text before TLS could come from anybody and is not read.
@@ -329,8 +332,8 @@ mod tests {
     use super::*;
     use crate::postgres::error::ServerError;
 
-    fn refusal(sqlstate: &str) -> Failure {
-        Failure::server(ServerError { sqlstate: sqlstate.to_owned(), ..ServerError::default() })
+    fn refusal(sqlstate: &str) -> ConnectionFailure {
+        ConnectionFailure::server(ServerError { sqlstate: sqlstate.to_owned(), ..ServerError::default() })
     }
 
     #[test]
@@ -353,8 +356,8 @@ mod tests {
         for sqlstate in ["28P01", "28000", "3D000", "42501"] {
             assert!(ends_the_search(&refusal(sqlstate)), "{sqlstate}");
         }
-        assert!(!ends_the_search(&Failure::Timeout(1)));
-        assert!(!ends_the_search(&Failure::SessionAttrs { wanted: "primary", found: "a standby" }));
+        assert!(!ends_the_search(&ConnectionFailure::Timeout(1)));
+        assert!(!ends_the_search(&ConnectionFailure::SessionAttrs { wanted: "primary", found: "a standby" }));
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub fn may_pass(sqlstate: Option<&str>) -> bool {
 
 /// The kind of an error that the SQL client returned.
 pub fn kind_of(error: &tokio_postgres::Error) -> ErrorKind {
-    Failure::from_client(error).kind()
+    ConnectionFailure::from_client(error).kind()
 }
 
 /// An ErrorResponse or NoticeResponse of the server.
@@ -202,7 +202,7 @@ pub enum AuthError {
 /// Why one try, or one command, failed. The texts are whole: they hold their cause, because several of them are
 /// listed in one sentence.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum ConnectionFailure {
     #[error("the host name cannot be resolved ({0})")]
     Resolve(io::Error),
     #[error("no answer within {0} s")]
@@ -233,29 +233,29 @@ pub enum Failure {
     Other(String),
 }
 
-impl Failure {
-    pub(crate) fn server(error: ServerError) -> Failure {
-        Failure::Server(Box::new(error))
+impl ConnectionFailure {
+    pub(crate) fn server(error: ServerError) -> ConnectionFailure {
+        ConnectionFailure::Server(Box::new(error))
     }
 
-    pub(crate) fn io(during: &'static str, cause: io::Error) -> Failure {
+    pub(crate) fn io(during: &'static str, cause: io::Error) -> ConnectionFailure {
         match cause.kind() {
-            io::ErrorKind::UnexpectedEof => Failure::Closed(during),
-            _ => Failure::Io { during, cause },
+            io::ErrorKind::UnexpectedEof => ConnectionFailure::Closed(during),
+            _ => ConnectionFailure::Io { during, cause },
         }
     }
 
     /// Sorts an error of the SQL client. It tells its own causes apart only by text.
-    pub(crate) fn from_client(error: &tokio_postgres::Error) -> Failure {
+    pub(crate) fn from_client(error: &tokio_postgres::Error) -> ConnectionFailure {
         if let Some(error) = error.as_db_error() {
-            return Failure::server(error.into());
+            return ConnectionFailure::server(error.into());
         }
         if error.is_closed() {
-            return Failure::Closed("waiting for an answer");
+            return ConnectionFailure::Closed("waiting for an answer");
         }
         let cause = std::error::Error::source(error);
         if let Some(cause) = cause.and_then(|cause| cause.downcast_ref::<io::Error>()) {
-            return Failure::io("waiting for an answer", io::Error::new(cause.kind(), cause.to_string()));
+            return ConnectionFailure::io("waiting for an answer", io::Error::new(cause.kind(), cause.to_string()));
         }
         let text = match cause {
             Some(cause) => format!("{error}: {cause}"),
@@ -274,74 +274,78 @@ impl Failure {
         } else if text.contains("authentication error") {
             AuthError::Scram(text).into()
         } else {
-            Failure::Other(text)
+            ConnectionFailure::Other(text)
         }
     }
 
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Failure::Resolve(_)
-            | Failure::Timeout(_)
-            | Failure::Connect(_)
-            | Failure::Io { .. }
-            | Failure::Closed(_) => ErrorKind::Unreachable,
-            Failure::Tls(_) => ErrorKind::Tls,
-            Failure::Server(error) => error.kind(),
-            Failure::Auth(_) => ErrorKind::Auth,
-            Failure::Protocol(_) => ErrorKind::Protocol,
-            Failure::SessionAttrs { .. } => ErrorKind::ReadOnly,
-            Failure::Pooler(_) | Failure::OptionsLost => ErrorKind::Pooler,
-            Failure::Other(_) => ErrorKind::Other,
+            ConnectionFailure::Resolve(_)
+            | ConnectionFailure::Timeout(_)
+            | ConnectionFailure::Connect(_)
+            | ConnectionFailure::Io { .. }
+            | ConnectionFailure::Closed(_) => ErrorKind::Unreachable,
+            ConnectionFailure::Tls(_) => ErrorKind::Tls,
+            ConnectionFailure::Server(error) => error.kind(),
+            ConnectionFailure::Auth(_) => ErrorKind::Auth,
+            ConnectionFailure::Protocol(_) => ErrorKind::Protocol,
+            ConnectionFailure::SessionAttrs { .. } => ErrorKind::ReadOnly,
+            ConnectionFailure::Pooler(_) | ConnectionFailure::OptionsLost => ErrorKind::Pooler,
+            ConnectionFailure::Other(_) => ErrorKind::Other,
         }
     }
 
     pub fn sqlstate(&self) -> Option<&str> {
         match self {
-            Failure::Server(error) | Failure::Pooler(error) => Some(&error.sqlstate),
+            ConnectionFailure::Server(error) | ConnectionFailure::Pooler(error) => Some(&error.sqlstate),
             _ => None,
         }
     }
 
     pub(super) fn remedy(&self, user: &str, database: &str) -> String {
         match self {
-            Failure::Resolve(_) => "check the host's spelling in the address, and this machine's name server".into(),
-            Failure::Timeout(_) => "check host and port, firewalls between here and there, and that the server is not \
+            ConnectionFailure::Resolve(_) => {
+                "check the host's spelling in the address, and this machine's name server".into()
+            }
+            ConnectionFailure::Timeout(_) => {
+                "check host and port, firewalls between here and there, and that the server is not \
                                     overloaded; connect_timeout in the address sets how long to wait"
-                .into(),
-            Failure::Connect(cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
+                    .into()
+            }
+            ConnectionFailure::Connect(cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
                 "nothing listens there: check host and port, that Postgres runs, and that its listen_addresses covers \
                  that address (IPv4 and IPv6 are separate)"
                     .into()
             }
-            Failure::Connect(cause) if cause.kind() == io::ErrorKind::NotFound => {
+            ConnectionFailure::Connect(cause) if cause.kind() == io::ErrorKind::NotFound => {
                 "no socket file there: check that Postgres runs and its unix_socket_directories, or name a host".into()
             }
-            Failure::Connect(_) | Failure::Io { .. } | Failure::Closed(_) => {
+            ConnectionFailure::Connect(_) | ConnectionFailure::Io { .. } | ConnectionFailure::Closed(_) => {
                 "check that the server is up (its log says why it closed a connection) and reachable from here".into()
             }
-            Failure::Tls(error) => error.remedy(),
-            Failure::Auth(error) => auth_remedy(error, user),
-            Failure::Server(error) => server_remedy(error, user, database),
-            Failure::Protocol(_) => "check that host and port belong to a Postgres server".into(),
-            Failure::SessionAttrs { .. } => {
+            ConnectionFailure::Tls(error) => error.remedy(),
+            ConnectionFailure::Auth(error) => auth_remedy(error, user),
+            ConnectionFailure::Server(error) => server_remedy(error, user, database),
+            ConnectionFailure::Protocol(_) => "check that host and port belong to a Postgres server".into(),
+            ConnectionFailure::SessionAttrs { .. } => {
                 "name the primary in the address, or all servers with target_session_attrs=read-write".into()
             }
-            Failure::Pooler(_) | Failure::OptionsLost => POOLER.into(),
-            Failure::Other(_) => "see the server's log".into(),
+            ConnectionFailure::Pooler(_) | ConnectionFailure::OptionsLost => POOLER.into(),
+            ConnectionFailure::Other(_) => "see the server's log".into(),
         }
     }
 }
 
 /// How a session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Closed {
+pub struct CloseReason {
     /// What the server said, if it said something. When a statement was running, the server's word went to that
     /// statement as its error, and is not here.
     pub server: Option<ServerError>,
     pub reason: String,
 }
 
-impl Closed {
+impl CloseReason {
     pub fn sqlstate(&self) -> Option<&str> {
         self.server.as_ref().map(|error| error.sqlstate.as_str())
     }
@@ -351,7 +355,7 @@ impl Closed {
     }
 }
 
-impl fmt::Display for Closed {
+impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)
     }

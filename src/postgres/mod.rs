@@ -39,7 +39,7 @@ pub mod tls;
 
 pub use address::AddressError;
 pub use connect_error::ConnectError;
-pub use error::{Closed, ErrorKind, Failure, ServerError, StreamError, kind_of};
+pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
 pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
@@ -48,7 +48,7 @@ use dial::{Login, LoginContext};
 use socket::Socket;
 
 /// The text forms that rows and answers arrive in, as Postgres' own receiver pins them, and nothing that a role or a database
-/// could have set against us: a session of ours may wait for long, and writes the record. The last is for [`after_login`].
+/// could have set against us: a session of ours may wait for long, and writes the checkpoint. The last is for [`after_login`].
 const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 \
                                -c timezone=UTC -c statement_timeout=0 -c lock_timeout=0 \
                                -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
@@ -65,9 +65,9 @@ pub(crate) fn after_login(server_version: u32) -> &'static str {
 }
 
 /// What the failure of [`after_login`] means.
-pub(crate) fn options_lost(failure: Failure) -> Failure {
+pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
     match failure.kind() {
-        ErrorKind::UndefinedObject => Failure::OptionsLost,
+        ErrorKind::UndefinedObject => ConnectionFailure::OptionsLost,
         _ => failure,
     }
 }
@@ -153,15 +153,15 @@ pub struct Session {
     pub client: Client,
     server_version: u32,
     target: String,
-    ending: oneshot::Receiver<Closed>,
-    closed: Option<Closed>,
+    ending: oneshot::Receiver<CloseReason>,
+    closed: Option<CloseReason>,
 }
 
 impl Session {
     /// Resolves when the connection has ended, and says how. Cancel-safe, and may be asked again.
-    pub async fn closed(&mut self) -> Closed {
+    pub async fn closed(&mut self) -> CloseReason {
         if self.closed.is_none() {
-            let closed = (&mut self.ending).await.unwrap_or_else(|_| Closed {
+            let closed = (&mut self.ending).await.unwrap_or_else(|_| CloseReason {
                 server: None,
                 reason: "the task of the SQL session ended with the program".to_owned(),
             });
@@ -202,7 +202,7 @@ struct SqlLogin<'a> {
 impl Login for SqlLogin<'_> {
     type Session = Session;
 
-    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Session, Failure> {
+    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Session, ConnectionFailure> {
         let address = entry.address;
         let mut config = tokio_postgres::Config::new();
         config
@@ -222,7 +222,7 @@ impl Login for SqlLogin<'_> {
             config.password(password.expose());
         }
         let (client, mut connection) =
-            config.connect_raw(socket, EstablishedTls).await.map_err(|error| Failure::from_client(&error))?;
+            config.connect_raw(socket, EstablishedTls).await.map_err(|error| ConnectionFailure::from_client(&error))?;
         entry.check_attrs(|name| connection.parameter(name).map(str::to_owned))?;
         let server_version = connection.parameter("server_version").map_or(0, version_number);
         let (report, ending) = oneshot::channel();
@@ -234,7 +234,9 @@ impl Login for SqlLogin<'_> {
                     }
                     Some(Ok(_)) => {}
                     Some(Err(error)) => break ended(&error),
-                    None => break Closed { server: None, reason: "the session was closed from this side".to_owned() },
+                    None => {
+                        break CloseReason { server: None, reason: "the session was closed from this side".to_owned() };
+                    }
                 }
             };
             // Nobody may be left to hear it.
@@ -242,15 +244,15 @@ impl Login for SqlLogin<'_> {
         });
         let session = Session { client, server_version, target: entry.target.clone(), ending, closed: None };
         let begun = session.batch_execute(after_login(server_version)).await;
-        begun.map_err(|error| options_lost(Failure::from_client(&error)))?;
+        begun.map_err(|error| options_lost(ConnectionFailure::from_client(&error)))?;
         Ok(session)
     }
 }
 
-fn ended(error: &tokio_postgres::Error) -> Closed {
-    match Failure::from_client(error) {
-        Failure::Server(server) => Closed { reason: server.to_string(), server: Some(*server) },
-        failure => Closed { server: None, reason: failure.to_string() },
+fn ended(error: &tokio_postgres::Error) -> CloseReason {
+    match ConnectionFailure::from_client(error) {
+        ConnectionFailure::Server(server) => CloseReason { reason: server.to_string(), server: Some(*server) },
+        failure => CloseReason { server: None, reason: failure.to_string() },
     }
 }
 

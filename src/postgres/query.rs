@@ -18,7 +18,7 @@ use crate::units::Lsn;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-type Cause = Box<dyn Error + Send + Sync>;
+type QueryErrorCause = Box<dyn Error + Send + Sync>;
 
 /// A statement failed, or its result cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum QueryError {
     #[error("could not {operation} {what}")]
     Failed { operation: &'static str, what: String, source: SqlError },
     #[error("Postgres returned {what} in a form that this version of walpost cannot read")]
-    Unreadable { what: String, source: Cause },
+    Unreadable { what: String, source: QueryErrorCause },
     #[error("Postgres returned no row for {what}")]
     NoRow { what: String },
     #[error("a statement took longer than {} s", TIMEOUT.as_secs())]
@@ -146,7 +146,7 @@ impl Query<'_> {
         }
     }
 
-    pub fn unreadable(self, source: impl Into<Cause>) -> QueryError {
+    pub fn unreadable(self, source: impl Into<QueryErrorCause>) -> QueryError {
         QueryError::Unreadable { what: self.what.to_owned(), source: source.into() }
     }
 }
@@ -218,7 +218,7 @@ macro_rules! first_column {
         }
     )*};
 }
-first_column!(String, Lsn, bool, i32, i64, u32, f64, Option<T> where T, Parsed<T> where T, Json<T> where T);
+first_column!(String, Lsn, bool, i32, i64, u32, f64, Option<T> where T, ParsedText<T> where T, Json<T> where T);
 
 macro_rules! tuples {
     ($(($($t:ident $column:tt),*))*) => {$(
@@ -232,7 +232,7 @@ macro_rules! tuples {
 tuples!((A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) (A 0, B 1, C 2, D 3, E 4) (A 0, B 1, C 2, D 3, E 4, F 5));
 
 /// A `text` column that is read with [`FromStr`], such as `xid8::text`.
-pub struct Parsed<T>(pub T);
+pub struct ParsedText<T>(pub T);
 
 /// A `text` column that holds JSON.
 pub struct Json<T>(pub T);
@@ -240,7 +240,7 @@ pub struct Json<T>(pub T);
 macro_rules! from_text {
     ($rust:ty $(where $t:ident: $bound:path)?, $convert:expr) => {
         impl$(<$t: $bound>)? FromSql<'_> for $rust {
-            fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Cause> {
+            fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, QueryErrorCause> {
                 $convert(str::from_utf8(raw)?).map_err(Into::into)
             }
 
@@ -251,11 +251,11 @@ macro_rules! from_text {
     };
 }
 from_text!(Lsn, Lsn::from_str);
-from_text!(Parsed<T> where T: FromStr<Err: Into<Cause>>, |text| T::from_str(text).map(Parsed));
+from_text!(ParsedText<T> where T: FromStr<Err: Into<QueryErrorCause>>, |text| T::from_str(text).map(ParsedText));
 from_text!(Json<T> where T: DeserializeOwned, |text| serde_json::from_str(text).map(Json));
 
 impl ToSql for Lsn {
-    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, Cause> {
+    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, QueryErrorCause> {
         self.to_string().to_sql(sql_type, out)
     }
 

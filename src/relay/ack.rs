@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
 
 use crate::kafka::Ticket;
-use crate::store::parking::Position;
+use crate::store::parking::StreamPosition;
 use crate::units::Lsn;
 
 mod remembered;
@@ -95,12 +95,12 @@ impl AckTracker {
     }
 
     /// Where the row with this ticket stands; None for one that is settled with all before it, or unknown.
-    pub fn position(&self, ticket: Ticket) -> Option<Position> {
+    pub fn position(&self, ticket: Ticket) -> Option<StreamPosition> {
         let row = self.rows.get(ticket.0.checked_sub(self.oldest)?)?;
         let of =
             self.transactions.partition_point(|transaction| transaction.end.is_some_and(|(end, _)| end <= ticket.0));
         let commit_lsn = self.transactions.get(of)?.commit_lsn;
-        Some(Position { commit_lsn, ordinal: row.ordinal })
+        Some(StreamPosition { commit_lsn, ordinal: row.ordinal })
     }
 
     /// The open transaction ends. `end_lsn` is the end of its commit record: confirming the commit LSN itself would make
@@ -348,8 +348,8 @@ mod tests {
         let first = transaction(&mut tracker, 100, 2);
         let aside = tracker.standalone(10, at(1));
         let second = transaction(&mut tracker, 200, 1);
-        assert_eq!(tracker.position(first[1]), Some(Position { commit_lsn: Lsn(99), ordinal: 1 }));
-        assert_eq!(tracker.position(second[0]), Some(Position { commit_lsn: Lsn(199), ordinal: 0 }));
+        assert_eq!(tracker.position(first[1]), Some(StreamPosition { commit_lsn: Lsn(99), ordinal: 1 }));
+        assert_eq!(tracker.position(second[0]), Some(StreamPosition { commit_lsn: Lsn(199), ordinal: 0 }));
         for ticket in first.into_iter().chain(second) {
             tracker.delivered(ticket);
         }

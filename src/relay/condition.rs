@@ -4,8 +4,8 @@
 use std::time::{Duration, SystemTime};
 
 use crate::diagnosis::Diagnosis;
-use crate::kafka::metadata::Short;
-use crate::kafka::{Oldest, Waiting};
+use crate::kafka::metadata::UnderMinIsr;
+use crate::kafka::{OldestPendingRecord, WaitReason};
 use crate::status::{State, utc};
 use crate::units::counted;
 
@@ -21,14 +21,14 @@ pub struct SessionFacts<'a> {
     /// A stop that only the user can end.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
-    pub waiting: Option<Waiting>,
+    pub waiting: Option<WaitReason>,
     /// Rows are read and not confirmed.
     pub rows_wait: bool,
     pub since_delivery: Duration,
     /// The record that has waited longest for the broker.
     pub oldest: Option<OldestRecord>,
     /// A partition that refuses all records.
-    pub short: Option<Short>,
+    pub short: Option<UnderMinIsr>,
     pub kafka_error: Option<String>,
     /// Some broker answers.
     pub kafka_connected: bool,
@@ -44,7 +44,7 @@ pub struct SessionFacts<'a> {
 
 /// For how long a record has been the one that waits longest, and since when.
 pub struct OldestRecord {
-    pub record: Oldest,
+    pub record: OldestPendingRecord,
     pub lasts: Duration,
     pub since: SystemTime,
 }
@@ -74,7 +74,7 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if facts.draining {
         return (State::Draining, Diagnosis::new("what is in flight is delivered before the end", ""));
     }
-    if let Some(Waiting::Topic(blocked)) = &facts.waiting
+    if let Some(WaitReason::Topic(blocked)) = &facts.waiting
         && facts.rows_wait
         && blocked.since.elapsed() >= TOPIC_PATIENCE
     {
@@ -122,16 +122,18 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let error = facts.kafka_error.as_deref();
     let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
     let Diagnosis { reason, remedy } = match (&facts.short, error) {
-        (Some(short @ Short { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => Diagnosis::new(
-            format!(
-                "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and min.insync.replicas asks for \
+        (Some(short @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => {
+            Diagnosis::new(
+                format!(
+                    "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and min.insync.replicas asks for \
                  {wanted}{last_error}",
-                counted(*in_sync as u64, "replica")
-            ),
-            "bring the brokers of its other replicas back, or change min.insync.replicas of the topic",
-        ),
+                    counted(*in_sync as u64, "replica")
+                ),
+                "bring the brokers of its other replicas back, or change min.insync.replicas of the topic",
+            )
+        }
         // Newer brokers require no more replicas than exist, so any other known cause is more likely.
-        (Some(Short { topic, wanted, replicas, .. }), None) => Diagnosis::new(
+        (Some(UnderMinIsr { topic, wanted, replicas, .. }), None) => Diagnosis::new(
             format!(
                 "the topic {topic:?} has a replication of {replicas}, and min.insync.replicas asks for {wanted}: brokers before \
                  Kafka 3.7 then refuse every record"
@@ -150,10 +152,10 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         }
     };
     let rows = match (&facts.oldest, &facts.waiting) {
-        (_, Some(Waiting::Rebuild { reason, .. })) => {
+        (_, Some(WaitReason::Rebuild { reason, .. })) => {
             format!("rows wait while the Kafka client is restarted: {reason}")
         }
-        (Some(OldestRecord { record: Oldest { topic, partition, .. }, since, .. }), _) => {
+        (Some(OldestRecord { record: OldestPendingRecord { topic, partition, .. }, since, .. }), _) => {
             format!("rows wait, the oldest since {}, for partition {partition} of the topic {topic:?}", utc(*since))
         }
         _ => format!("rows wait, for over {} s", STALLED_AFTER.as_secs()),
@@ -209,9 +211,9 @@ mod tests {
 
     #[test]
     fn a_partition_with_too_few_replicas_is_named_with_the_moment_and_the_remedy() {
-        let oldest = Oldest { ticket: Ticket(7), topic: "orders".into(), partition: 3 };
+        let oldest = OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3 };
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-        let short = || Some(Short { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
+        let short = || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
         // Others are delivered meanwhile.
         let waits = |lasts| SessionFacts {
             rows_wait: true,
@@ -231,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_topic_that_wants_more_replicas_than_it_has_is_a_cause_where_no_other_is_known() {
-        let short = Some(Short { topic: "orders".into(), partition: 0, in_sync: 1, wanted: 2, replicas: 1 });
+        let short = Some(UnderMinIsr { topic: "orders".into(), partition: 0, in_sync: 1, wanted: 2, replicas: 1 });
         let facts = |kafka_error: Option<&str>| SessionFacts {
             rows_wait: true,
             short: short.clone(),
@@ -250,7 +252,7 @@ mod tests {
     fn a_missing_topic_is_named_once_it_had_time_to_appear() {
         let waiting = |age: Duration| {
             Instant::now().checked_sub(age).map(|since| {
-                Waiting::Topic(crate::kafka::BlockedTopic {
+                WaitReason::Topic(crate::kafka::BlockedTopic {
                     topic: "orders".to_owned(),
                     problem: "unknown topic".to_owned(),
                     fix: "create it".to_owned(),

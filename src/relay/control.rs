@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::catalog::Identity;
+use crate::catalog::DatabaseIdentity;
 use crate::catalog::fingerprint::difference;
 use crate::catalog::synchronous::{self, SynchronousStandbys};
 use crate::catalog::{self, history, slot};
@@ -19,10 +19,10 @@ use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, Session};
-use crate::store::checkpoint::{self, Recorded, Recorder};
-use crate::store::division;
+use crate::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
 use crate::store::parked::{self, ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
 use crate::store::parking::{OrderingScope, ParkedMessage};
+use crate::store::shard_layout;
 use crate::units::Lsn;
 
 /// Shows up in `pg_stat_activity`.
@@ -35,7 +35,7 @@ const RECONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::f
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 
 /// What the loop asks of the control connection.
-pub enum Request {
+pub enum ControlRequest {
     /// Commit the position; a later one overtakes one that waits.
     Checkpoint(Lsn),
     /// The stream has reached this position: a server that has less is not the one that is streamed from.
@@ -54,18 +54,18 @@ pub enum Request {
 
 /// What the control connection reports.
 #[derive(Debug)]
-pub enum Event {
+pub enum ControlEvent {
     /// This position is committed and may be confirmed.
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
     PublicationChanged(Diagnosis),
-    /// The answer to [`Request::CheckPublication`] where nothing has changed.
+    /// The answer to [`ControlRequest::CheckPublication`] where nothing has changed.
     PublicationUnchanged,
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
     /// The server is shutting down: it must not be made to wait.
     ServerStopping(String),
-    /// The messages of the oldest [`Request::Park`] are committed, below `flushed`. What the table grew by: less where some
+    /// The messages of the oldest [`ControlRequest::Park`] are committed, below `flushed`. What the table grew by: less where some
     /// were there already.
     Parked {
         added: ParkedSize,
@@ -73,9 +73,9 @@ pub enum Event {
     },
     /// How much is parked, where an answer was lost: a statement that is carried out twice tells of less than it did.
     ParkedSize(ParkedSize),
-    /// The answer to [`Request::FindResolved`].
+    /// The answer to [`ControlRequest::FindResolved`].
     Resolved(Vec<ResolvedMessage>),
-    /// The oldest [`Request::Settle`] is committed: what is gone, and which of its queues are empty.
+    /// The oldest [`ControlRequest::Settle`] is committed: what is gone, and which of its queues are empty.
     Settled {
         gone: ParkedSize,
         empty: Vec<OrderingScope>,
@@ -95,30 +95,30 @@ pub enum Event {
 /// How positions are kept.
 pub enum Checkpointing {
     /// In `walpost.checkpoint`.
-    Enabled(Recorder),
+    Enabled(CheckpointWriter),
     /// There is no such table: only the publication is checked.
     Disabled { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
 }
 
 /// The loop's end of the task. The task ends when this is dropped.
-pub struct Control {
-    requests: mpsc::UnboundedSender<Request>,
-    events: mpsc::UnboundedReceiver<Event>,
+pub struct ControlConnection {
+    requests: mpsc::UnboundedSender<ControlRequest>,
+    events: mpsc::UnboundedReceiver<ControlEvent>,
     task: JoinHandle<()>,
 }
 
-impl Control {
+impl ControlConnection {
     /// Takes over an open session.
     pub fn start(
         connector: Connector,
         session: Session,
         slot: String,
-        server: Identity,
+        server: DatabaseIdentity,
         table_oid: u32,
         checkpointing: Checkpointing,
         store: Option<ParkedStore>,
-    ) -> Control {
-        Control::over(|requests, events| {
+    ) -> ControlConnection {
+        ControlConnection::over(|requests, events| {
             let worker = ControlWorker {
                 connector,
                 slot,
@@ -139,23 +139,25 @@ impl Control {
     }
 
     /// With any worker at the other end; the simulation has its own.
-    pub fn over<F>(worker: impl FnOnce(mpsc::UnboundedReceiver<Request>, mpsc::UnboundedSender<Event>) -> F) -> Control
+    pub fn over<F>(
+        worker: impl FnOnce(mpsc::UnboundedReceiver<ControlRequest>, mpsc::UnboundedSender<ControlEvent>) -> F,
+    ) -> ControlConnection
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let (requests, received) = mpsc::unbounded_channel();
         let (sender, events) = mpsc::unbounded_channel();
-        Control { requests, events, task: tokio::spawn(worker(received, sender)) }
+        ControlConnection { requests, events, task: tokio::spawn(worker(received, sender)) }
     }
 
-    /// Sends a request; an [`Event`] answers.
-    pub fn request(&self, request: Request) {
+    /// Sends a request; an [`ControlEvent`] answers.
+    pub fn request(&self, request: ControlRequest) {
         // Without a task there is no session either.
         let _ = self.requests.send(request);
     }
 
     /// The next event. Cancel-safe. Waits for ever once the task is gone.
-    pub async fn event(&mut self) -> Event {
+    pub async fn event(&mut self) -> ControlEvent {
         match self.events.recv().await {
             Some(event) => event,
             None => std::future::pending().await,
@@ -164,7 +166,7 @@ impl Control {
 
     /// Notes in the checkpoint that this relay has nothing in flight any more, and ends.
     pub async fn sign_off(&mut self) {
-        self.request(Request::SignOff);
+        self.request(ControlRequest::SignOff);
         if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {
             tracing::info!(
                 "the checkpoint was not signed off in time; the next relay waits a few seconds before it produces"
@@ -173,7 +175,7 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlConnection {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -183,7 +185,7 @@ struct ControlWorker {
     connector: Connector,
     slot: String,
     /// Whose log is streamed.
-    server: Identity,
+    server: DatabaseIdentity,
     /// The furthest position that the stream has led to, and the last that was recorded.
     received: Lsn,
     recorded: Lsn,
@@ -191,12 +193,12 @@ struct ControlWorker {
     checkpointing: Checkpointing,
     /// None: nothing is parked.
     store: Option<ParkedStore>,
-    requests: mpsc::UnboundedReceiver<Request>,
-    events: mpsc::UnboundedSender<Event>,
+    requests: mpsc::UnboundedReceiver<ControlRequest>,
+    events: mpsc::UnboundedSender<ControlEvent>,
     /// Requested and not committed.
     wanted: Option<Lsn>,
     /// The other requests, until they are carried out: they survive the connection.
-    todo: VecDeque<Request>,
+    todo: VecDeque<ControlRequest>,
     /// A change of the table was requested, and its answer may have been lost.
     uncertain: bool,
 }
@@ -226,7 +228,7 @@ impl ControlWorker {
             let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
             let terminated = kind == ErrorKind::ShuttingDown;
             if !terminated {
-                self.emit(Event::Disconnected(text));
+                self.emit(ControlEvent::Disconnected(text));
             }
             if began.elapsed() > STEADY_AFTER {
                 pause = RECONNECT.0;
@@ -243,15 +245,15 @@ impl ControlWorker {
                 // Of several hosts, the standbys still answer.
                 let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
                 let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
-                let event = if stopping { Event::ServerStopping } else { Event::Disconnected };
+                let event = if stopping { ControlEvent::ServerStopping } else { ControlEvent::Disconnected };
                 self.emit(event(error.text()));
                 back_off(&mut pause).await;
             };
-            self.emit(Event::Connected);
+            self.emit(ControlEvent::Connected);
         }
     }
 
-    fn emit(&self, event: Event) {
+    fn emit(&self, event: ControlEvent) {
         let _ = self.events.send(event);
     }
 
@@ -295,7 +297,7 @@ impl ControlWorker {
         if history::is_streamed_log(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
-        self.emit(Event::CheckpointLost(
+        self.emit(ControlEvent::CheckpointLost(
             "the address leads to another server than the one that is streamed from, or to one that has lost some of its log"
                 .to_owned(),
         ));
@@ -303,12 +305,12 @@ impl ControlWorker {
     }
 
     /// Takes `first` and all requests that wait in the channel.
-    fn enqueue(&mut self, mut first: Option<Request>) {
+    fn enqueue(&mut self, mut first: Option<ControlRequest>) {
         while let Some(request) = first.take().or_else(|| self.requests.try_recv().ok()) {
             match request {
                 // The newest position covers all earlier ones.
-                Request::Checkpoint(lsn) => self.wanted = Some(lsn),
-                Request::Received(lsn) => self.received = self.received.max(lsn),
+                ControlRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
+                ControlRequest::Received(lsn) => self.received = self.received.max(lsn),
                 request => self.todo.push_back(request),
             }
         }
@@ -316,7 +318,7 @@ impl ControlWorker {
 
     /// Before anything is committed: where the relay counts as a standby, the commit would wait for a confirmation that waits for it.
     async fn poll_standbys(&self, session: &Session) -> Result<(), ConnectionEnd> {
-        self.emit(Event::Synchronous(within(synchronous::standbys(session)).await?));
+        self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
     }
 
@@ -327,7 +329,7 @@ impl ControlWorker {
         }
         while let Some(request) = self.todo.front() {
             let event = match (request, &self.store) {
-                (Request::SignOff, _) => {
+                (ControlRequest::SignOff, _) => {
                     if let Checkpointing::Enabled(recorder) = &self.checkpointing
                         && let Err(error) = within(recorder.sign_off(session)).await
                     {
@@ -335,25 +337,29 @@ impl ControlWorker {
                     }
                     return Err(ConnectionEnd::Finished);
                 }
-                (Request::Park(messages), Some(store)) => {
+                (ControlRequest::Park(messages), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (added, flushed) = match within(store.park(session, messages)).await {
                         Err(error @ QueryError::Superseded(_)) => {
-                            self.emit(Event::CheckpointLost(error.text()));
+                            self.emit(ControlEvent::CheckpointLost(error.text()));
                             return Err(ConnectionEnd::Finished);
                         }
                         parked => parked?,
                     };
                     self.uncertain = before;
-                    Event::Parked { added, flushed }
+                    ControlEvent::Parked { added, flushed }
                 }
-                (Request::CheckPublication, _) => self.changed(session).await?.unwrap_or(Event::PublicationUnchanged),
-                (Request::FindResolved, Some(store)) => Event::Resolved(within(store.resolved(session)).await?),
-                (Request::Settle(outcome), Some(store)) => {
+                (ControlRequest::CheckPublication, _) => {
+                    self.changed(session).await?.unwrap_or(ControlEvent::PublicationUnchanged)
+                }
+                (ControlRequest::FindResolved, Some(store)) => {
+                    ControlEvent::Resolved(within(store.resolved(session)).await?)
+                }
+                (ControlRequest::Settle(outcome), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = within(store.settle(session, outcome)).await?;
                     self.uncertain = before;
-                    Event::Settled { gone, empty }
+                    ControlEvent::Settled { gone, empty }
                 }
                 // Without a store, nothing about parking is requested.
                 _ => {
@@ -368,7 +374,7 @@ impl ControlWorker {
         if let (true, Some(store)) = (self.uncertain, &self.store) {
             let size = within(parked::size(session, &store.slot)).await?;
             self.uncertain = false;
-            self.emit(Event::ParkedSize(size));
+            self.emit(ControlEvent::ParkedSize(size));
         }
         Ok(())
     }
@@ -377,12 +383,12 @@ impl ControlWorker {
         let event = match &self.checkpointing {
             Checkpointing::Enabled(recorder) => {
                 let answer = within(recorder.record(session, lsn)).await?;
-                if matches!(answer, Recorded::Done) {
+                if matches!(answer, CheckpointOutcome::Done) {
                     self.recorded = lsn;
                 }
                 self.event_for(session, answer, lsn).await
             }
-            Checkpointing::Disabled { .. } => self.changed(session).await?.unwrap_or(Event::Checkpointed(lsn)),
+            Checkpointing::Disabled { .. } => self.changed(session).await?.unwrap_or(ControlEvent::Checkpointed(lsn)),
         };
         self.wanted = None;
         self.emit(event);
@@ -390,30 +396,30 @@ impl ControlWorker {
     }
 
     /// What an answer means to the loop.
-    async fn event_for(&self, session: &Session, answer: Recorded, lsn: Lsn) -> Event {
+    async fn event_for(&self, session: &Session, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
         match answer {
-            Recorded::Done => Event::Checkpointed(lsn),
-            Recorded::FingerprintChanged { recorded, now } => {
+            CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
+            CheckpointOutcome::FingerprintChanged { recorded, now } => {
                 if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
                     tracing::warn!(error = error.text(), "could not save that the publication was changed");
                 }
                 publication_changed(&recorded, &now)
             }
-            Recorded::Behind { recorded } => {
-                Event::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
+            CheckpointOutcome::Behind { recorded } => {
+                ControlEvent::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
             }
-            Recorded::Superseded { epoch, state } => {
-                Event::CheckpointLost(format!("it has epoch {epoch} and state {state:?} now"))
+            CheckpointOutcome::Superseded { epoch, state } => {
+                ControlEvent::CheckpointLost(format!("it has epoch {epoch} and state {state:?} now"))
             }
-            Recorded::Gone => Event::CheckpointLost("this slot has no checkpoint".to_owned()),
+            CheckpointOutcome::Gone => ControlEvent::CheckpointLost("this slot has no checkpoint".to_owned()),
         }
     }
 
     /// Whether the checkpoint belongs to another process now, or the publication no longer matches it. None: neither.
-    async fn changed(&self, session: &Session) -> Result<Option<Event>, ConnectionEnd> {
+    async fn changed(&self, session: &Session) -> Result<Option<ControlEvent>, ConnectionEnd> {
         match &self.checkpointing {
             Checkpointing::Enabled(recorder) => match within(recorder.look(session)).await? {
-                Recorded::Done => Ok(None),
+                CheckpointOutcome::Done => Ok(None),
                 answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
             },
             Checkpointing::Disabled { publication, schema, table, fingerprint, version } => {
@@ -431,13 +437,13 @@ impl ControlWorker {
         }
         let facts = within(slot::facts(session, &self.slot)).await?;
         if facts.as_ref().is_some_and(|slot| slot.divisions)
-            && let Some(at) = within(division::closes_at(session, &self.slot)).await?
+            && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
         {
-            self.emit(Event::Closes(at));
+            self.emit(ControlEvent::Closes(at));
         }
-        self.emit(Event::Slot(facts.map(Box::new)));
+        self.emit(ControlEvent::Slot(facts.map(Box::new)));
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
-        self.emit(Event::Rows(rows));
+        self.emit(ControlEvent::Rows(rows));
         Ok(())
     }
 }
@@ -447,8 +453,8 @@ async fn back_off(pause: &mut Duration) {
     *pause = (*pause * 2).min(RECONNECT.1);
 }
 
-fn publication_changed(recorded: &str, now: &str) -> Event {
-    Event::PublicationChanged(Diagnosis {
+fn publication_changed(recorded: &str, now: &str) -> ControlEvent {
+    ControlEvent::PublicationChanged(Diagnosis {
         reason: format!("what is published was changed while rows were read: {}", difference(recorded, now)),
         remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
     })

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A relay stays up whatever happens to either end, and its state says what it waits for. Only one that is to end when caught
-//! up gives up, with a [`GaveUp`].
+//! up gives up, with a [`RelayError`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,20 +21,20 @@ use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
 use crate::postgres::error::{ErrorKind, StreamError};
-use crate::relay::repeated::RepeatedFailure;
-use crate::relay::session::{Drained, Session, SessionContext, SessionEnd, SessionError};
+use crate::relay::repeated_failure::RepeatedFailure;
+use crate::relay::session::{DrainResult, Session, SessionContext, SessionEnd, SessionError};
 use crate::relay::shutdown::Shutdown;
-use crate::relay::start::{Prepare, StartBlocked, Starter};
-use crate::status::{EndStatus, State, Target, Telemetry, TopicMetrics};
-use crate::store::division::Division;
+use crate::relay::start::{SessionStarter, SetupHook, StartBlocked};
+use crate::status::{ConnectionStatus, State, Target, Telemetry, TopicMetrics};
+use crate::store::shard_layout::ShardLayout;
 use crate::units::{Lsn, counted};
 
 pub mod ack;
-pub mod carried;
+pub mod resume_state;
 pub mod control;
 pub mod condition;
 pub mod dead_letter;
-pub mod repeated;
+pub mod repeated_failure;
 mod checkpointer;
 mod parking;
 mod publisher;
@@ -63,7 +63,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct RunOptions {
     /// Creates what is missing in Postgres first.
-    pub prepare: Option<Box<dyn Prepare>>,
+    pub prepare: Option<Box<dyn SetupHook>>,
     /// End once everything that was committed before the start is confirmed.
     pub until_caught_up: bool,
     /// The slot in the settings, if the relay reads the slot of one of its shards.
@@ -74,18 +74,18 @@ pub struct RunOptions {
 
 /// How a relay came to its end.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum RunOutcome {
     /// It was told to stop, or has caught up.
     Done,
     /// The outbox is divided, and this relay's slot is none of its shards'.
-    Divided(Division),
+    Divided(ShardLayout),
     /// Another division has taken over, and this relay's slot is dropped.
     Closed,
 }
 
 /// Why a relay that was to end when caught up did not get there.
 #[derive(Debug, thiserror::Error)]
-pub enum GaveUp {
+pub enum RelayError {
     #[error("{}\n{}", .0.reason, .0.remedy)]
     Unreachable(Diagnosis),
     #[error("{}\n{}", .0.reason, .0.remedy)]
@@ -107,7 +107,7 @@ pub struct Relay {
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
     router: Router,
-    starter: Starter,
+    starter: SessionStarter,
     topics: Vec<TopicMetrics>,
     shutdown: Shutdown,
     backoff: ExponentialBackoff,
@@ -137,7 +137,7 @@ impl Relay {
         shutdown: Shutdown,
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
-        let starter = Starter::new(config.clone(), connector, options);
+        let starter = SessionStarter::new(config.clone(), connector, options);
         Relay {
             config,
             until_caught_up,
@@ -155,16 +155,16 @@ impl Relay {
     }
 
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
-    pub async fn run(mut self) -> Result<Outcome, GaveUp> {
+    pub async fn run(mut self) -> Result<RunOutcome, RelayError> {
         if !self.wait_for_kafka().await? {
-            return Ok(Outcome::Done);
+            return Ok(RunOutcome::Done);
         }
         loop {
             let cluster =
                 self.sink.cluster().and_then(|cluster| cluster.as_ref().ok()).map(|cluster| cluster.id.clone());
             let started = tokio::select! {
                 biased;
-                () = self.shutdown.asked() => return Ok(Outcome::Done),
+                () = self.shutdown.asked() => return Ok(RunOutcome::Done),
                 started = alive(&self.telemetry, self.starter.start(cluster.as_deref())) => started,
             };
             if let Some(slot) = self.starter.take_seen_slot() {
@@ -174,7 +174,7 @@ impl Relay {
                 Ok(start) => {
                     self.waiting_since = None;
                     self.telemetry.metrics.leader.set(1);
-                    self.telemetry.connected(Target::Postgres, EndStatus::connected());
+                    self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
                     let context = SessionContext {
                         config: &self.config,
                         telemetry: &self.telemetry,
@@ -193,11 +193,11 @@ impl Relay {
                     self.starter.keep(result);
                     match self.after(end)? {
                         Some(pause) => pause,
-                        None => return Ok(Outcome::Done),
+                        None => return Ok(RunOutcome::Done),
                     }
                 }
-                Err(StartBlocked::Divided(division)) => return Ok(Outcome::Divided(division)),
-                Err(StartBlocked::Closed) => return Ok(Outcome::Closed),
+                Err(StartBlocked::Divided(division)) => return Ok(RunOutcome::Divided(division)),
+                Err(StartBlocked::Closed) => return Ok(RunOutcome::Closed),
                 Err(StartBlocked::Waits(why)) => {
                     self.check_patience(why.clone())?;
                     self.report(State::Starting, why);
@@ -208,29 +208,29 @@ impl Relay {
                     self.report(State::Standby, Diagnosis::new(reason, ""));
                     STANDBY_EVERY
                 }
-                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, GaveUp::Decision)?,
-                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, GaveUp::Blocked)?,
+                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, RelayError::Decision)?,
+                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, RelayError::Blocked)?,
                 Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => return Err(gave_up(kind, why)),
                 Err(StartBlocked::Transient(kind, why)) => {
                     self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why)
                 }
             };
             if !self.pause(pause).await {
-                return Ok(Outcome::Done);
+                return Ok(RunOutcome::Done);
             }
         }
     }
 
     /// Waits until a broker answers: before that nothing is created in Postgres that would hold the log. False: told to
     /// stop meanwhile.
-    async fn wait_for_kafka(&mut self) -> Result<bool, GaveUp> {
+    async fn wait_for_kafka(&mut self) -> Result<bool, RelayError> {
         let began = Instant::now();
         let remedy = "start the brokers, or fix kafka.brokers (--brokers) or what the error names; walpost retries automatically";
         loop {
             self.sink.turn(Instant::now(), &mut Vec::new());
             let (connected, error) = self.sink.connection();
             let error = error.map(str::to_owned);
-            let end = EndStatus { connected: Some(connected), error: error.clone() };
+            let end = ConnectionStatus { connected: Some(connected), error: error.clone() };
             self.telemetry.connected(Target::Kafka, end);
             match self.sink.cluster() {
                 Some(Ok(cluster)) => {
@@ -240,10 +240,10 @@ impl Relay {
                 Some(Err(answer)) => {
                     let text = format!("no broker answers: {}", error.as_deref().unwrap_or(answer));
                     if self.until_caught_up && began.elapsed() > PATIENCE {
-                        return Err(GaveUp::Unreachable(Diagnosis::new(text, remedy)));
+                        return Err(RelayError::Unreachable(Diagnosis::new(text, remedy)));
                     }
                     self.telemetry.set_state(State::Starting, text, remedy);
-                    self.sink.ask_cluster();
+                    self.sink.request_cluster();
                     if !self.pause(KAFKA_RETRY).await {
                         return Ok(false);
                     }
@@ -263,7 +263,7 @@ impl Relay {
     }
 
     /// What to do after a session. None: nothing, the relay is done.
-    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, GaveUp> {
+    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, RelayError> {
         let reconnects = |reason| Diagnosis::new(reason, "nothing: walpost reconnects automatically");
         Ok(Some(match end {
             SessionEnd::Drained(drained) => {
@@ -277,9 +277,9 @@ impl Relay {
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY.0
             }
-            SessionEnd::Stopped(why) => return Err(GaveUp::Decision(why)),
+            SessionEnd::Stopped(why) => return Err(RelayError::Decision(why)),
             SessionEnd::Failed(error) => match self.unreadable.clone() {
-                Some(why) if self.until_caught_up => return Err(GaveUp::Decision(why)),
+                Some(why) if self.until_caught_up => return Err(RelayError::Decision(why)),
                 Some(why) => self.reconnect("session", error.text(), State::Stalled, why).max(UNREADABLE_EVERY),
                 None => self.reconnect("session", error.text(), State::Starting, reconnects(error.text())),
             },
@@ -287,7 +287,9 @@ impl Relay {
                 let why = format!("Postgres is shutting down ({text}); the stream is closed so that it need not wait");
                 self.reconnect("shutting_down", text, State::Starting, reconnects(why)).max(SERVER_STOPPING)
             }
-            SessionEnd::PublicationChanged(why) => self.blocked(State::PublicationChanged, why, GaveUp::Decision)?,
+            SessionEnd::PublicationChanged(why) => {
+                self.blocked(State::PublicationChanged, why, RelayError::Decision)?
+            }
         }))
     }
 
@@ -311,17 +313,22 @@ impl Relay {
 
     /// Postgres answers, but there is no stream.
     fn report(&self, state: State, why: Diagnosis) {
-        self.telemetry.connected(Target::Postgres, EndStatus::connected());
+        self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
         self.telemetry.set_state(state, why.reason, why.remedy);
     }
 
-    fn check_patience(&mut self, why: Diagnosis) -> Result<(), GaveUp> {
+    fn check_patience(&mut self, why: Diagnosis) -> Result<(), RelayError> {
         let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
-        if self.until_caught_up && waited > PATIENCE { Err(GaveUp::Temporary(why)) } else { Ok(()) }
+        if self.until_caught_up && waited > PATIENCE { Err(RelayError::Temporary(why)) } else { Ok(()) }
     }
 
     /// The user must act. A relay that gives up logs nothing, because its caller prints the error.
-    fn blocked(&self, state: State, why: Diagnosis, give_up: fn(Diagnosis) -> GaveUp) -> Result<Duration, GaveUp> {
+    fn blocked(
+        &self,
+        state: State,
+        why: Diagnosis,
+        give_up: fn(Diagnosis) -> RelayError,
+    ) -> Result<Duration, RelayError> {
         if self.until_caught_up {
             return Err(give_up(why));
         }
@@ -332,7 +339,7 @@ impl Relay {
     /// Reports a lost or failed connection. Returns the pause before the next attempt.
     fn reconnect(&mut self, label: &'static str, error: String, state: State, why: Diagnosis) -> Duration {
         self.telemetry.metrics.retry(Target::Postgres, label);
-        self.telemetry.connected(Target::Postgres, EndStatus { connected: Some(false), error: Some(error) });
+        self.telemetry.connected(Target::Postgres, ConnectionStatus { connected: Some(false), error: Some(error) });
         self.telemetry.set_state(state, why.reason, why.remedy);
         self.backoff.next().unwrap_or(RETRY.1)
     }
@@ -358,18 +365,18 @@ async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
     }
 }
 
-fn log_stop(drained: Drained) {
+fn log_stop(drained: DrainResult) {
     match drained {
-        Drained { stopped: true, .. } => tracing::warn!(
+        DrainResult { stopped: true, .. } => tracing::warn!(
             "stopped at a message that cannot be sent: it and the rows after it stay in the log for the next start"
         ),
-        Drained { confirmed: true, .. } => {
+        DrainResult { confirmed: true, .. } => {
             tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");
         }
-        Drained { undelivered: 0, .. } => tracing::warn!(
+        DrainResult { undelivered: 0, .. } => tracing::warn!(
             "stopped before all that was delivered could be confirmed to Postgres: the rest comes again with the next start"
         ),
-        Drained { undelivered, .. } => tracing::warn!(
+        DrainResult { undelivered, .. } => tracing::warn!(
             undelivered,
             "stopped with {} that Kafka did not confirm in time: unconfirmed rows stay in the log for the next start, which \
              may repeat some that Kafka did receive",
@@ -378,15 +385,17 @@ fn log_stop(drained: Drained) {
     }
 }
 
-fn gave_up(kind: ErrorKind, why: Diagnosis) -> GaveUp {
+fn gave_up(kind: ErrorKind, why: Diagnosis) -> RelayError {
     match kind {
-        ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => GaveUp::Unreachable(why),
-        ErrorKind::Auth | ErrorKind::NotPermitted => GaveUp::NotPermitted(why),
+        ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => {
+            RelayError::Unreachable(why)
+        }
+        ErrorKind::Auth | ErrorKind::NotPermitted => RelayError::NotPermitted(why),
         ErrorKind::ShuttingDown
         | ErrorKind::TooManyConnections
         | ErrorKind::SlotInUse
         | ErrorKind::ReadOnly
-        | ErrorKind::Other => GaveUp::Temporary(why),
-        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => GaveUp::Blocked(why),
+        | ErrorKind::Other => RelayError::Temporary(why),
+        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => RelayError::Blocked(why),
     }
 }

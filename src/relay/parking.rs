@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 
 use crate::kafka::Ticket;
-use crate::message::outbox::Shown;
+use crate::message::outbox::QuotedBytes;
 use crate::store::parked::ParkedSize;
-use crate::store::parking::{OrderingScope, ParkedLimits, ParkedMessage, Queues};
+use crate::store::parking::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
 use crate::units::Lsn;
 
 /// What one statement writes at most; the first message always fits.
@@ -20,7 +20,7 @@ const BATCH_BYTES: u64 = 8 << 20;
 pub(super) struct Parking {
     /// False if there is no table to park in.
     pub(super) enabled: bool,
-    pub(super) queues: Queues,
+    pub(super) queues: ParkedQueues,
     /// The publisher has stopped for lack of room.
     pub(super) full: bool,
     /// Not written yet, in ticket order.
@@ -36,7 +36,7 @@ pub(super) struct Parking {
 }
 
 impl Parking {
-    pub(super) fn new(queues: Option<Queues>) -> Parking {
+    pub(super) fn new(queues: Option<ParkedQueues>) -> Parking {
         Parking { enabled: queues.is_some(), queues: queues.unwrap_or_default(), ..Parking::default() }
     }
 
@@ -99,7 +99,7 @@ impl Parking {
             writing.chain(self.outgoing.iter().filter_map(|(_, message)| message.scope())).collect();
         for scope in empty.iter().filter(|scope| !uncommitted.contains(scope)) {
             self.queues.open(scope);
-            tracing::info!(topic = &*scope.topic, key = %Shown(&scope.key), "nothing is parked any more for this key: its messages flow again");
+            tracing::info!(topic = &*scope.topic, key = %QuotedBytes(&scope.key), "nothing is parked any more for this key: its messages flow again");
         }
     }
 
@@ -118,13 +118,13 @@ impl Parking {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::parking::{ParkedState, Position};
+    use crate::store::parking::{ParkedState, StreamPosition};
 
     const ONE: ParkedSize = ParkedSize { messages: 1, bytes: 5 };
 
     fn message(commit_lsn: usize) -> ParkedMessage {
         ParkedMessage {
-            position: Position { commit_lsn: Lsn(commit_lsn as u64), ordinal: 0 },
+            position: StreamPosition { commit_lsn: Lsn(commit_lsn as u64), ordinal: 0 },
             message_id: None,
             topic: Some("orders".into()),
             key: Some("a".into()),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     fn with(tickets: &[usize]) -> Parking {
-        let mut parking = Parking::new(Some(Queues::default()));
+        let mut parking = Parking::new(Some(ParkedQueues::default()));
         for ticket in tickets {
             parking.add(Ticket(*ticket), message(*ticket));
         }

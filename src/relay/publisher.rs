@@ -10,15 +10,15 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::sink::Busy;
+use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicId};
 use crate::message::outbox::Mapping;
-use crate::message::router::{Origin, Record, Routed, Router};
+use crate::message::router::{Origin, Record, RouteResult, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
 use crate::relay::parking::Parking;
 use crate::store::parking::reference::ValueLocator;
-use crate::store::parking::{ParkedState, Position};
+use crate::store::parking::{ParkedState, StreamPosition};
 use crate::units::Lsn;
 
 mod failures;
@@ -28,7 +28,7 @@ mod retries;
 mod tests;
 
 pub(super) use failures::PoisonRow;
-use retries::Retries;
+use retries::ParkedRetries;
 
 /// While the sink has timers of its own.
 const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ pub(super) enum RowSource {
 }
 
 /// Counts what becomes of rows: in the metrics for the stream, in the command's report for a table.
-pub(super) trait Observer {
+pub(super) trait PublishObserver {
     fn sent(&mut self, _: Ticket, _: &Record) {}
     fn delivered(&mut self, record: DeliveredRecord, sink: &KafkaSink);
     /// A record that was sent will not reach this topic after all.
@@ -75,7 +75,7 @@ pub(super) struct Publisher<'a, O> {
     /// The sink has not accepted it yet. No other record is sent meanwhile.
     pending: Option<(Ticket, Record)>,
     pub parking: Parking,
-    pub retries: Retries,
+    pub retries: ParkedRetries,
     /// How a value that is too large to be parked is found again.
     pub lookup: Option<ValueLocator>,
     /// Why no more rows are taken until the user acts.
@@ -87,7 +87,7 @@ pub(super) struct Publisher<'a, O> {
     deliveries: Vec<Delivery>,
 }
 
-impl<'a, O: Observer> Publisher<'a, O> {
+impl<'a, O: PublishObserver> Publisher<'a, O> {
     pub fn new(
         config: &'a Config,
         router: &'a mut Router,
@@ -106,7 +106,7 @@ impl<'a, O: Observer> Publisher<'a, O> {
             tracker: AckTracker::new(confirmed),
             pending: None,
             parking,
-            retries: Retries::default(),
+            retries: ParkedRetries::default(),
             lookup: None,
             stopped: None,
             last_delivery: Instant::now(),
@@ -134,18 +134,20 @@ impl<'a, O: Observer> Publisher<'a, O> {
         &mut self,
         row: &Row,
         mapping: &Mapping,
-        position: Position,
-        routed: Result<Routed, Box<PoisonRow>>,
+        position: StreamPosition,
+        routed: Result<RouteResult, Box<PoisonRow>>,
         now: Instant,
     ) {
         match routed {
-            Ok(Routed::Publish(record)) if self.is_held(&record, position) => self.park_behind(row, position, record),
-            Ok(Routed::Publish(record)) => {
+            Ok(RouteResult::Publish(record)) if self.is_held(&record, position) => {
+                self.park_behind(row, position, record)
+            }
+            Ok(RouteResult::Publish(record)) => {
                 let ticket = self.ticket(row, position);
                 self.observer.sent(ticket, &record);
                 self.send(ticket, record, now);
             }
-            Ok(Routed::Skip(reason)) => {
+            Ok(RouteResult::Skip(reason)) => {
                 tracing::debug!(reason = reason.as_str(), token = self.token_text(position), "the settings skip a row");
                 self.observer.skipped();
             }
@@ -153,25 +155,25 @@ impl<'a, O: Observer> Publisher<'a, O> {
         }
     }
 
-    fn is_held(&self, record: &Record, position: Position) -> bool {
+    fn is_held(&self, record: &Record, position: StreamPosition) -> bool {
         let position = match self.source {
             RowSource::Stream { .. } => position,
-            RowSource::Table(_) => Position::LAST,
+            RowSource::Table(_) => StreamPosition::LAST,
         };
         self.parking.queues.holds(&record.topic, record.key.as_ref(), position)
     }
 
-    fn token_text(&self, position: Position) -> Option<String> {
+    fn token_text(&self, position: StreamPosition) -> Option<String> {
         let RowSource::Stream { epoch } = self.source else { return None };
         Some(position.token(epoch).to_string())
     }
 
-    fn ticket(&mut self, row: &Row, position: Position) -> Ticket {
+    fn ticket(&mut self, row: &Row, position: StreamPosition) -> Ticket {
         self.tracker.row(position.ordinal, row.frame.len() + ROW_OVERHEAD)
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
-        if let Err(Busy(record)) = self.sink.send(ticket, record, now) {
+        if let Err(SinkBusy(record)) = self.sink.send(ticket, record, now) {
             self.pending = Some((ticket, record));
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
-use crate::store::parking::Position;
+use crate::store::parking::StreamPosition;
 use crate::units::Lsn;
 
 /// A lost control connection must not delay rows for longer.
@@ -15,7 +15,7 @@ pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct ReadGate {
     /// Of the open transaction. None between transactions.
-    pub(super) next_row: Option<Position>,
+    pub(super) next_row: Option<StreamPosition>,
     /// The last commit, or a later position that the server reported.
     pub(super) read_to: Lsn,
     /// Nothing is read that committed here or later.
@@ -90,14 +90,14 @@ mod tests {
         assert!(gate.is_open(true), "an earlier session delivered more");
         gate.advance(Lsn(100));
         assert!(!gate.is_open(true) && gate.is_open(false));
-        gate.next_row = Some(Position::default());
+        gate.next_row = Some(StreamPosition::default());
         assert!(gate.is_open(true));
     }
 
     #[test]
     fn a_keepalive_inside_a_transaction_does_not_reach_the_end() {
         let mut gate =
-            ReadGate { ends_before: Some(Lsn(50)), next_row: Some(Position::default()), ..ReadGate::default() };
+            ReadGate { ends_before: Some(Lsn(50)), next_row: Some(StreamPosition::default()), ..ReadGate::default() };
         gate.advance(Lsn(60));
         gate.next_row = None;
         assert!(gate.is_open(true));

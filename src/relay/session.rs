@@ -11,13 +11,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::Delivery;
 use crate::pgoutput::decoder::Decoder;
-use crate::pgoutput::{Ignored, SourceEvent};
+use crate::pgoutput::{IgnoredChange, SourceEvent};
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
-use crate::postgres::replication::stream::{Stream, Wire};
+use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpointer::Checkpointer;
-use crate::relay::control::{Control, Event, Request};
+use crate::relay::control::{ControlConnection, ControlEvent, ControlRequest};
 use crate::relay::parking::Parking;
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
@@ -25,7 +25,7 @@ use crate::relay::read_gate::{PUBLICATION_CHECK_WITHIN, ReadGate};
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
-use crate::store::parking::Position;
+use crate::store::parking::StreamPosition;
 use crate::units::Lsn;
 
 mod lifecycle;
@@ -33,7 +33,7 @@ mod metrics;
 mod reporter;
 mod tables;
 
-pub use lifecycle::{Drained, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
+pub use lifecycle::{DrainResult, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
 use metrics::StreamMetrics;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
@@ -52,7 +52,7 @@ pub struct Session<'a, S = Socket> {
     telemetry: &'a Telemetry,
     shutdown: &'a mut Shutdown,
     stream: Stream<S>,
-    control: Control,
+    control: ControlConnection,
     gate: ReadGate,
     coalescer: ReadCoalescer,
     decoder: Decoder,
@@ -67,7 +67,7 @@ pub struct Session<'a, S = Socket> {
     room_again: bool,
 }
 
-impl<'a, S: Wire> Session<'a, S> {
+impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
@@ -107,7 +107,8 @@ impl<'a, S: Wire> Session<'a, S> {
         let received = stream.received().max(publisher.parking.flushed);
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight, be they ours or those of the previous holder.
-            let sign_off = publisher.sink.nothing_out() && gate.quiet_until.is_none() || injected_bug!(SignsOffEarly);
+            let sign_off =
+                publisher.sink.nothing_in_flight() && gate.quiet_until.is_none() || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
         } else {
             // Another relay may take the slot from here on.
@@ -195,7 +196,7 @@ impl<'a, S: Wire> Session<'a, S> {
             self.report_state(now);
         }
         if let Some(batch) = self.publisher.next_parked_batch() {
-            self.control.request(Request::Park(batch));
+            self.control.request(ControlRequest::Park(batch));
         }
         self.checkpoint(now);
         self.telemetry.turned();
@@ -227,7 +228,7 @@ impl<'a, S: Wire> Session<'a, S> {
                     if self.decoder.take_announced() {
                         // If the publication changed, rows may be missing, and the next ones must not overtake them.
                         self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
-                        self.control.request(Request::CheckPublication);
+                        self.control.request(ControlRequest::CheckPublication);
                     }
                     if let Some(event) = event {
                         self.on_event(event, now);
@@ -254,11 +255,11 @@ impl<'a, S: Wire> Session<'a, S> {
                 }
                 tracker.begin(final_lsn, commit_time);
                 self.server.commit_time = Some(commit_time);
-                self.gate.next_row = Some(Position { commit_lsn: final_lsn, ordinal: 0 });
+                self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => {
                 let Some(position) = self.gate.next_row else { return };
-                self.gate.next_row = Some(Position { ordinal: position.ordinal + 1, ..position });
+                self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
                 if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
                     self.telemetry.metrics.messages_skipped.inc();
                     // Delivered but not checkpointed: the checkpoint must not wait for a later row.
@@ -275,7 +276,9 @@ impl<'a, S: Wire> Session<'a, S> {
             SourceEvent::Keepalive { wal_end, .. } => tracker.keepalive(wal_end),
             SourceEvent::Ignored(kind) => {
                 self.telemetry.metrics.ignored(kind.as_str());
-                if kind == Ignored::UnsafeMessage && !std::mem::replace(&mut self.reporter.warned_of_message, true) {
+                if kind == IgnoredChange::UnsafeMessage
+                    && !std::mem::replace(&mut self.reporter.warned_of_message, true)
+                {
                     tracing::warn!(
                         "a logical message was not published because it is not transactional: it may come from a transaction that \
                          rolled back; write pg_logical_emit_message(true, ...)"
@@ -303,49 +306,51 @@ impl<'a, S: Wire> Session<'a, S> {
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker.is_idle() || self.publisher.stopped.is_some();
         if self.checkpointer.begin_if_due(confirmable, urgent, now) {
-            self.control.request(Request::Checkpoint(confirmable));
+            self.control.request(ControlRequest::Checkpoint(confirmable));
         }
     }
 
-    async fn on_control(&mut self, event: Event) -> Result<Option<SessionEnd>, SessionError> {
+    async fn on_control(&mut self, event: ControlEvent) -> Result<Option<SessionEnd>, SessionError> {
         let (publisher, now) = (&mut self.publisher, Instant::now());
         match event {
-            Event::Checkpointed(lsn) => {
+            ControlEvent::Checkpointed(lsn) => {
                 self.checkpointer.on_committed(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
             }
-            Event::PublicationChanged(diagnosis) => return Ok(Some(SessionEnd::PublicationChanged(diagnosis))),
-            Event::PublicationUnchanged => self.gate.checking_until = None,
-            Event::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
-            Event::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
-            Event::Parked { added, flushed } => {
+            ControlEvent::PublicationChanged(diagnosis) => return Ok(Some(SessionEnd::PublicationChanged(diagnosis))),
+            ControlEvent::PublicationUnchanged => self.gate.checking_until = None,
+            ControlEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            ControlEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
+            ControlEvent::Parked { added, flushed } => {
                 self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
             }
-            Event::ParkedSize(size) => {
+            ControlEvent::ParkedSize(size) => {
                 // Deletions whose answer was lost made room, and may have left nothing for a poll to find.
                 let Parking { queues, full, .. } = &mut publisher.parking;
                 self.room_again |= *full && (size.messages < queues.messages() || size.bytes < queues.bytes());
                 queues.resize(size.messages, size.bytes);
             }
             // The relay may have stopped inside a transaction, where nothing can be retried: a new session begins with these.
-            Event::Resolved(messages) if publisher.parking.full && !messages.is_empty() => self.room_again = true,
-            Event::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
-            Event::Settled { gone, empty } => publisher.on_retries_settled(gone, &empty, now),
-            Event::Slot(slot) => {
+            ControlEvent::Resolved(messages) if publisher.parking.full && !messages.is_empty() => {
+                self.room_again = true
+            }
+            ControlEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
+            ControlEvent::Settled { gone, empty } => publisher.on_retries_settled(gone, &empty, now),
+            ControlEvent::Slot(slot) => {
                 show_slot(self.telemetry, slot.as_deref());
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
                 self.reporter.slot = slot;
             }
-            Event::Closes(at) => self.closes_at = Some(at),
-            Event::Synchronous(standbys) => {
+            ControlEvent::Closes(at) => self.closes_at = Some(at),
+            ControlEvent::Synchronous(standbys) => {
                 if self.server.on_standbys(standbys) {
                     self.send_status(false).await?;
                 }
             }
-            Event::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
-            Event::Connected => {}
-            Event::Disconnected(error) => {
+            ControlEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
+            ControlEvent::Connected => {}
+            ControlEvent::Disconnected(error) => {
                 tracing::warn!(error, "the control connection to Postgres is lost; checkpoints wait, rows do not");
             }
         }
@@ -370,7 +375,7 @@ impl<'a, S: Wire> Session<'a, S> {
         // paused it would go unread.
         let reply_requested = self.publisher.tracker.is_idle() && self.may_read();
         self.send_status(reply_requested).await?;
-        self.control.request(Request::Received(self.stream.received()));
+        self.control.request(ControlRequest::Received(self.stream.received()));
         self.server.on_status_sent(reply_requested, now);
         self.report_state(now);
         Ok(())
@@ -424,15 +429,24 @@ impl<'a, S: Wire> Session<'a, S> {
         }
         let deadline = self.gate.draining_until?;
         if settled() && checkpointed {
-            return Some(SessionEnd::Drained(Drained { undelivered: 0, confirmed: true, stopped: false }));
+            return Some(SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false }));
         }
         let (undelivered, stopped) = (publisher.tracker.in_flight().0, publisher.stopped.is_some());
-        (now >= deadline || stuck).then_some(SessionEnd::Drained(Drained { undelivered, confirmed: false, stopped }))
+        (now >= deadline || stuck).then_some(SessionEnd::Drained(DrainResult {
+            undelivered,
+            confirmed: false,
+            stopped,
+        }))
     }
 }
 
 /// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.
-async fn close_gracefully<S: Wire>(mut stream: Stream<S>, confirmed: Lsn, mut control: Control, sign_off: bool) {
+async fn close_gracefully<S: Transport>(
+    mut stream: Stream<S>,
+    confirmed: Lsn,
+    mut control: ControlConnection,
+    sign_off: bool,
+) {
     let closed = match stream.send_status(&StandbyStatusUpdate::new(stream.received(), confirmed)).await {
         Ok(()) => stream.finish().await,
         Err(error) => Err(error),

@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::fingerprint::{self, Younger};
-use crate::catalog::history::Verdict;
+use crate::catalog::fingerprint::{self, NewerThanSlot};
+use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, RelationKind, TableFacts, columns, publication_age};
 use crate::config::Config;
@@ -21,14 +21,16 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
-use crate::relay::carried::{AcquiredSlot, ResumeState};
-use crate::relay::control::{self, Checkpointing, Control};
+use crate::relay::control::{self, Checkpointing, ControlConnection};
+use crate::relay::resume_state::{AcquiredSlot, ResumeState};
 use crate::relay::session::{KnownTable, KnownTables, SessionResult, SessionStart};
-use crate::store::checkpoint::{self, Beginning, Checkpoint, Recorder, Replaces, State};
+use crate::store::checkpoint::{
+    self, Checkpoint, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint,
+};
 use crate::store::epoch;
 use crate::store::parked::ParkedStore;
 use crate::store::shards::reopened;
-use crate::store::{backlog, division};
+use crate::store::{backlog, shard_layout};
 use crate::units::Lsn;
 
 mod blocked;
@@ -45,12 +47,12 @@ pub(super) const APPLICATION_NAME: &str = "walpost";
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Creates what is missing in Postgres before the first inspection: `run --setup`.
-pub trait Prepare: Send + Sync {
+pub trait SetupHook: Send + Sync {
     fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>>;
 }
 
 /// Begins sessions, and remembers between them.
-pub struct Starter {
+pub struct SessionStarter {
     config: Arc<Config>,
     connector: Connector,
     until_caught_up: bool,
@@ -58,7 +60,7 @@ pub struct Starter {
     outbox: String,
     carried: ResumeState,
     /// To be done once, before the first inspection.
-    prepare: Option<Box<dyn Prepare>>,
+    prepare: Option<Box<dyn SetupHook>>,
     warned: HashSet<Warning>,
     /// The slot is older than its publication, as the stream has told.
     predates_publication: bool,
@@ -87,7 +89,7 @@ enum Warning {
 /// An inspection that found nothing against streaming.
 struct StartPlan {
     inspection: Inspection,
-    verdict: Verdict,
+    verdict: ResumeVerdict,
     from: Lsn,
     /// At least one; the checkpoint is of the first.
     tables: Vec<TableFacts>,
@@ -95,11 +97,11 @@ struct StartPlan {
     closes_at: Option<Lsn>,
 }
 
-impl Starter {
-    pub fn new(config: Arc<Config>, connector: Connector, options: RunOptions) -> Starter {
+impl SessionStarter {
+    pub fn new(config: Arc<Config>, connector: Connector, options: RunOptions) -> SessionStarter {
         let RunOptions { prepare, until_caught_up, outbox, ends_before } = options;
         let outbox = outbox.unwrap_or_else(|| config.postgres.slot.clone());
-        Starter {
+        SessionStarter {
             config,
             connector,
             until_caught_up,
@@ -202,7 +204,7 @@ impl Starter {
 
     async fn plan(&mut self, client: &Session, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
         let config = &self.config.clone();
-        let division = division::read(client, &self.outbox).await?;
+        let division = shard_layout::read(client, &self.outbox).await?;
         let closes_at = shard::closes_at(client, config, &division).await?;
         let name = TableName::parse(&config.postgres.table);
         let name = name.map_err(|error| misconfigured(error.text(), "fix postgres.table (--table)"))?;
@@ -211,7 +213,7 @@ impl Starter {
         check_settings(&inspection, config)?;
         self.complete_checkpoint(client, &mut inspection).await?;
         let verdict = self.carried.judge(inspection.slot_history(config, kafka_cluster));
-        if let (Verdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
+        if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
         {
             // Undoing the change brings no row back. If this fails, the state is reported all the same. A relay that holds the slot
@@ -260,7 +262,7 @@ impl Starter {
             (None, Some(checkpoint)) => {
                 if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
                     checkpoint::mark_older(client, slot, &checkpoint.fingerprint).await?;
-                    checkpoint.fingerprint = fingerprint::lacking(&checkpoint.fingerprint, Younger::Publication);
+                    checkpoint.fingerprint = fingerprint::lacking(&checkpoint.fingerprint, NewerThanSlot::Publication);
                 }
             }
             (Some(error), _) if self.warned.insert(Warning::NoCheckpoint) => {
@@ -292,7 +294,7 @@ impl Starter {
         let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
         let (slot, record, kept) = (&self.config.postgres.slot, checkpoint.as_ref(), checkpoint_error.is_none());
         let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
-        let same_history = matches!(plan.verdict, Verdict::Resume { .. });
+        let same_history = matches!(plan.verdict, ResumeVerdict::Resume { .. });
         let (epoch, confirmed) = match (checkpoint, same_history) {
             (Some(checkpoint), true) => {
                 if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
@@ -307,19 +309,19 @@ impl Starter {
             }
             (_, false) if kept => {
                 let (relay, table_oid) = (&self.config.name, plan.tables[0].oid);
-                let (state, replaces) = (State::Streaming, Replaces::seen(record));
+                let (state, replaces) = (CheckpointState::Streaming, ReplacedCheckpoint::seen(record));
                 let new =
-                    Beginning { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
+                    NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
                 let begun = checkpoint::begin(control, new).await?;
                 (begun.epoch, begun.confirmed_lsn)
             }
             (_, false) => (unix_seconds().max(self.carried.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
         };
         match &plan.verdict {
-            Verdict::NewEpoch { why } => {
+            ResumeVerdict::NewEpoch { why } => {
                 tracing::warn!(epoch, from = %slot_at, "a new epoch begins, and some rows may come again: {why}");
             }
-            Verdict::FirstUse { streams_from } => tracing::info!(
+            ResumeVerdict::FirstUse { streams_from } => tracing::info!(
                 epoch,
                 from = %streams_from,
                 "the slot {slot:?} is used for the first time: it streams what committed after {streams_from}; rows that were \
@@ -356,7 +358,7 @@ impl Starter {
         };
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.carried.holder().to_owned();
-            let recorder = Recorder::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
+            let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
             // Also so that this commit flushes every one before it, of sessions that do not wait for theirs.
             checkpoint::make_durable(&control).await?;
             if !recorder.sign_on(&control, Some(&fingerprint)).await? {
@@ -376,7 +378,15 @@ impl Starter {
         }
         Ok(SessionStart {
             stream,
-            control: Control::start(self.connector.clone(), control, slot, identity, oid, checkpointing, store),
+            control: ControlConnection::start(
+                self.connector.clone(),
+                control,
+                slot,
+                identity,
+                oid,
+                checkpointing,
+                store,
+            ),
             epoch: epoch.unsigned_abs(),
             confirmed,
             remembered: self.carried.remembered().clone(),

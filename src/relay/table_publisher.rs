@@ -11,20 +11,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 use crate::catalog::columns::ColumnsError;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::{KafkaSink, Waiting};
+use crate::kafka::{KafkaSink, WaitReason};
 use crate::message::outbox::{Field, Mapping};
-use crate::message::router::{Origin, Routed, Router};
+use crate::message::router::{Origin, RouteResult, Router};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::relay::condition::STALLED_AFTER;
 use crate::relay::parking::Parking;
-use crate::relay::publisher::{DeliveredRecord, Observer, PoisonRow, Publisher, RowSource};
+use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::store::checkpoint;
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parking::reference::ValueLocator;
-use crate::store::parking::{OrderingScope, ParkedState, Position, Queues, again};
+use crate::store::parking::{OrderingScope, ParkedQueues, ParkedState, StreamPosition, reroute};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
 
@@ -48,13 +48,13 @@ pub enum PublishError {
 
 /// What became of the rows that were read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct RowCounts {
     /// Became records, which Kafka has once publishing is complete.
     pub rows: u64,
     /// Left out by the settings.
     pub skipped: u64,
     /// Left out because [`TablePublisher::to`] is their own topic.
-    pub at_home: u64,
+    pub in_own_topic: u64,
     /// Already in `walpost.parked_messages`.
     pub parked: u64,
     /// Added there behind a parked message of their topic and key.
@@ -73,14 +73,14 @@ pub struct Tally {
     delivered: u64,
 }
 
-impl Tally {
+impl RowCounts {
     fn topic(&mut self, topic: &Arc<str>) -> &mut u64 {
         let by_name = self.topics.contains_key(topic) || self.topics.len() < TOPICS_MAX;
         self.topics.entry(if by_name { topic.clone() } else { "(other topics)".into() }).or_default()
     }
 }
 
-impl Observer for &mut Tally {
+impl PublishObserver for &mut RowCounts {
     fn delivered(&mut self, _: DeliveredRecord, _: &KafkaSink) {
         self.delivered += 1;
     }
@@ -138,7 +138,7 @@ impl<'a> TableSource<'a> {
 }
 
 enum PreparedRow {
-    Routed(Result<Routed, Box<PoisonRow>>),
+    Routed(Result<RouteResult, Box<PoisonRow>>),
     WaitsWithTable { message_id: Bytes },
     LeftOut,
 }
@@ -151,8 +151,8 @@ pub struct TablePublisher<'a> {
     store: Option<(&'a Client, ParkedStore)>,
     parking: Parking,
     parked_ids: HashSet<String>,
-    next_row: Position,
-    pub tally: Tally,
+    next_row: StreamPosition,
+    pub tally: RowCounts,
 }
 
 impl<'a> TablePublisher<'a> {
@@ -177,7 +177,7 @@ impl<'a> TablePublisher<'a> {
             if let Some((config, Ok(mut router))) = settings.map(|config| (config, Router::new(config))) {
                 let name =
                     |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-                store.place(client, &mut 0, |row| again::unit(row, config, &mut router, name)).await?;
+                store.place(client, &mut 0, |row| reroute::unit(row, config, &mut router, name)).await?;
             }
             self.parked_ids = store.message_ids(client).await?;
             store.load(client).await
@@ -205,10 +205,11 @@ impl<'a> TablePublisher<'a> {
             reader.fetch().await?;
             while let Some(row) = reader.row().await? {
                 match self.prepare(&row, &source.layout, &mut source.router, queues, &mut tally) {
-                    PreparedRow::Routed(Ok(Routed::Publish(record))) => {
-                        tally.waiting += u64::from(queues.holds(&record.topic, record.key.as_ref(), Position::LAST));
+                    PreparedRow::Routed(Ok(RouteResult::Publish(record))) => {
+                        tally.waiting +=
+                            u64::from(queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST));
                     }
-                    PreparedRow::Routed(Ok(Routed::Skip(_))) => tally.skipped += 1,
+                    PreparedRow::Routed(Ok(RouteResult::Skip(_))) => tally.skipped += 1,
                     PreparedRow::Routed(Err(poison)) => {
                         tally.unsendable += 1;
                         tally.first_unsendable.get_or_insert_with(|| poison.to_string());
@@ -260,7 +261,7 @@ impl<'a> TablePublisher<'a> {
                 return Ok(());
             }
             let (open, next_turn) = (publisher.can_send(), publisher.next_turn(now));
-            if open && reader.wants_fetch() {
+            if open && reader.needs_fetch() {
                 reader.fetch().await.map_err(Box::new)?;
             }
             tokio::select! {
@@ -276,7 +277,7 @@ impl<'a> TablePublisher<'a> {
         }
     }
 
-    fn take_tally(&mut self, source: &mut TableSource<'_>) -> Tally {
+    fn take_tally(&mut self, source: &mut TableSource<'_>) -> RowCounts {
         if take(&mut source.is_new) {
             // Ids of different tables form no range.
             (self.tally.first_id, self.tally.last_id) = (None, None);
@@ -284,7 +285,13 @@ impl<'a> TablePublisher<'a> {
         take(&mut self.tally)
     }
 
-    fn on_row(&mut self, read: &TableRow, layout: &TableLayout, publisher: &mut Publisher<&mut Tally>, now: Instant) {
+    fn on_row(
+        &mut self,
+        read: &TableRow,
+        layout: &TableLayout,
+        publisher: &mut Publisher<&mut RowCounts>,
+        now: Instant,
+    ) {
         if publisher.tracker.in_flight().0 == publisher.parking.uncommitted() {
             publisher.last_delivery = now;
         }
@@ -306,8 +313,8 @@ impl<'a> TablePublisher<'a> {
         TableRow { row, marked }: &TableRow,
         layout: &TableLayout,
         router: &mut Router,
-        queues: &Queues,
-        tally: &mut Tally,
+        queues: &ParkedQueues,
+        tally: &mut RowCounts,
     ) -> PreparedRow {
         let id_or = |fallback: &[u8]| {
             let id = layout.id_column.and_then(|column| row.text(column));
@@ -327,16 +334,16 @@ impl<'a> TablePublisher<'a> {
             return PreparedRow::WaitsWithTable { message_id: message.message_id };
         }
         let mut routed = router.route_from_table(&message, row, self.origin);
-        if let Ok(Routed::Publish(record)) = &mut routed {
+        if let Ok(RouteResult::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {
                 // In its own topic it would land among newer records of its key.
                 if record.topic == *to {
-                    tally.at_home += 1;
+                    tally.in_own_topic += 1;
                     return PreparedRow::LeftOut;
                 }
                 record.topic = to.clone();
             }
-            if !queues.holds(&record.topic, record.key.as_ref(), Position::LAST) {
+            if !queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST) {
                 let id = tally.last_id.insert(id_or(&message.message_id));
                 tally.first_id.get_or_insert_with(|| id.clone());
                 tally.rows += 1;
@@ -348,7 +355,7 @@ impl<'a> TablePublisher<'a> {
     }
 }
 
-fn log_progress(publisher: &Publisher<&mut Tally>) {
+fn log_progress(publisher: &Publisher<&mut RowCounts>) {
     let confirmed = publisher.observer.delivered;
     let in_flight = publisher.tracker.in_flight().0 - publisher.parking.uncommitted();
     let (rows, seconds) = (counted(confirmed, "row"), STALLED_AFTER.as_secs());
@@ -356,8 +363,8 @@ fn log_progress(publisher: &Publisher<&mut Tally>) {
         return tracing::info!(confirmed, in_flight, "published so far: {rows}");
     }
     let why = match (publisher.sink.waiting(), publisher.sink.connection().1) {
-        (Some(Waiting::Topic(blocked)), _) => blocked.diagnosis().to_string(),
-        (Some(Waiting::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
+        (Some(WaitReason::Topic(blocked)), _) => blocked.diagnosis().to_string(),
+        (Some(WaitReason::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
         (None, Some(error)) => format!("last connection error: {error}"),
         (None, None) => "the brokers do not answer; no connection error is known".to_owned(),
     };

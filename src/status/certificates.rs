@@ -19,7 +19,7 @@ const LEFT_SHARE: f64 = 0.2;
 
 label_enum! {
     /// Whom a certificate is shown to.
-    ShownTo {
+    CertificatePeer {
         /// Clients of the admin server.
         Http = "http",
         Postgres = "postgres",
@@ -37,7 +37,7 @@ pub enum Pem {
 /// A certificate that this process shows.
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    pub shown_to: ShownTo,
+    pub shown_to: CertificatePeer,
     pub pem: Pem,
 }
 
@@ -98,7 +98,7 @@ impl Certificates {
             "walpost_certificate_not_after_timestamp_seconds",
             "When the certificate that the relay presents to this peer expires, in Unix time; NaN without one.",
         );
-        for end in ShownTo::ALL {
+        for end in CertificatePeer::ALL {
             let shown = self.shown.get().into_iter().flatten().find(|certificate| certificate.shown_to == end);
             let validity = shown.and_then(Certificate::validity);
             let known = |value: Option<f64>| value.unwrap_or(f64::NAN);
@@ -133,7 +133,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("tls.crt");
         let certificates = Certificates::default();
-        certificates.watch(vec![Certificate { shown_to: ShownTo::Kafka, pem: Pem::File(path.clone()) }]);
+        certificates.watch(vec![Certificate { shown_to: CertificatePeer::Kafka, pem: Pem::File(path.clone()) }]);
         let shown = || {
             let families = certificates.gather();
             let after = families.iter().find(|family| family.name().contains("not_after")).unwrap();

@@ -1,6 +1,6 @@
 //! A status in words and human units, for the page and for `walpost status`. Pure.
 
-use super::health::{EndStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
+use super::health::{ConnectionStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// WAL that a slot keeps beyond its lag without anything being wrong: the server keeps whole segments and moves
@@ -85,7 +85,7 @@ fn parked(status: &Status) -> Option<String> {
     Some(if count == 0 { "none".to_owned() } else { text + "; see `walpost parked list`" })
 }
 
-fn connection(status: &EndStatus) -> Option<String> {
+fn connection(status: &ConnectionStatus) -> Option<String> {
     Some(match (status.connected, &status.error) {
         (Some(true), None) => "connected".to_owned(),
         (Some(true), Some(error)) => format!("connected; last error: {error}"),
@@ -123,9 +123,10 @@ mod tests {
 
     #[test]
     fn the_figures_of_the_slot_are_marked_stale_while_postgres_is_down() {
-        let mut status = Status { lag_bytes: Some(0), postgres: EndStatus::connected(), ..Status::of(State::Stalled) };
+        let mut status =
+            Status { lag_bytes: Some(0), postgres: ConnectionStatus::connected(), ..Status::of(State::Stalled) };
         assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed");
-        status.postgres = EndStatus::failed("refused");
+        status.postgres = ConnectionStatus::failed("refused");
         assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed (stale: Postgres is not connected)");
         assert_eq!(fact(&status, "WAL kept"), "unknown");
     }

@@ -22,7 +22,7 @@ const EVENTS_MAX: usize = 20;
 const TEXT_BYTES_MAX: usize = 1000;
 
 /// The module whose info lines are events too: it rebuilds the producer.
-const PRODUCER_REBUILDS: &str = "walpost::kafka::sink::healing";
+const PRODUCER_REBUILDS: &str = "walpost::kafka::sink::failures";
 
 /// The last events, shared by those who fill it and the status that shows it. A layer of the log: it sees the lines that `log.level`
 /// lets through.

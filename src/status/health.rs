@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::recent::Recent;
+use super::recent::RecentActivity;
 use crate::units::Lsn;
 
 /// A relay that has not turned its loop for this long no longer works. Twice the longest wait inside a turn.
@@ -105,13 +105,13 @@ pub struct Status {
     /// Records that the broker has confirmed since the relay started.
     pub published: Option<u64>,
     #[serde(default)]
-    pub kafka: EndStatus,
+    pub kafka: ConnectionStatus,
     #[serde(default)]
-    pub postgres: EndStatus,
+    pub postgres: ConnectionStatus,
     /// The version of the relay that answers.
     pub version: Option<String>,
     /// The last minutes.
-    pub recent: Option<Recent>,
+    pub recent: Option<RecentActivity>,
     /// Of a divided outbox: each of its shards that this process relays. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardStatus>,
@@ -231,19 +231,19 @@ pub struct ParkedStatus {
 /// The connection to Postgres or to Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct EndStatus {
+pub struct ConnectionStatus {
     pub connected: Option<bool>,
     /// The last error while not connected.
     pub error: Option<String>,
 }
 
-impl EndStatus {
-    pub fn connected() -> EndStatus {
-        EndStatus { connected: Some(true), error: None }
+impl ConnectionStatus {
+    pub fn connected() -> ConnectionStatus {
+        ConnectionStatus { connected: Some(true), error: None }
     }
 
-    pub fn failed(error: impl Into<String>) -> EndStatus {
-        EndStatus { connected: Some(false), error: Some(error.into()) }
+    pub fn failed(error: impl Into<String>) -> ConnectionStatus {
+        ConnectionStatus { connected: Some(false), error: Some(error.into()) }
     }
 }
 
@@ -305,7 +305,7 @@ mod tests {
         status.slot.restart_lsn = Some(Lsn(0x16_B374_D848));
         status.slot.wal_status = Some(WalStatus::Unreserved);
         status.slot.safe_wal_bytes = Some(-5);
-        status.kafka = EndStatus::failed("refused");
+        status.kafka = ConnectionStatus::failed("refused");
         let text = serde_json::to_string(&status).unwrap();
         assert!(text.contains("\"restart_lsn\":\"16/B374D848\""), "{text}");
         assert_eq!(serde_json::from_str::<Status>(&text).unwrap(), status);

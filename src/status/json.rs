@@ -8,13 +8,13 @@ use serde_json::ser::{Formatter, PrettyFormatter, Serializer};
 /// The value as text, without a newline at its end.
 pub fn json_text(value: &impl Serialize) -> serde_json::Result<String> {
     let mut text = Vec::new();
-    value.serialize(&mut Serializer::with_formatter(&mut text, SideBySide(PrettyFormatter::new())))?;
+    value.serialize(&mut Serializer::with_formatter(&mut text, InlineArrayFormatter(PrettyFormatter::new())))?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-struct SideBySide(PrettyFormatter<'static>);
+struct InlineArrayFormatter(PrettyFormatter<'static>);
 
-impl Formatter for SideBySide {
+impl Formatter for InlineArrayFormatter {
     fn begin_array_value<W: ?Sized + Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
         if first { Ok(()) } else { writer.write_all(b", ") }
     }

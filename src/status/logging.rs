@@ -36,6 +36,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("postgres::control", "relay::control"),
     ("relay::republish", "relay::table_publisher"),
     ("router", "message::router"),
+    ("sink::kafka::healing", "kafka::sink::failures"),
     ("sink::desk", "kafka::admin_client"),
     ("sink::kafka", "kafka::sink"),
     ("sink::topics", "kafka::sink::topics"),

@@ -14,8 +14,8 @@ use prometheus::{
     IntGaugeVec, Opts, Registry,
 };
 
-use super::fine::FineLatencies;
 use super::health::{State, Status, WalStatus};
+use super::latency_histogram::LatencyHistogram;
 use crate::message::outbox::PoisonReason;
 
 /// Distinct values of the label `topic`; what comes after them is counted under [`OTHER`]. A template over columns can
@@ -94,7 +94,7 @@ pub struct Metrics {
     /// The server's clock minus ours.
     pub clock_skew: Gauge,
     /// Latencies from commit to acknowledgement, finer than a scrape needs. None: nobody has asked for them.
-    fine_latencies: OnceLock<Mutex<FineLatencies>>,
+    fine_latencies: OnceLock<Mutex<LatencyHistogram>>,
     spill_bytes: IntCounter,
     loop_seconds: [Counter; Activity::ALL.len()],
     pub(super) in_flight_messages: IntGauge,
@@ -196,8 +196,8 @@ impl Metrics {
                 "Messages that could not be sent as they are, by reason. Each is parked, skipped, or stops the relay.",
                 &["reason"],
             ),
-            messages_parked: counter("walpost_messages_parked_total", "Messages that were set aside."),
-            parked_messages: gauge("walpost_parked_messages", "Messages that are set aside now."),
+            messages_parked: counter("walpost_messages_parked_total", "Messages that were parked."),
+            parked_messages: gauge("walpost_parked_messages", "Messages that are parked now."),
             messages_skipped: counter(
                 "walpost_messages_skipped_total",
                 "Rows that were deliberately not published: found in the topic already, empty, or skipped by policy.",
@@ -331,8 +331,8 @@ impl Metrics {
 
     /// From here on every latency from commit to acknowledgement is kept as well, to a thousandth of itself. Takes what was
     /// kept so far.
-    pub fn take_fine_latencies(&self) -> FineLatencies {
-        let kept = self.fine_latencies.get_or_init(|| Mutex::new(FineLatencies::default()));
+    pub fn take_fine_latencies(&self) -> LatencyHistogram {
+        let kept = self.fine_latencies.get_or_init(|| Mutex::new(LatencyHistogram::default()));
         std::mem::take(&mut *kept.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

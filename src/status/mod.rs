@@ -21,7 +21,7 @@ pub mod certificates;
 pub mod client;
 mod describe;
 mod events;
-mod fine;
+mod latency_histogram;
 mod summary;
 pub mod health;
 mod json;
@@ -30,21 +30,21 @@ pub mod metrics;
 mod page;
 mod recent;
 pub mod server;
-mod swept;
+mod cleanup_metrics;
 mod traces;
 
 pub use crate::units::{human_bytes, human_count, human_seconds, utc};
+pub use cleanup_metrics::CleanupMetrics;
 pub use describe::{facts, or_unknown};
 pub use events::Events;
-pub use fine::FineLatencies;
-pub use health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
+pub use health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
 pub use json::json_text;
+pub use latency_histogram::LatencyHistogram;
 pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
-pub use recent::{EventStatus, History, Recent, TopicStatus};
+pub use recent::{EventStatus, History, RecentActivity, TopicStatus};
 pub use summary::{Severity, Summary, readiness, severity, state_title, summaries};
-pub use swept::CleanupMetrics;
 pub use traces::{Traces, TracesError};
 
 /// A state that is not ready is logged again after so long.
@@ -182,7 +182,7 @@ impl Telemetry {
     }
 
     /// Whether a server is connected, and if not, with which error.
-    pub fn connected(&self, target: Target, end: EndStatus) {
+    pub fn connected(&self, target: Target, end: ConnectionStatus) {
         self.update(|status| match target {
             Target::Postgres => status.postgres = end,
             Target::Kafka => status.kafka = end,

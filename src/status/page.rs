@@ -8,7 +8,7 @@ use openssl::{base64, sha::sha256};
 
 use super::describe::{facts, or_unknown};
 use super::health::{ShardStatus, SlotStatus, Status};
-use super::recent::{EventStatus, Recent, TopicStatus};
+use super::recent::{EventStatus, RecentActivity, TopicStatus};
 use super::summary::{Severity, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
@@ -93,7 +93,7 @@ fn numbers(page: &mut String, status: &Status) {
     *page += "</dl>\n";
 }
 
-fn charts(page: &mut String, status: &Status, recent: &Recent) {
+fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
     let history = &recent.history;
     let lag: Vec<Option<f64>> = history.lag_bytes.iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect();
     *page += "<div class=\"charts\">\n";
@@ -132,7 +132,7 @@ fn shards(page: &mut String, status: &Status) {
     table(page, "Shards", "", columns, status.shards.iter().map(row).collect());
 }
 
-fn topics(page: &mut String, recent: &Recent) {
+fn topics(page: &mut String, recent: &RecentActivity) {
     let row = |topic: &TopicStatus| {
         let cells = [
             ("number", or_unknown(topic.published_per_second.map(human_rate))),

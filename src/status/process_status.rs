@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::events::Events;
-use super::health::{EndStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status};
+use super::health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status};
 use super::metrics::add;
 use super::recent::Samples;
 use super::{CleanupMetrics, Telemetry};
@@ -162,7 +162,7 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     let all = |of: fn(&Status) -> Option<u64>| shards.iter().map(of).collect::<Option<Vec<u64>>>();
     let sum = |of| all(of).map(|values| values.iter().sum());
     let most = |of| all(of).and_then(|values| values.into_iter().max());
-    let end = |of: fn(&Status) -> &EndStatus| {
+    let end = |of: fn(&Status) -> &ConnectionStatus| {
         let ends = || shards.iter().map(of);
         ends().find(|end| end.connected != Some(true)).or_else(|| ends().next()).cloned().unwrap_or_default()
     };

@@ -26,7 +26,7 @@ const TOPICS_SHOWN: usize = 10;
 /// The member `recent` of the status: what led to the numbers of this moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Recent {
+pub struct RecentActivity {
     /// Records that the broker confirmed, over the last 15 s.
     pub published_per_second: Option<f64>,
     /// By how much the log grows that the server keeps for the slot, over the last minute; 0 where it does not grow.
@@ -122,10 +122,10 @@ impl Samples {
     }
 
     /// All but the events. `topics`: their messages as of now; `failed`: of each topic.
-    pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> Recent {
+    pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> RecentActivity {
         let falls = self.rate(LOG_RATE_OVER, |sample| sample.safe_wal_bytes.map(|bytes| -(bytes as f64)));
         let left = self.samples.back().and_then(|sample| sample.safe_wal_bytes);
-        Recent {
+        RecentActivity {
             published_per_second: self.rate(RATE_OVER, |sample| Some(sample.published as f64)).map(at_least_zero),
             retained_wal_bytes_per_second: self
                 .rate(LOG_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64))
@@ -200,7 +200,7 @@ fn at_least_zero(rate: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{EndStatus, State};
+    use crate::status::{ConnectionStatus, State};
 
     fn status(published: u64, lag: u64, safe: Option<i64>) -> Status {
         let mut status = Status::of(State::Streaming);
@@ -208,7 +208,7 @@ mod tests {
         status.lag_bytes = Some(lag);
         status.slot.retained_wal_bytes = Some(lag);
         status.slot.safe_wal_bytes = safe;
-        status.postgres = EndStatus::connected();
+        status.postgres = ConnectionStatus::connected();
         status
     }
 
@@ -246,7 +246,7 @@ mod tests {
         for step in 0..500u32 {
             let mut status = status(0, 7, None);
             if step == 499 {
-                status.postgres = EndStatus::failed("gone");
+                status.postgres = ConnectionStatus::failed("gone");
             }
             samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
         }

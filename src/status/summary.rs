@@ -145,7 +145,7 @@ fn connections(status: &Status) -> Summary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{EndStatus, Recent};
+    use crate::status::{ConnectionStatus, RecentActivity};
     use crate::units::ago;
 
     fn answer(status: &Status, label: &str) -> (String, String, bool) {
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(room(&status), ("no limit".into(), "but the disk; 5.0 MiB kept".into(), false));
         status.slot.safe_wal_bytes = Some(3 << 30);
         assert_eq!(room(&status).0, "3.0 GiB");
-        let recent = |seconds| Some(Recent { safe_wal_seconds: Some(seconds), ..Recent::default() });
+        let recent = |seconds| Some(RecentActivity { safe_wal_seconds: Some(seconds), ..RecentActivity::default() });
         status.recent = recent(20_000.0);
         assert_eq!(room(&status), ("5 h".into(), "until 3.0 GiB are used up, as it goes now".into(), false));
         status.recent = recent(600.0);
@@ -180,8 +180,8 @@ mod tests {
     #[test]
     fn an_end_that_is_away_and_parked_messages_want_attention() {
         let mut status = Status::of(State::Stalled);
-        status.kafka = EndStatus::failed("refused");
-        status.postgres = EndStatus::connected();
+        status.kafka = ConnectionStatus::failed("refused");
+        status.postgres = ConnectionStatus::connected();
         assert_eq!(answer(&status, "Connections"), ("no Kafka".into(), "not connected".into(), true));
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
         assert_eq!(

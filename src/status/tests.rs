@@ -206,8 +206,8 @@ fn every_promised_metric_is_there_from_the_start() {
 fn the_gauges_follow_the_status() {
     let telemetry = telemetry();
     telemetry.set_state(State::Standby, "", "");
-    telemetry.connected(Target::Kafka, EndStatus::connected());
-    telemetry.connected(Target::Postgres, EndStatus::failed("refused"));
+    telemetry.connected(Target::Kafka, ConnectionStatus::connected());
+    telemetry.connected(Target::Postgres, ConnectionStatus::failed("refused"));
     telemetry.update(|status| {
         status.lag_bytes = Some(5);
         status.parked.messages = Some(2);

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use super::first_rows::create_if_missing;
 use crate::catalog::{self, TableFacts};
 use crate::config::Config;
-use crate::message::outbox::{Mapping, Mark};
+use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::query::{self, QueryError};
 
 const WHAT: &str = "walpost.backlogs";
@@ -17,7 +17,7 @@ pub const REMEDY: &str = "when the polling relay has stopped, `walpost backfill 
                           run`: behind newer messages of their keys they are out of order)";
 
 /// The warning for this many unpublished rows.
-pub fn description(table: &TableFacts, mark: &Mark, rows: i64) -> String {
+pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
     let (table, column) = (table.sql(), &mark.column);
     let mark = if mark.value == *column { "" } else { "mark in " };
     format!(
@@ -26,7 +26,7 @@ pub fn description(table: &TableFacts, mark: &Mark, rows: i64) -> String {
 }
 
 /// How a polling relay marks the rows that it has published.
-pub fn mark(config: &Config, table: &TableFacts) -> Option<Mark> {
+pub fn mark(config: &Config, table: &TableFacts) -> Option<PublishedMark> {
     Mapping::resolve(&table.relation(), &config.columns, config.preset).ok()?.mark().cloned()
 }
 

@@ -1,59 +1,59 @@
 //! The checkpoint: one row of `walpost.checkpoint` for each slot, kept outside the slot, so that a slot which was lost,
 //! moved or recreated is noticed. *Record first, confirm second*: an LSN goes to Postgres only after
-//! [`Recorder::record`] has committed it.
+//! [`CheckpointWriter::record`] has committed it.
 //!
 //! The checkpoint is only as durable as its commit: a session that writes it must not run with `synchronous_commit = off`.
 
-use crate::catalog::Identity;
-pub use crate::catalog::checkpoint::{Checkpoint, SCHEMA_VERSION, State, read, schema_version};
-use crate::catalog::fingerprint::{self, Younger};
-use crate::postgres::query::{self, FromRow, Params, Parsed};
+use crate::catalog::DatabaseIdentity;
+pub use crate::catalog::checkpoint::{Checkpoint, CheckpointState, SCHEMA_VERSION, read, schema_version};
+use crate::catalog::fingerprint::{self, NewerThanSlot};
+use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
 
 /// What a new epoch begins with.
 #[derive(Clone, Copy, Debug)]
-pub struct Beginning<'a> {
+pub struct NewCheckpoint<'a> {
     pub slot: &'a str,
     pub relay: &'a str,
-    pub identity: &'a Identity,
+    pub identity: &'a DatabaseIdentity,
     pub table_oid: u32,
     /// None: keep what the checkpoint knows.
     pub kafka_cluster_id: Option<&'a str>,
     /// As it was when the publication was checked.
     pub fingerprint: &'a str,
-    pub state: State,
-    pub replaces: Replaces,
+    pub state: CheckpointState,
+    pub replaces: ReplacedCheckpoint,
 }
 
 /// Which checkpoint a new one may take the place of. Any other was begun since one looked, perhaps by an earlier attempt of our
 /// own whose answer was lost: to begin once more would take back what was recorded in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replaces {
+pub enum ReplacedCheckpoint {
     Any,
     Epoch(i64),
     /// There must be none.
     Nothing,
 }
 
-impl Replaces {
-    pub fn seen(record: Option<&Checkpoint>) -> Replaces {
-        record.map_or(Replaces::Nothing, |record| Replaces::Epoch(record.epoch))
+impl ReplacedCheckpoint {
+    pub fn seen(record: Option<&Checkpoint>) -> ReplacedCheckpoint {
+        record.map_or(ReplacedCheckpoint::Nothing, |record| ReplacedCheckpoint::Epoch(record.epoch))
     }
 
     /// Whether a checkpoint of this epoch, or none, may be replaced.
     pub fn allows(self, epoch: Option<i64>) -> bool {
         match self {
-            Replaces::Any => true,
-            Replaces::Epoch(seen) => epoch.is_none_or(|epoch| epoch == seen),
-            Replaces::Nothing => epoch.is_none(),
+            ReplacedCheckpoint::Any => true,
+            ReplacedCheckpoint::Epoch(seen) => epoch.is_none_or(|epoch| epoch == seen),
+            ReplacedCheckpoint::Nothing => epoch.is_none(),
         }
     }
 }
 
 /// Where a new epoch begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct EpochStart {
     /// max(the previous one + 1, Unix seconds by the server's clock).
     pub epoch: i64,
     /// The slot's own `confirmed_flush_lsn`.
@@ -64,33 +64,33 @@ pub struct Begun {
 /// Begins an epoch where the slot stands now, with or without a checkpoint before it: at the first use of a slot, after the
 /// history of LSNs has changed, or when the operator has accepted a gap. Whatever position the checkpoint held is given up; but a
 /// record that is being recovered is [`QueryError::NoSlot`].
-pub async fn begin(client: &Client, new: Beginning<'_>) -> Result<Begun, QueryError> {
+pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<EpochStart, QueryError> {
     let timeline = i64::from(new.identity.timeline.unwrap_or(0));
     let state = new.state.as_str();
     // No epoch is negative.
     let replaces = match new.replaces {
-        Replaces::Any => None,
-        Replaces::Epoch(epoch) => Some(epoch),
-        Replaces::Nothing => Some(-1),
+        ReplacedCheckpoint::Any => None,
+        ReplacedCheckpoint::Epoch(epoch) => Some(epoch),
+        ReplacedCheckpoint::Nothing => Some(-1),
     };
-    let Beginning { slot, relay, table_oid, kafka_cluster_id: cluster, fingerprint, .. } = new;
-    let Identity { system_identifier: system, database_oid, .. } = new.identity;
+    let NewCheckpoint { slot, relay, table_oid, kafka_cluster_id: cluster, fingerprint, .. } = new;
+    let DatabaseIdentity { system_identifier: system, database_oid, .. } = new.identity;
     let params: Params<'_> =
         &[&slot, &relay, system, &timeline, database_oid, &table_oid, &cluster, &fingerprint, &state, &replaces];
     let begun = query::checkpoint(client, "write").first(statement!(checkpoint, begin), params).await?;
     begun.ok_or_else(|| QueryError::NoSlot { slot: slot.to_owned() })
 }
 
-impl FromRow for Begun {
-    fn from_row(row: &tokio_postgres::Row) -> Result<Begun, SqlError> {
-        let (epoch, confirmed_lsn, horizon): (_, _, Option<Parsed<u64>>) = FromRow::from_row(row)?;
-        Ok(Begun { epoch, confirmed_lsn, horizon: horizon.map(|horizon| horizon.0) })
+impl FromRow for EpochStart {
+    fn from_row(row: &tokio_postgres::Row) -> Result<EpochStart, SqlError> {
+        let (epoch, confirmed_lsn, horizon): (_, _, Option<ParsedText<u64>>) = FromRow::from_row(row)?;
+        Ok(EpochStart { epoch, confirmed_lsn, horizon: horizon.map(|horizon| horizon.0) })
     }
 }
 
 /// The result of writing a position to the checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Recorded {
+pub enum CheckpointOutcome {
     /// It is committed and may be confirmed.
     Done,
     /// The publication or the table is not what it was when the epoch began: rows may be missing from the stream, so
@@ -106,7 +106,7 @@ pub enum Recorded {
 
 /// Writes the checkpoint of one session of streaming: the statement is composed once.
 #[derive(Clone, Debug)]
-pub struct Recorder {
+pub struct CheckpointWriter {
     statement: String,
     look: String,
     publication: String,
@@ -117,7 +117,7 @@ pub struct Recorder {
     holder: String,
 }
 
-impl Recorder {
+impl CheckpointWriter {
     /// `schema` and `table` are the catalog's names, as found when the session began; `version` is the server's; `holder`
     /// is this relay's name, which no other one has.
     pub fn new(
@@ -127,9 +127,9 @@ impl Recorder {
         slot: &str,
         epoch: i64,
         holder: &str,
-    ) -> Recorder {
+    ) -> CheckpointWriter {
         let statement = |text: &str| text.replace("{fingerprint}", &fingerprint::expression(version));
-        Recorder {
+        CheckpointWriter {
             statement: statement(statement!(checkpoint, record)),
             look: statement(statement!(checkpoint, look)),
             publication: publication.to_owned(),
@@ -147,31 +147,31 @@ impl Recorder {
 
     /// Commits `confirmed`, in one statement that also looks whether the publication is still the recorded one. Call it
     /// only with an LSN that has been received: what the statement sees is then newer than that LSN. Within the epoch
-    /// the checkpoint never goes back; a lower LSN is [`Recorded::Behind`].
-    pub async fn record(&self, client: &Client, confirmed: Lsn) -> Result<Recorded, QueryError> {
-        let Recorder { publication, schema, table, slot, epoch, .. } = self;
+    /// the checkpoint never goes back; a lower LSN is [`CheckpointOutcome::Behind`].
+    pub async fn record(&self, client: &Client, confirmed: Lsn) -> Result<CheckpointOutcome, QueryError> {
+        let CheckpointWriter { publication, schema, table, slot, epoch, .. } = self;
         self.run(client, &self.statement, &[publication, schema, table, slot, epoch, &confirmed]).await
     }
 
-    async fn run(&self, client: &Client, statement: &str, params: Params<'_>) -> Result<Recorded, QueryError> {
+    async fn run(&self, client: &Client, statement: &str, params: Params<'_>) -> Result<CheckpointOutcome, QueryError> {
         let row: Option<(String, _, _, _, _, _)> = query::checkpoint(client, "write").first(statement, params).await?;
         Ok(match row {
-            Some((_, true, ..)) => Recorded::Done,
+            Some((_, true, ..)) => CheckpointOutcome::Done,
             Some((now, _, Some::<String>(recorded), Some(epoch), Some::<String>(state), Some(position))) => {
-                if self.epoch != epoch || state == State::Recovering.as_str() {
-                    Recorded::Superseded { epoch, state }
+                if self.epoch != epoch || state == CheckpointState::Recovering.as_str() {
+                    CheckpointOutcome::Superseded { epoch, state }
                 } else if recorded != now {
-                    Recorded::FingerprintChanged { recorded, now }
+                    CheckpointOutcome::FingerprintChanged { recorded, now }
                 } else {
-                    Recorded::Behind { recorded: position }
+                    CheckpointOutcome::Behind { recorded: position }
                 }
             }
-            _ => Recorded::Gone,
+            _ => CheckpointOutcome::Gone,
         })
     }
 
-    /// Whether a position could be recorded now ([`Recorded::Done`]); changes nothing.
-    pub async fn look(&self, client: &Client) -> Result<Recorded, QueryError> {
+    /// Whether a position could be recorded now ([`CheckpointOutcome::Done`]); changes nothing.
+    pub async fn look(&self, client: &Client) -> Result<CheckpointOutcome, QueryError> {
         self.run(client, &self.look, &[&self.publication, &self.schema, &self.table, &self.slot, &self.epoch]).await
     }
 
@@ -200,7 +200,7 @@ pub async fn mark_changed(client: &Client, slot: &str, recorded: &str) -> Result
 
 /// Notes that the slot is older than its publication, so that the operator decides, and `recover` can publish what it cannot send.
 pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
-    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &Younger::Publication.suffix()]).await
+    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &NewerThanSlot::Publication.suffix()]).await
 }
 
 /// Gives the checkpoint to this relay; its Kafka cluster will be the one that the next run meets.

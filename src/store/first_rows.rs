@@ -122,7 +122,7 @@ pub async fn read(
 }
 
 /// Records the first row.
-pub async fn note_first_row(
+pub async fn record_first_row(
     client: &Client,
     outbox: &str,
     table: &TableFacts,

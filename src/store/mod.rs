@@ -2,7 +2,7 @@
 
 pub mod backlog;
 pub mod checkpoint;
-pub mod division;
+pub mod shard_layout;
 pub mod epoch;
 pub mod first_rows;
 pub mod parked;

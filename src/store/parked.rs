@@ -1,4 +1,4 @@
-//! `walpost.parked_messages`: what the rules of `parking` set aside, written and read.
+//! `walpost.parked_messages`: what the rules of `parking` parked, written and read.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use crate::message::router::Header;
 use crate::postgres::query::{self, FromRow, Params, Query};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parking::{
-    OrderingScope, ParkedMessage, ParkedState, Position, Queues, headers_from_json, headers_to_json,
+    OrderingScope, ParkedMessage, ParkedQueues, ParkedState, StreamPosition, headers_from_json, headers_to_json,
 };
 use crate::units::Lsn;
 
@@ -45,7 +45,7 @@ pub struct ParkedSize {
 pub struct ResolvedMessage {
     pub id: i64,
     pub epoch: u64,
-    pub position: Position,
+    pub position: StreamPosition,
     pub message_id: String,
     pub topic: Option<String>,
     pub key: Option<Bytes>,
@@ -97,7 +97,7 @@ pub async fn size(client: &Client, slot: &str) -> Result<ParkedSize, QueryError>
 
 impl ParkedStore {
     /// All queues and how much is in them.
-    pub async fn load(&self, client: &Client) -> Result<Queues, QueryError> {
+    pub async fn load(&self, client: &Client) -> Result<ParkedQueues, QueryError> {
         let heads = read(client)
             .all::<(String, Vec<u8>, Option<Lsn>, Option<i64>)>(
                 statement!(parked, units),
@@ -107,7 +107,7 @@ impl ParkedStore {
         let heads =
             heads.into_iter().map(|(topic, key, lsn, ordinal)| (scope((topic, key)), lsn.zip(ordinal).map(position)));
         let ParkedSize { messages, bytes } = size(client, &self.slot).await?;
-        Ok(Queues::new(heads, messages, bytes))
+        Ok(ParkedQueues::new(heads, messages, bytes))
     }
 
     pub async fn message_ids(&self, client: &Client) -> Result<HashSet<String>, QueryError> {
@@ -231,8 +231,8 @@ fn scope((topic, key): (String, Vec<u8>)) -> OrderingScope {
 }
 
 /// An ordinal that walpost cannot have written counts as the first, which holds the most rows.
-fn position((commit_lsn, ordinal): (Lsn, i64)) -> Position {
-    Position { commit_lsn, ordinal: ordinal.try_into().unwrap_or(0) }
+fn position((commit_lsn, ordinal): (Lsn, i64)) -> StreamPosition {
+    StreamPosition { commit_lsn, ordinal: ordinal.try_into().unwrap_or(0) }
 }
 
 fn unsigned(row: &Row, index: usize) -> Result<u64, SqlError> {
@@ -297,7 +297,7 @@ pub struct ParkedDetails {
     pub headers: String,
     /// JSON: `[[column, type oid, text], ...]`, where no record could be made.
     pub row: Option<String>,
-    pub position: Position,
+    pub position: StreamPosition,
     pub epoch: i64,
 }
 

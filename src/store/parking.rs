@@ -1,4 +1,4 @@
-//! Messages that cannot be sent as they are are *parked*: set aside in `walpost.parked_messages`, and what comes later for
+//! Messages that cannot be sent as they are are *parked*: stored in `walpost.parked_messages`, and what comes later for
 //! the same topic and key waits behind them, so that the order within a key holds. Pure: what is written and read is done
 //! by `store::parked`, when by the relay's loop.
 //!
@@ -15,10 +15,10 @@ use bytes::Bytes;
 
 pub use crate::config::Parked as ParkedLimits;
 use crate::message::router::{Header, Record, Token};
-use crate::pgoutput::KeptText;
+use crate::pgoutput::StoredText;
 use crate::units::Lsn;
 
-pub mod again;
+pub mod reroute;
 pub mod reference;
 
 use reference::{KEPT_BYTES_MAX, ValueLocator};
@@ -56,14 +56,14 @@ const TABLE: &str = "table ";
 
 /// Where a row stands in one history of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Position {
+pub struct StreamPosition {
     pub commit_lsn: Lsn,
     pub ordinal: u32,
 }
 
-impl Position {
+impl StreamPosition {
     /// Behind every parked message.
-    pub const LAST: Position = Position { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
+    pub const LAST: StreamPosition = StreamPosition { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
 
     pub fn token(self, epoch: u64) -> Token {
         Token { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
@@ -88,7 +88,7 @@ impl ParkedState {
 /// A message to be parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParkedMessage {
-    pub position: Position,
+    pub position: StreamPosition,
     /// None where the row has none that can be read.
     pub message_id: Option<String>,
     /// None if it could not be determined.
@@ -134,38 +134,38 @@ pub fn kept_bytes(value: Option<&Bytes>) -> u64 {
 
 /// The headers of a parked message as JSON: `[[name, value], ...]`, because names may repeat and their order counts.
 pub fn headers_to_json(headers: &[Header]) -> String {
-    let pairs: Vec<(&str, KeptText)> =
-        headers.iter().map(|header| (&*header.name, KeptText::of(header.value.as_deref()))).collect();
+    let pairs: Vec<(&str, StoredText)> =
+        headers.iter().map(|header| (&*header.name, StoredText::of(header.value.as_deref()))).collect();
     serde_json::json!(pairs).to_string()
 }
 
 /// The reverse of [`headers_to_json`]; None for any other text.
 pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
-    let pairs: Vec<(String, KeptText)> = serde_json::from_str(json).ok()?;
-    let header = |(name, value): (String, KeptText)| Some(Header { name: name.into(), value: value.bytes()? });
+    let pairs: Vec<(String, StoredText)> = serde_json::from_str(json).ok()?;
+    let header = |(name, value): (String, StoredText)| Some(Header { name: name.into(), value: value.bytes()? });
     pairs.into_iter().map(header).collect()
 }
 
 /// Which topics and keys have parked messages, and how much that is.
 #[derive(Debug, Default)]
-pub struct Queues {
+pub struct ParkedQueues {
     /// With the position of the first message; None where that lies before all that may come.
-    heads: HashMap<OrderingScope, Option<Position>>,
+    heads: HashMap<OrderingScope, Option<StreamPosition>>,
     /// Of them, those of whole tables.
     tables: usize,
     messages: u64,
     bytes: u64,
 }
 
-impl Queues {
+impl ParkedQueues {
     /// As found in the table.
     pub fn new(
-        heads: impl IntoIterator<Item = (OrderingScope, Option<Position>)>,
+        heads: impl IntoIterator<Item = (OrderingScope, Option<StreamPosition>)>,
         messages: u64,
         bytes: u64,
-    ) -> Queues {
-        let heads: HashMap<OrderingScope, Option<Position>> = heads.into_iter().collect();
-        Queues { tables: heads.keys().filter(|scope| scope.is_table()).count(), heads, messages, bytes }
+    ) -> ParkedQueues {
+        let heads: HashMap<OrderingScope, Option<StreamPosition>> = heads.into_iter().collect();
+        ParkedQueues { tables: heads.keys().filter(|scope| scope.is_table()).count(), heads, messages, bytes }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -175,7 +175,7 @@ impl Queues {
     /// Whether a row of this topic and key must wait. One that stands *before* the first message of the queue comes a
     /// second time, or was in flight when that one was refused: it goes on, or it would be published after its followers.
     /// The first message itself, when it comes again, is there already: to wait changes nothing.
-    pub fn holds(&self, topic: &Arc<str>, key: Option<&Bytes>, position: Position) -> bool {
+    pub fn holds(&self, topic: &Arc<str>, key: Option<&Bytes>, position: StreamPosition) -> bool {
         if self.heads.is_empty() {
             return false;
         }
@@ -193,7 +193,7 @@ impl Queues {
     }
 
     /// A message of the scope is about to be parked: everything behind it waits from now on.
-    pub fn hold(&mut self, scope: OrderingScope, position: Position) {
+    pub fn hold(&mut self, scope: OrderingScope, position: StreamPosition) {
         if let Some(head) = self.heads.get_mut(&scope) {
             *head = head.map(|head| head.min(position));
             return;
@@ -254,17 +254,17 @@ mod tests {
         OrderingScope { topic: "orders".into(), key: Bytes::from_static(key.as_bytes()) }
     }
 
-    fn at(commit_lsn: u64, ordinal: u32) -> Position {
-        Position { commit_lsn: Lsn(commit_lsn), ordinal }
+    fn at(commit_lsn: u64, ordinal: u32) -> StreamPosition {
+        StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal }
     }
 
-    fn holds(queues: &Queues, key: &'static str, position: Position) -> bool {
+    fn holds(queues: &ParkedQueues, key: &'static str, position: StreamPosition) -> bool {
         queues.holds(&"orders".into(), Some(&Bytes::from_static(key.as_bytes())), position)
     }
 
     #[test]
     fn what_comes_later_for_a_key_waits_and_other_keys_go_on() {
-        let mut queues = Queues::default();
+        let mut queues = ParkedQueues::default();
         queues.hold(scope("a"), at(100, 3));
         assert!(holds(&queues, "a", at(100, 4)) && holds(&queues, "a", at(200, 0)));
         assert!(!holds(&queues, "b", at(200, 0)));
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn a_queue_does_not_keep_the_frame_of_its_row() {
         let frame = Bytes::from(vec![b'x'; 1_000]);
-        let mut queues = Queues::default();
+        let mut queues = ParkedQueues::default();
         for ordinal in 0..2 {
             queues.hold(OrderingScope { topic: "orders".into(), key: frame.slice(0..3) }, at(100, ordinal));
         }
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_row_from_before_the_parked_one_goes_on() {
-        let mut queues = Queues::default();
+        let mut queues = ParkedQueues::default();
         queues.hold(scope("a"), at(100, 3));
         assert!(!holds(&queues, "a", at(100, 2)) && !holds(&queues, "a", at(99, 7)));
         assert!(holds(&queues, "a", at(100, 3)), "the parked one itself");
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_queue_of_another_servers_log_holds_everything() {
-        let queues = Queues::new([(scope("a"), None)], 1, 10);
+        let queues = ParkedQueues::new([(scope("a"), None)], 1, 10);
         assert!(holds(&queues, "a", at(1, 0)));
     }
 
@@ -306,14 +306,14 @@ mod tests {
     fn without_a_key_nothing_waits() {
         assert_eq!(OrderingScope::of(&"orders".into(), None), None);
         assert_eq!(OrderingScope::of(&"orders".into(), Some(&Bytes::new())), None);
-        let mut queues = Queues::default();
+        let mut queues = ParkedQueues::default();
         queues.hold(scope("a"), at(1, 0));
         assert!(!queues.holds(&"orders".into(), None, at(2, 0)));
     }
 
     #[test]
     fn there_is_room_up_to_both_limits() {
-        let mut queues = Queues::default();
+        let mut queues = ParkedQueues::default();
         let limits = ParkedLimits { max_rows: 3, max_bytes: 100 };
         queues.added(1, 60);
         assert!(queues.has_room(limits, 1, 40) && !queues.has_room(limits, 1, 41));

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 
 use crate::catalog::TableFacts;
 use crate::catalog::fingerprint;
-use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, Step, StepKind, filter_clause, table_entry};
+use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, SetupStep, StepKind, filter_clause, table_entry};
 use crate::names::quote_ident;
 use crate::postgres::query;
 use crate::sql::fill;
@@ -30,7 +30,7 @@ impl StepError {
 
 /// The checkpoint whose fingerprint follows a change that setup makes itself.
 #[derive(Clone, Copy, Debug)]
-pub struct Follow<'a> {
+pub struct FingerprintUpdate<'a> {
     pub slot: &'a str,
     /// The checkpoint's fingerprint as it was; a checkpoint that has another one by now is left alone.
     pub fingerprint: &'a str,
@@ -43,7 +43,7 @@ pub struct Follow<'a> {
 }
 
 /// Runs the statements of a step. The client must not be in a transaction.
-pub async fn run(client: &Client, step: &Step, follow: Option<Follow<'_>>) -> Result<(), StepError> {
+pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
     let run = async {
         client.batch_execute("BEGIN").await?;
         client.batch_execute(&step.sql).await?;
@@ -86,7 +86,7 @@ impl Handover<'_> {
     }
 
     /// From here on the publication passes only rows that meet the condition; the checkpoint goes along.
-    pub async fn pass(&self, follow: Follow<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
+    pub async fn pass(&self, follow: FingerprintUpdate<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
         let entry = table_entry(&self.table.sql(), Some(self.columns), follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
         let name = quote_ident(follow.publication);
@@ -108,11 +108,11 @@ pub async fn drop_publication(client: &Client, name: &str) -> Result<(), tokio_p
     client.batch_execute(&format!("DROP PUBLICATION {}", quote_ident(name))).await
 }
 
-impl Follow<'_> {
+impl FingerprintUpdate<'_> {
     async fn run(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
         let statement =
             statement!(setup, checkpoint_follow).replace("{fingerprint}", &fingerprint::expression(self.version));
-        let Follow { publication, table, slot, fingerprint, .. } = self;
+        let FingerprintUpdate { publication, table, slot, fingerprint, .. } = self;
         let params: query::Params<'_> = &[publication, &table.schema, &table.name, slot, fingerprint];
         client.execute_typed(&statement, &query::typed(params)).await?;
         if self.alone {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 use super::published::created_at;
-pub use super::published::{Outbox, Published};
+pub use super::published::{Outbox, PublishedRows};
 use crate::config::{AfterPublish, Config};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::MARK;
@@ -16,7 +16,7 @@ use crate::sql::fill;
 use crate::store::first_rows::{KeyHash, integer_id};
 
 /// Rows that one statement reads or changes.
-pub const ROWS_A_LOOK: usize = 5_000;
+pub const BATCH_ROWS: usize = 5_000;
 
 /// What is done with a row that is in Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ struct ScannedRow {
 
 /// The progress of one scan of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Pass {
+pub struct CleanupScan {
     /// The last id that was read.
     pub at: i64,
     /// Every row up to this id is confirmed, so the next scan may start here.
@@ -106,10 +106,10 @@ pub struct Pass {
     pub cursor_time: Option<Duration>,
 }
 
-impl Pass {
+impl CleanupScan {
     /// Starts after this id.
-    pub fn after(id: i64) -> Pass {
-        Pass { at: id, done_to: id, ..Pass::default() }
+    pub fn after(id: i64) -> CleanupScan {
+        CleanupScan { at: id, done_to: id, ..CleanupScan::default() }
     }
 
     /// Advances over `rows`, which are ordered by id, and returns those to mark or delete.
@@ -139,7 +139,7 @@ impl Pass {
             self.at = row.version.id;
         }
         // Ids roughly follow time: no old row comes after a whole batch of young ones, and no confirmed row after unconfirmed ones.
-        self.is_over = rows.len() < ROWS_A_LOOK || due == 0 || rows.iter().all(|row| !row.confirmed);
+        self.is_over = rows.len() < BATCH_ROWS || due == 0 || rows.iter().all(|row| !row.confirmed);
         ids
     }
 }
@@ -214,19 +214,24 @@ impl Cleaner {
     }
 
     /// The statement that selects the [`RowVersion`] of each unmarked row.
-    pub fn unmarked(&self, published: Published) -> String {
+    pub fn unmarked(&self, published: PublishedRows) -> String {
         self.sql(statement!(cleanup, versions), &[("is_earlier", &self.outbox.is_earlier(published))])
     }
 
     /// Counts the rows that stay only because they are from before walpost.
-    pub async fn unmarked_before(&self, client: &Client, published: Published) -> Result<i64, QueryError> {
+    pub async fn count_earlier(&self, client: &Client, published: PublishedRows) -> Result<i64, QueryError> {
         let count = self.sql(statement!(cleanup, count_earlier), &[("is_earlier", &self.outbox.is_earlier(published))]);
         query::read(client, &self.outbox.table.sql()).one(&count, &[]).await
     }
 
     /// Marks or deletes the published rows of the next batch, and returns their number.
-    pub async fn step(&self, client: &Client, published: Published, pass: &mut Pass) -> Result<u64, QueryError> {
-        let count = self.sweep_rows(client, &self.next_batch(client, published, pass).await?).await?;
+    pub async fn step(
+        &self,
+        client: &Client,
+        published: PublishedRows,
+        pass: &mut CleanupScan,
+    ) -> Result<u64, QueryError> {
+        let count = self.clean_rows(client, &self.next_batch(client, published, pass).await?).await?;
         pass.swept += count;
         Ok(count)
     }
@@ -235,8 +240,8 @@ impl Cleaner {
     pub async fn next_batch(
         &self,
         client: &Client,
-        published: Published,
-        pass: &mut Pass,
+        published: PublishedRows,
+        pass: &mut CleanupScan,
     ) -> Result<Vec<RowVersion>, QueryError> {
         let (table, horizon) = (self.outbox.table.sql(), published.horizon.to_string());
         let (query, is_earlier) = (query::read(client, &table), self.outbox.is_earlier(published));
@@ -254,8 +259,8 @@ impl Cleaner {
             pass.cursor_time = Some(started.elapsed());
         }
         let select = match self.has_integer_id {
-            true => scan(&format!("row_id > {} ORDER BY row_id LIMIT {ROWS_A_LOOK}", pass.at)) + " ORDER BY scanned_id",
-            false => format!("FETCH {ROWS_A_LOOK} FROM walpost_scan"),
+            true => scan(&format!("row_id > {} ORDER BY row_id LIMIT {BATCH_ROWS}", pass.at)) + " ORDER BY scanned_id",
+            false => format!("FETCH {BATCH_ROWS} FROM walpost_scan"),
         };
         let rows = query.all(&select, &[]).await?.into_iter();
         let rows = rows.map(|(id, written_by, confirmed, parked, age_seconds)| ScannedRow {
@@ -268,7 +273,7 @@ impl Cleaner {
         let due = pass.advance(&rows, self.mode);
         if !self.has_integer_id {
             // The rows are unordered, so the scan cannot end early.
-            pass.is_over = rows.len() < ROWS_A_LOOK;
+            pass.is_over = rows.len() < BATCH_ROWS;
             if pass.is_over {
                 query.batch("CLOSE walpost_scan").await?;
             }
@@ -277,7 +282,7 @@ impl Cleaner {
     }
 
     /// Marks or deletes these rows without checking that they are published. Returns how many still existed.
-    pub async fn sweep_rows(&self, client: &Client, rows: &[RowVersion]) -> Result<u64, QueryError> {
+    pub async fn clean_rows(&self, client: &Client, rows: &[RowVersion]) -> Result<u64, QueryError> {
         if rows.is_empty() {
             return Ok(0);
         }

@@ -12,7 +12,7 @@ fn row(id: i64, confirmed: bool, age: f64) -> ScannedRow {
 
 #[test]
 fn a_pass_sweeps_what_is_published_and_begins_again_at_what_is_left() {
-    let mut pass = Pass::after(0);
+    let mut pass = CleanupScan::after(0);
     let ids =
         pass.advance(&[row(1, true, 9.0), row(2, true, 8.0), row(4, false, 7.0), row(5, true, 6.0)], CleanupMode::Mark);
     assert_eq!(ids, [1, 2, 5].map(version));
@@ -21,7 +21,7 @@ fn a_pass_sweeps_what_is_published_and_begins_again_at_what_is_left() {
 
 #[test]
 fn a_parked_row_is_left_and_holds_up_nothing() {
-    let mut pass = Pass::after(0);
+    let mut pass = CleanupScan::after(0);
     let parked = ScannedRow { parked: true, ..row(1, true, 9.0) };
     assert_eq!(pass.advance(&[parked, row(2, true, 8.0)], CleanupMode::Mark), [version(2)]);
     assert_eq!((pass.done_to, pass.oldest_left_seconds), (2, Some(9.0)));
@@ -29,13 +29,13 @@ fn a_parked_row_is_left_and_holds_up_nothing() {
 
 #[test]
 fn a_backlog_that_waits_for_kafka_is_not_gone_through() {
-    let waiting: Vec<ScannedRow> = (1..=ROWS_A_LOOK as i64).map(|id| row(id, false, 9.0)).collect();
-    let mut pass = Pass::after(0);
+    let waiting: Vec<ScannedRow> = (1..=BATCH_ROWS as i64).map(|id| row(id, false, 9.0)).collect();
+    let mut pass = CleanupScan::after(0);
     assert!(pass.advance(&waiting, CleanupMode::Mark).is_empty());
     assert_eq!((pass.is_over, pass.done_to), (true, 0));
     let mut some = waiting;
     some[7].confirmed = true;
-    let mut pass = Pass::after(0);
+    let mut pass = CleanupScan::after(0);
     assert_eq!(pass.advance(&some, CleanupMode::Mark), [version(8)]);
     assert!(!pass.is_over);
 }
@@ -43,16 +43,21 @@ fn a_backlog_that_waits_for_kafka_is_not_gone_through() {
 #[test]
 fn young_rows_are_not_deleted_and_end_the_pass() {
     let older_than = Duration::from_secs(60);
-    let young: Vec<ScannedRow> = (1..=ROWS_A_LOOK as i64).map(|id| row(id, true, 59.0)).collect();
-    let mut pass = Pass::after(0);
+    let young: Vec<ScannedRow> = (1..=BATCH_ROWS as i64).map(|id| row(id, true, 59.0)).collect();
+    let mut pass = CleanupScan::after(0);
     assert!(pass.advance(&young, CleanupMode::Delete { older_than }).is_empty());
     assert!(pass.is_over);
     let mut mixed = young;
     mixed[7].age_seconds = Some(61.0);
-    let mut pass = Pass::after(0);
+    let mut pass = CleanupScan::after(0);
     assert_eq!(pass.advance(&mixed, CleanupMode::Delete { older_than }), [version(8)]);
     assert!(!pass.is_over);
     let unknown = ScannedRow { age_seconds: None, ..row(1, true, 0.0) };
-    assert!(Pass::after(0).advance(std::slice::from_ref(&unknown), CleanupMode::Delete { older_than }).is_empty());
-    assert_eq!(Pass::after(0).advance(&[unknown], CleanupMode::Delete { older_than: Duration::ZERO }), [version(1)]);
+    assert!(
+        CleanupScan::after(0).advance(std::slice::from_ref(&unknown), CleanupMode::Delete { older_than }).is_empty()
+    );
+    assert_eq!(
+        CleanupScan::after(0).advance(&[unknown], CleanupMode::Delete { older_than: Duration::ZERO }),
+        [version(1)]
+    );
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::cleanup::{Cleaner, Published};
+use super::cleanup::{Cleaner, PublishedRows};
 use crate::catalog::TableFacts;
 use crate::names::{TableName, quote_literal};
 use crate::postgres::query::{self, QueryError};
@@ -40,7 +40,7 @@ pub async fn missing(
 }
 
 /// Creates the missing partitions, and returns their names.
-pub async fn make_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+pub async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
     let (name, mut created) = (table.sql(), Vec::new());
     for (day, begins, ends) in missing(client, table, DAYS_AHEAD).await? {
         let partition = TableName { name: format!("{}_p{day}", table.name), ..table.table_name() }.to_string();
@@ -67,7 +67,7 @@ pub async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> R
 pub async fn drop_published(
     client: &Client,
     cleaner: &Cleaner,
-    published: Published,
+    published: PublishedRows,
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
     let (mut pruned, is_earlier) = (PrunedPartitions::default(), cleaner.outbox.is_earlier(published));

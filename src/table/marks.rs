@@ -12,7 +12,7 @@ use crate::units::Lsn;
 
 /// Reads the marks of one table. The fields are SQL.
 #[derive(Clone, Debug)]
-pub struct Marks {
+pub struct PollerMarks {
     table: String,
     message_id: String,
     message_id_type: String,
@@ -22,13 +22,13 @@ pub struct Marks {
     mark: String,
 }
 
-impl Marks {
+impl PollerMarks {
     /// None: the table has no marks, or no id that SQL finds.
-    pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<Marks> {
+    pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarks> {
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
         let micros = |time| format!("CASE WHEN isfinite({time}) THEN (extract(epoch FROM {time}) * 1e6)::int8 END");
-        Some(Marks {
+        Some(PollerMarks {
             table: table.sql(),
             message_id: if column.is_some() { mapping.sql(field)? } else { mapping.message_id_sql()? },
             message_id_type: column.map_or("text", |column| &column.type_name).to_owned(),

@@ -10,13 +10,13 @@ use crate::catalog::{self, TableFacts};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
-use crate::store::checkpoint::{self, State};
-use crate::store::division::{self, ShardState};
+use crate::store::checkpoint::{self, CheckpointState};
 use crate::store::first_rows::{self, KeyHash, LISTED, integer_id};
+use crate::store::shard_layout::{self, ShardState};
 
 /// The rows that the checkpoint proves to be in Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishedRows {
     /// Rows of transactions older than this one.
     pub horizon: u64,
     /// Where walpost's rows begin: see [`first_rows`].
@@ -77,7 +77,7 @@ impl Outbox {
     }
 
     /// SQL condition: the row is from before walpost.
-    pub fn is_earlier(&self, published: Published) -> String {
+    pub fn is_earlier(&self, published: PublishedRows) -> String {
         match (published.first_row, integer_id(&self.table, &self.mapping)) {
             (LISTED, _) => KeyHash::new(&self.name, &self.table, &self.mapping).is_earlier(),
             (first, Some(id)) => format!("{id} < {first}"),
@@ -86,16 +86,16 @@ impl Outbox {
     }
 
     /// Reads the checkpoints of all shards in one snapshot, because a new division may take over at any time.
-    pub async fn published(&self, client: &Client, include_earlier: bool) -> Lookup {
+    pub async fn published(&self, client: &Client, include_earlier: bool) -> OutboxLookup {
         let query = query::read(client, "walpost.checkpoint");
         query.batch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let published = self.read_checkpoints(client, include_earlier).await;
         query.batch("ROLLBACK").await.and(published)
     }
 
-    async fn read_checkpoints(&self, client: &Client, include_earlier: bool) -> Lookup {
+    async fn read_checkpoints(&self, client: &Client, include_earlier: bool) -> OutboxLookup {
         let identity = catalog::identity(client).await?;
-        let division = division::read(client, &self.name).await?;
+        let division = shard_layout::read(client, &self.name).await?;
         let in_use = division.in_state(ShardState::Open).chain(division.in_state(ShardState::Closing));
         let mut slots: Vec<_> = in_use.map(|shard| (shard.slot.clone(), shard.state)).collect();
         if !division.is_divided() {
@@ -107,7 +107,7 @@ impl Outbox {
             let Some(checkpoint) = checkpoint::read(client, &slot).await? else {
                 return Ok(Err(PublishedUnknown::NoCheckpoint(slot)));
             };
-            if checkpoint.state == State::Recovering {
+            if checkpoint.state == CheckpointState::Recovering {
                 return Ok(Err(PublishedUnknown::Recovering(slot)));
             }
             let origin = (&checkpoint.system_identifier, checkpoint.database_oid, checkpoint.table_oid);
@@ -127,11 +127,11 @@ impl Outbox {
         }
         let first_row = first_rows::read(client, &self.name, &self.table, &self.mapping).await?;
         let first_row = if include_earlier { Some(i64::MIN) } else { first_row };
-        Ok(first_row.map(|first_row| Published { horizon: oldest, first_row }).ok_or(PublishedUnknown::NoFirstRow))
+        Ok(first_row.map(|first_row| PublishedRows { horizon: oldest, first_row }).ok_or(PublishedUnknown::NoFirstRow))
     }
 }
 
-type Lookup = Result<Result<Published, PublishedUnknown>, QueryError>;
+type OutboxLookup = Result<Result<PublishedRows, PublishedUnknown>, QueryError>;
 
 /// A row's creation time, in SQL. None: the table has none, or stores it as a number, whose unit is unknown.
 pub(super) fn created_at(table: &TableFacts, mapping: &Mapping) -> Option<String> {

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use crate::pgoutput::{Relation, Row, Value};
 use crate::postgres::Connector;
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::error::Failure;
+use crate::postgres::error::ConnectionFailure;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, ProtocolError};
 use crate::units::Lsn;
 
-const ROWS_A_FETCH: usize = 1_000;
+const FETCH_ROWS: usize = 1_000;
 const CURSOR: &str = "walpost_rows";
 
 /// Reads one table in one transaction at a time. After an error it must be dropped.
@@ -31,13 +31,13 @@ pub struct TableReader {
 
 struct Cursor {
     relation: Arc<Relation>,
-    state: State,
+    state: CursorState,
     /// Rows of the fetch that is under way.
     taken: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum CursorState {
     Idle,
     Fetching,
     Ended,
@@ -95,7 +95,7 @@ impl TableReader {
         let text = rows.into_iter().next().and_then(|row| row.into_iter().nth(1)).flatten().unwrap_or_default();
         text.parse().map_err(|_| {
             let odd = ProtocolError::Other(format!("the new slot has no consistent point but {text:?}"));
-            self.connection.failed(command, Failure::from(odd))
+            self.connection.failed(command, ConnectionFailure::from(odd))
         })
     }
 
@@ -120,37 +120,39 @@ impl TableReader {
         }
         let declare = format!("DECLARE {CURSOR} NO SCROLL CURSOR FOR {select}");
         self.connection.simple_query(&declare).await?;
-        self.cursor = Some(Cursor { relation, state: State::Idle, taken: 0 });
+        self.cursor = Some(Cursor { relation, state: CursorState::Idle, taken: 0 });
         Ok(())
     }
 
     /// All rows were taken.
     pub fn is_at_end(&self) -> bool {
-        self.cursor.as_ref().is_none_or(|cursor| cursor.state == State::Ended)
+        self.cursor.as_ref().is_none_or(|cursor| cursor.state == CursorState::Ended)
     }
 
     /// [`TableReader::row`] has to be preceded by [`TableReader::fetch`].
-    pub fn wants_fetch(&self) -> bool {
-        self.cursor.as_ref().is_some_and(|cursor| cursor.state == State::Idle)
+    pub fn needs_fetch(&self) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| cursor.state == CursorState::Idle)
     }
 
     /// Asks for the next rows. Does not wait for them, and must not be cancelled.
     pub async fn fetch(&mut self) -> Result<(), ConnectError> {
-        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == State::Idle) else { return Ok(()) };
-        (cursor.state, cursor.taken) = (State::Fetching, 0);
-        let sent = self.connection.send_query(&format!("FETCH FORWARD {ROWS_A_FETCH} FROM {CURSOR}")).await;
+        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Idle) else {
+            return Ok(());
+        };
+        (cursor.state, cursor.taken) = (CursorState::Fetching, 0);
+        let sent = self.connection.send_query(&format!("FETCH FORWARD {FETCH_ROWS} FROM {CURSOR}")).await;
         sent.map_err(|failure| self.reading(failure))
     }
 
     /// The next row of what was asked for; None when there is no more of it. Cancel-safe.
     pub async fn row(&mut self) -> Result<Option<TableRow>, ConnectError> {
-        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == State::Fetching) else {
+        let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Fetching) else {
             return Ok(None);
         };
         let row = match self.connection.data_row().await {
             Ok(Some(body)) => table_row(body, &cursor.relation),
             Ok(None) => {
-                cursor.state = if cursor.taken < ROWS_A_FETCH { State::Ended } else { State::Idle };
+                cursor.state = if cursor.taken < FETCH_ROWS { CursorState::Ended } else { CursorState::Idle };
                 return Ok(None);
             }
             Err(failure) => Err(failure),
@@ -159,14 +161,14 @@ impl TableReader {
         row.map(Some).map_err(|failure| self.reading(failure))
     }
 
-    fn reading(&self, failure: Failure) -> ConnectError {
+    fn reading(&self, failure: ConnectionFailure) -> ConnectError {
         let table = self.cursor.as_ref().map(|cursor| &cursor.relation);
         let name = table.map_or(String::new(), |relation| format!(" of {}.{}", relation.schema, relation.name));
         self.connection.failed(&format!("reading the rows{name}"), failure)
     }
 }
 
-fn table_row(body: Bytes, relation: &Arc<Relation>) -> Result<TableRow, Failure> {
+fn table_row(body: Bytes, relation: &Arc<Relation>) -> Result<TableRow, ConnectionFailure> {
     let mut values = protocol::data_row_values(&body)?;
     let columns = relation.columns.len();
     if values.len() < columns {

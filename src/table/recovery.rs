@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use tokio_postgres::Client;
 
-use crate::catalog::slot::Holder;
-use crate::catalog::{self, GENERATED_COLUMNS, Generated, Identity, PublicationFacts, TableFacts};
+use crate::catalog::slot::SlotHolder;
+use crate::catalog::{self, DatabaseIdentity, GENERATED_COLUMNS, GeneratedColumn, PublicationFacts, TableFacts};
 use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::query::{self, Json, Params, Parsed, QueryError};
+use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Begun, Checkpoint, State, execute};
+use crate::store::checkpoint::{Checkpoint, CheckpointState, EpochStart, execute};
 use crate::units::Lsn;
 
 /// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
@@ -41,7 +41,7 @@ pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryEr
     if query.one::<bool>(statement!(recovery, lock), &[&slot]).await? {
         return Ok(None);
     }
-    let holder: Option<Json<Holder>> = query.first(statement!(recovery, lock_holder), &[&slot]).await?;
+    let holder: Option<Json<SlotHolder>> = query.first(statement!(recovery, lock_holder), &[&slot]).await?;
     Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.0.to_string())))
 }
 
@@ -58,12 +58,12 @@ pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result
 
 /// What the checkpoint holds after a recovery.
 #[derive(Clone, Copy, Debug)]
-pub struct Recovered<'a> {
+pub struct RecoveredSlot<'a> {
     /// As it was inspected.
     pub record: &'a Checkpoint,
     /// The new slot's: everything that committed before it is in Kafka.
     pub consistent_point: Lsn,
-    pub identity: &'a Identity,
+    pub identity: &'a DatabaseIdentity,
     pub table_oid: u32,
     pub kafka_cluster_id: Option<&'a str>,
     /// From before the slot was made, so that a later change of the publication is noticed.
@@ -72,7 +72,7 @@ pub struct Recovered<'a> {
 
 /// Ends the recovery. None, and nothing is changed: the checkpoint is not `recovering` any more, or the slot is not the one that
 /// was made, or it is lost again.
-pub async fn finish(client: &Client, new: Recovered<'_>) -> Result<Option<Begun>, QueryError> {
+pub async fn finish(client: &Client, new: RecoveredSlot<'_>) -> Result<Option<EpochStart>, QueryError> {
     let params: Params<'_> = &[
         &new.record.slot_name,
         &new.record.epoch,
@@ -95,20 +95,20 @@ pub async fn give_up(client: &Client, slot: &str) -> Result<bool, QueryError> {
 /// The id of the next transaction, in the 64 bits that do not wrap.
 pub async fn next_transaction(client: &Client) -> Result<u64, QueryError> {
     let query = query::read(client, "the next transaction id");
-    Ok(query.one::<Parsed<u64>>(statement!(recovery, next_transaction), &[]).await?.0)
+    Ok(query.one::<ParsedText<u64>>(statement!(recovery, next_transaction), &[]).await?.0)
 }
 
 /// The files of a table and of what a read of it reads beside it. See [`rewritten`].
-pub type Storage = BTreeMap<u32, Option<u32>>;
+pub type TableStorage = BTreeMap<u32, Option<u32>>;
 
-pub async fn storage(client: &Client, table_oid: u32) -> Result<Storage, QueryError> {
+pub async fn storage(client: &Client, table_oid: u32) -> Result<TableStorage, QueryError> {
     let query = query::read(client, "the table's files");
     Ok(query.all::<(u32, _)>(statement!(recovery, storage), &[&table_oid]).await?.into_iter().collect())
 }
 
 /// Whether a part of the table was rewritten, truncated or taken out between two inspections. A snapshot from between them may
 /// then miss its rows. Partitions added in between do not matter.
-pub fn rewritten(before: &Storage, after: &Storage) -> bool {
+pub fn rewritten(before: &TableStorage, after: &TableStorage) -> bool {
     before.iter().any(|(oid, file)| after.get(oid) != Some(file))
 }
 
@@ -118,7 +118,7 @@ pub struct StreamedColumn {
     pub name: String,
     /// For a domain, its base type.
     pub type_oid: u32,
-    pub generated: Generated,
+    pub generated: GeneratedColumn,
     /// A whole number that a sequence gives out: its order is that of the inserts, nearly.
     pub sequence: bool,
 }
@@ -129,7 +129,7 @@ pub async fn columns(client: &Client, table_oid: u32) -> Result<Vec<StreamedColu
     Ok(query.one::<Json<_>>(statement!(recovery, streamed_columns), &[&table_oid]).await?.0)
 }
 
-/// The table as a Relation message of this publication would describe it: what it leaves out, the records must leave out, too.
+/// The table as a Relation message of this publication would describe it: what it leaves out, the checkpoints must leave out, too.
 pub fn streamed_relation(
     table: &TableFacts,
     columns: &[StreamedColumn],
@@ -140,9 +140,9 @@ pub fn streamed_relation(
     let published = publication.published.iter().find(own).or(publication.published.first());
     let listed = published.and_then(|published| published.columns.as_ref());
     let is_sent = |column: &&StreamedColumn| match column.generated {
-        Generated::Virtual => false,
-        Generated::Stored if version < GENERATED_COLUMNS => false,
-        Generated::Stored | Generated::No => listed.is_none_or(|listed| listed.contains(&column.name)),
+        GeneratedColumn::Virtual => false,
+        GeneratedColumn::Stored if version < GENERATED_COLUMNS => false,
+        GeneratedColumn::Stored | GeneratedColumn::No => listed.is_none_or(|listed| listed.contains(&column.name)),
     };
     let columns = columns.iter().filter(is_sent);
     let columns = columns.map(|c| Column { name: c.name.clone(), type_oid: c.type_oid, key: false });
@@ -151,7 +151,7 @@ pub fn streamed_relation(
 
 /// Which rows of the table are published again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AtRisk {
+pub enum RowsAtRisk {
     /// Those that were written by this transaction or a later one.
     Since(u64),
     All,
@@ -159,7 +159,7 @@ pub enum AtRisk {
 
 /// Why the checkpoint does not tell which rows are at risk; the user must choose.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Untold {
+pub enum RiskUnknown {
     #[error(
         "this is another database cluster (system identifier {now}, recorded {recorded}), so the recorded transaction ids \
          may mean nothing here"
@@ -193,36 +193,36 @@ pub enum Untold {
 /// pg_upgrade, which keeps the ids of transactions and tables.
 pub fn at_risk(
     record: &Checkpoint,
-    identity: &Identity,
+    identity: &DatabaseIdentity,
     table_oid: u32,
     next: u64,
     upgraded: bool,
-) -> Result<AtRisk, Untold> {
+) -> Result<RowsAtRisk, RiskUnknown> {
     if record.database_oid != identity.database_oid {
-        return Err(Untold::Database { recorded: record.database_oid, now: identity.database_oid });
+        return Err(RiskUnknown::Database { recorded: record.database_oid, now: identity.database_oid });
     }
     if record.system_identifier != identity.system_identifier && !upgraded {
         let now = identity.system_identifier.clone();
-        return Err(Untold::Cluster { recorded: record.system_identifier.clone(), now });
+        return Err(RiskUnknown::Cluster { recorded: record.system_identifier.clone(), now });
     }
     if record.table_oid != table_oid {
-        return Err(Untold::Table { recorded: record.table_oid, now: table_oid });
+        return Err(RiskUnknown::Table { recorded: record.table_oid, now: table_oid });
     }
-    let horizon = record.horizon.ok_or(Untold::NoHorizon)?;
+    let horizon = record.horizon.ok_or(RiskUnknown::NoHorizon)?;
     match next.checked_sub(horizon) {
-        None => Err(Untold::Ahead { horizon, next }),
-        Some(age) if age >= COMPARABLE => Err(Untold::TooOld { horizon, next }),
-        Some(_) => Ok(AtRisk::Since(horizon)),
+        None => Err(RiskUnknown::Ahead { horizon, next }),
+        Some(age) if age >= COMPARABLE => Err(RiskUnknown::TooOld { horizon, next }),
+        Some(_) => Ok(RowsAtRisk::Since(horizon)),
     }
 }
 
 /// What is read of the table.
 #[derive(Clone, Debug)]
-pub struct Selection<'a> {
+pub struct RowSelection<'a> {
     pub table: &'a TableFacts,
     /// In this order.
     pub columns: &'a [Column],
-    pub at_risk: AtRisk,
+    pub at_risk: RowsAtRisk,
     /// Of the publication: what it leaves out is never published.
     pub row_filter: Option<&'a str>,
     /// As SQL writes it. None: [`BY_AGE`].
@@ -233,13 +233,13 @@ pub struct Selection<'a> {
     pub unmarked_only: bool,
 }
 
-impl Selection<'_> {
+impl RowSelection<'_> {
     /// The statement.
     pub fn sql(&self) -> String {
         let mut columns: Vec<String> = self.columns.iter().map(|column| quote_ident(&column.name)).collect();
         columns.extend(self.mark.map(|mark| format!("{mark} IS NOT NULL")));
         let mut conditions = Vec::new();
-        if let AtRisk::Since(horizon) = self.at_risk {
+        if let RowsAtRisk::Since(horizon) = self.at_risk {
             conditions.push(written_since(horizon));
         }
         conditions.extend(self.row_filter.map(|filter| format!("({filter})")));
@@ -257,7 +257,7 @@ impl Selection<'_> {
 
 /// Whether a recovery that was interrupted, or is running, has left its state in the checkpoint.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
-    record.is_some_and(|record| record.state == State::Recovering)
+    record.is_some_and(|record| record.state == CheckpointState::Recovering)
 }
 
 #[cfg(test)]

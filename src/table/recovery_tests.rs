@@ -16,7 +16,7 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(757),
         pending: None,
-        state: State::Streaming,
+        state: CheckpointState::Streaming,
         age_seconds: 0.0,
         holder: None,
     };
@@ -24,8 +24,8 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
     record
 }
 
-fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<AtRisk, Untold> {
-    let identity = Identity {
+fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<RowsAtRisk, RiskUnknown> {
+    let identity = DatabaseIdentity {
         system_identifier: "7".into(),
         timeline: Some(1),
         flush_lsn: Lsn(0x2000),
@@ -37,37 +37,37 @@ fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Re
 
 #[test]
 fn the_rows_at_risk_are_those_at_or_after_the_horizon() {
-    assert_eq!(judged(|_| (), 900, false), Ok(AtRisk::Since(757)));
+    assert_eq!(judged(|_| (), 900, false), Ok(RowsAtRisk::Since(757)));
     // Nothing has been written since.
-    assert_eq!(judged(|_| (), 757, false), Ok(AtRisk::Since(757)));
-    // A failover changes the timeline, and the record came along.
-    assert_eq!(judged(|r| r.timeline = 9, 900, false), Ok(AtRisk::Since(757)));
+    assert_eq!(judged(|_| (), 757, false), Ok(RowsAtRisk::Since(757)));
+    // A failover changes the timeline, and the checkpoint came along.
+    assert_eq!(judged(|r| r.timeline = 9, 900, false), Ok(RowsAtRisk::Since(757)));
 }
 
 #[test]
 fn a_horizon_that_cannot_be_compared_is_not_guessed_at() {
-    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(Untold::NoHorizon));
-    assert_eq!(judged(|_| (), 756, false), Err(Untold::Ahead { horizon: 757, next: 756 }));
+    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(RiskUnknown::NoHorizon));
+    assert_eq!(judged(|_| (), 756, false), Err(RiskUnknown::Ahead { horizon: 757, next: 756 }));
     let next = 757 + 2_000_000_000;
-    assert_eq!(judged(|_| (), next, false), Err(Untold::TooOld { horizon: 757, next }));
+    assert_eq!(judged(|_| (), next, false), Err(RiskUnknown::TooOld { horizon: 757, next }));
     assert!(judged(|_| (), next - 1, false).is_ok());
 }
 
 #[test]
 fn another_cluster_database_or_table_makes_the_horizon_mean_nothing() {
     let cluster = |r: &mut Checkpoint| r.system_identifier = "8".into();
-    assert!(matches!(judged(cluster, 900, false), Err(Untold::Cluster { .. })));
-    assert!(matches!(judged(|r| r.table_oid = 1, 900, false), Err(Untold::Table { recorded: 1, now: 16_385 })));
-    assert!(matches!(judged(|r| r.database_oid = 6, 900, false), Err(Untold::Database { recorded: 6, now: 5 })));
+    assert!(matches!(judged(cluster, 900, false), Err(RiskUnknown::Cluster { .. })));
+    assert!(matches!(judged(|r| r.table_oid = 1, 900, false), Err(RiskUnknown::Table { recorded: 1, now: 16_385 })));
+    assert!(matches!(judged(|r| r.database_oid = 6, 900, false), Err(RiskUnknown::Database { recorded: 6, now: 5 })));
     // pg_upgrade makes a new cluster that goes on with the ids, if somebody says that it was that. It says nothing else.
-    assert_eq!(judged(cluster, 900, true), Ok(AtRisk::Since(757)));
+    assert_eq!(judged(cluster, 900, true), Ok(RowsAtRisk::Since(757)));
     assert!(judged(|r| r.table_oid = 1, 900, true).is_err());
     assert!(judged(|r| r.database_oid = 6, 900, true).is_err());
 }
 
 #[test]
 fn a_table_is_rewritten_when_a_part_of_it_has_another_file_or_is_gone() {
-    let storage = |parts: &[(u32, Option<u32>)]| parts.iter().copied().collect::<Storage>();
+    let storage = |parts: &[(u32, Option<u32>)]| parts.iter().copied().collect::<TableStorage>();
     let before = storage(&[(1, None), (2, Some(20)), (3, Some(30))]);
     assert!(!rewritten(&before, &before));
     assert!(!rewritten(&before, &storage(&[(1, None), (2, Some(20)), (3, Some(30)), (4, Some(40))])));
@@ -84,10 +84,10 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
     let mut table = preset_table(crate::config::Preset::Laravel);
     (table.schema, table.name) = ("App".into(), "outbox".into());
     let columns = [column("id"), column("Odd Name")];
-    let selection = Selection {
+    let selection = RowSelection {
         table: &table,
         columns: &columns,
-        at_risk: AtRisk::Since(757),
+        at_risk: RowsAtRisk::Since(757),
         row_filter: None,
         order_by: Some("id"),
         mark: None,
@@ -96,7 +96,7 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \
                      WHERE age(xmin) BETWEEN -100000000 AND age('757'::xid8::xid) ORDER BY id";
     assert_eq!(selection.sql(), statement);
-    let all = Selection { at_risk: AtRisk::All, order_by: None, ..selection.clone() };
+    let all = RowSelection { at_risk: RowsAtRisk::All, order_by: None, ..selection.clone() };
     assert!(
         all.sql()
             .ends_with("FROM \"App\".outbox WHERE true ORDER BY age(xmin) < -100000000 DESC, age(xmin) DESC, ctid"),
@@ -104,7 +104,7 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
         all.sql()
     );
     let narrowed =
-        Selection { row_filter: Some("id > 3"), mark: Some("published_at"), unmarked_only: true, ..selection };
+        RowSelection { row_filter: Some("id > 3"), mark: Some("published_at"), unmarked_only: true, ..selection };
     let sql = narrowed.sql();
     assert!(sql.starts_with("SELECT id, \"Odd Name\", published_at IS NOT NULL FROM"), "{sql}");
     assert!(sql.contains("::xid) AND (id > 3) AND published_at IS NULL ORDER"), "{sql}");
@@ -116,10 +116,10 @@ fn what_the_publication_leaves_out_is_not_read() {
     let streamed =
         |name: &str, generated| StreamedColumn { name: name.to_owned(), type_oid: 25, generated, sequence: false };
     let columns = [
-        streamed("id", Generated::No),
-        streamed("stored", Generated::Stored),
-        streamed("computed", Generated::Virtual),
-        streamed("topic", Generated::No),
+        streamed("id", GeneratedColumn::No),
+        streamed("stored", GeneratedColumn::Stored),
+        streamed("computed", GeneratedColumn::Virtual),
+        streamed("topic", GeneratedColumn::No),
     ];
     let mut publication = PublicationFacts {
         oid: 1,
@@ -140,7 +140,7 @@ fn what_the_publication_leaves_out_is_not_read() {
             columns: None,
             row_filter: None,
         }],
-        strangers: Vec::new(),
+        other_tables: Vec::new(),
     };
     let names = |publication: &PublicationFacts, version| {
         let relation = streamed_relation(&table, &columns, publication, version);

@@ -2,8 +2,8 @@
 
 use tokio_postgres::Client;
 
-use super::published::{Outbox, Published};
-use super::recovery::{AtRisk, Selection};
+use super::published::{Outbox, PublishedRows};
+use super::recovery::{RowSelection, RowsAtRisk};
 use crate::catalog::TableFacts;
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
@@ -14,7 +14,7 @@ use crate::store::first_rows::integer_id;
 
 /// The user's criteria. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Choice {
+pub struct ReplayFilter {
     /// By the time when the row was created, as Postgres reads a time: from this one on.
     pub since: Option<String>,
     /// And before this one.
@@ -27,7 +27,7 @@ pub struct Choice {
     pub message_ids: Vec<String>,
 }
 
-impl Choice {
+impl ReplayFilter {
     /// As a condition. An error names the field for which the table has no column.
     fn sql(&self, column: impl Fn(Field) -> Option<String>) -> Result<String, Field> {
         let of = |field| column(field).ok_or(field);
@@ -58,7 +58,7 @@ impl Choice {
 
 /// Why rows cannot be chosen so.
 #[derive(Debug, thiserror::Error)]
-pub enum ChoiceError {
+pub enum ReplayFilterError {
     #[error(
         "the ids of {0} are not integers, so its rows cannot be replayed in order; name an integer column with columns.id"
     )]
@@ -73,15 +73,15 @@ pub enum ChoiceError {
 pub async fn rows(
     client: &Client,
     outbox: &Outbox,
-    published: Published,
-    choice: &Choice,
+    published: PublishedRows,
+    choice: &ReplayFilter,
     followed: bool,
-) -> Result<Vec<i64>, ChoiceError> {
+) -> Result<Vec<i64>, ReplayFilterError> {
     let Outbox { table, mapping, .. } = outbox;
     let name = table.sql();
-    let row_id = integer_id(table, mapping).ok_or_else(|| ChoiceError::NoIntegerId(name.clone()))?;
+    let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
     let column = |field| mapping.sql(field);
-    let chosen = choice.sql(column).map_err(|field| ChoiceError::NoColumn { table: name.clone(), field })?;
+    let chosen = choice.sql(column).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
     let key = [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(column);
     let key = format!("ROW({})::text", key.collect::<Vec<_>>().join(", "));
     let words: [(&str, &str); 8] = [
@@ -103,10 +103,10 @@ pub fn select(table: &TableFacts, relation: &Relation, row_id: &str, ids: &[i64]
     let row_id = quote_ident(row_id);
     let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");
     let among = format!("{row_id} = ANY ('{{{listed}}}'::bigint[])");
-    let selection = Selection {
+    let selection = RowSelection {
         table,
         columns: &relation.columns,
-        at_risk: AtRisk::All,
+        at_risk: RowsAtRisk::All,
         row_filter: Some(&among),
         order_by: Some(&row_id),
         mark: None,
@@ -121,18 +121,18 @@ mod tests {
 
     #[test]
     fn what_is_asked_for_is_quoted_and_all_of_it_must_be_met() {
-        let choice = Choice {
+        let choice = ReplayFilter {
             since: Some("2026-12-01'".to_owned()),
             ids: Some((-3, 9)),
             aggregate_ids: vec!["a".to_owned(), "b\\".to_owned()],
-            ..Choice::default()
+            ..ReplayFilter::default()
         };
         let column = |field: Field| (field != Field::AggregateType).then(|| field.name().to_owned());
         assert_eq!(
             choice.sql(column).unwrap(),
             "true AND created_at >= '2026-12-01'''::timestamptz AND id BETWEEN -3 AND 9 AND aggregate_id::text IN ('a', E'b\\\\')"
         );
-        let choice = Choice { aggregate_type: Some("order".to_owned()), ..Choice::default() };
+        let choice = ReplayFilter { aggregate_type: Some("order".to_owned()), ..ReplayFilter::default() };
         assert_eq!(choice.sql(column), Err(Field::AggregateType));
     }
 }

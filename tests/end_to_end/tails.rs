@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ::walpost::config::{Config, Secret};
 use ::walpost::kafka::mailbox::{Inbox, Mailbox};
-use ::walpost::kafka::tail::{Tail, TailError, TailReader, TailRequest, TailResponse, Truncation};
+use ::walpost::kafka::tail::{PartitionTail, TailError, TailReader, TailRequest, TailResponse, TailTruncation};
 use ::walpost::message::router::Token as StreamToken;
 use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
@@ -65,13 +65,13 @@ impl Asking {
     }
 
     #[track_caller]
-    fn tails(&self, topic: &str, partitions: u32, confirmed: u64) -> Vec<Tail> {
+    fn tails(&self, topic: &str, partitions: u32, confirmed: u64) -> Vec<PartitionTail> {
         let tails = self.answer(topic, partitions, confirmed).tails.expect("tails");
         tails.into_iter().map(|(_, tail)| tail).collect()
     }
 
     #[track_caller]
-    fn tail(&self, topic: &str, confirmed: u64) -> Tail {
+    fn tail(&self, topic: &str, confirmed: u64) -> PartitionTail {
         self.tails(topic, 1, confirmed).remove(0)
     }
 }
@@ -87,7 +87,7 @@ fn id(lsn: u64) -> String {
 }
 
 /// The LSNs below `below` whose records the tail holds.
-fn held(tail: &Tail, below: u64) -> Vec<u64> {
+fn held(tail: &PartitionTail, below: u64) -> Vec<u64> {
     (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
 }
 
@@ -146,7 +146,7 @@ fn what_a_relay_wrote_is_known() {
     for topic in workload.topics() {
         let partitions = kafka.partition_count(&topic) as u32;
         let tails = asking.tails(&topic, partitions, 1);
-        known += tails.iter().map(Tail::len).sum::<usize>();
+        known += tails.iter().map(PartitionTail::len).sum::<usize>();
         for record in kafka.read(&[&topic]) {
             let token: StreamToken = record.header("token").expect("a token").parse().expect("walpost's form");
             let id = record.header("id").expect("an id");
@@ -178,7 +178,7 @@ fn a_long_tail_is_known_whole_among_records_of_others() {
 
     writer.foreign(&topic, 0, 100_000);
     let tail = asking.tail(&topic, 1_000);
-    assert_eq!(tail.truncation(), Some(Truncation::Records), "{} records known", tail.len());
+    assert_eq!(tail.truncation(), Some(TailTruncation::Records), "{} records known", tail.len());
     writer.own(&topic, 0, 4_000..4_003);
     assert_eq!(held(&asking.tail(&topic, 4_001), 6_000), [4_001, 4_002]);
 }
@@ -195,7 +195,7 @@ fn a_log_that_was_cut_or_compacted_is_read_over_its_holes() {
     kafka.delete_records("cut", 1, 3_000);
     let tails = asking.tails("cut", 2, 0);
     assert_eq!(held(&tails[0], 3_000), Vec::from_iter(2_990..3_000));
-    assert_eq!(tails[1], Tail::default());
+    assert_eq!(tails[1], PartitionTail::default());
 
     let compacted =
         [("cleanup.policy", "compact"), ("segment.bytes", "1048576"), ("min.cleanable.dirty.ratio", "0.001")];
@@ -246,7 +246,7 @@ fn transactions_of_another_writer_do_not_hold_the_reading_up() {
         let begun = Instant::now();
         let tails = asking.tails(&topic, 3, 40);
         assert_eq!(held(&tails[0], 200), wanted);
-        assert_eq!([&tails[1], &tails[2]], [&Tail::default(), &Tail::default()]);
+        assert_eq!([&tails[1], &tails[2]], [&PartitionTail::default(), &PartitionTail::default()]);
         assert!(begun.elapsed() < seconds(3), "{:?}", begun.elapsed());
     };
     ask(Vec::from_iter(40..100));
@@ -290,7 +290,7 @@ fn hundreds_of_partitions_are_answered_at_once() {
         };
         ask("empty, a new client", 1);
         let tails = ask("empty, the same client", 1);
-        assert!(tails.iter().all(|tail| *tail == Tail::default()));
+        assert!(tails.iter().all(|tail| *tail == PartitionTail::default()));
         for partition in 0..partitions as i32 {
             writer.own(&topic, partition, 0..1_000);
         }
@@ -300,7 +300,7 @@ fn hundreds_of_partitions_are_answered_at_once() {
         assert!(tails.iter().all(|tail| (tail.len(), tail.truncation()) == (100, None)));
         // More than may be read at all where partitions are many: then some are whole, and the others say that they are not.
         let tails = ask("1000 of 1000 records", 0);
-        let whole = |tail: &&Tail| (tail.len(), tail.truncation()) == (1_000, None);
+        let whole = |tail: &&PartitionTail| (tail.len(), tail.truncation()) == (1_000, None);
         assert!(tails.iter().all(|tail| whole(&tail) || tail.truncation().is_some()));
         assert!(grown.get() < 24 << 10, "{} KiB", grown.get());
     }
@@ -366,7 +366,7 @@ fn who_may_only_write_gets_a_reason_and_who_may_read_needs_no_group() {
     };
     refused("orders");
     refused("hidden");
-    assert_eq!(asking.tails("empty", 2, 1), [Tail::default(), Tail::default()]);
+    assert_eq!(asking.tails("empty", 2, 1), [PartitionTail::default(), PartitionTail::default()]);
     refused("orders");
     kafka.allow("Read", "orders");
     assert_eq!(held(&asking.tails("orders", 2, 5)[0], 10), Vec::from_iter(5..10));

@@ -4,10 +4,10 @@
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
-use walpost::catalog::Identity;
+use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::history;
-use walpost::relay::control::{Control, Event, Request};
-use walpost::store::checkpoint::Recorded;
+use walpost::relay::control::{ControlConnection, ControlEvent, ControlRequest};
+use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryOutcome;
 use walpost::store::parking::ParkedMessage;
 use walpost::units::Lsn;
@@ -23,10 +23,10 @@ const STATEMENT_WITHIN: Duration = Duration::from_secs(10);
 const RECONNECT_AFTER: Duration = Duration::from_millis(500);
 
 /// Starts one for a session in `epoch` that streams the log of `streamed`.
-pub fn start(world: &Shared, holder: String, streamed: Identity, epoch: i64) -> Control {
+pub fn start(world: &Shared, holder: String, streamed: DatabaseIdentity, epoch: i64) -> ControlConnection {
     let server = world.server.subscribe();
     let world = world.clone();
-    Control::over(move |orders, events| {
+    ControlConnection::over(move |orders, events| {
         let worker = Worker {
             world,
             holder,
@@ -48,13 +48,13 @@ pub fn start(world: &Shared, holder: String, streamed: Identity, epoch: i64) -> 
 struct Worker {
     world: Shared,
     holder: String,
-    streamed: Identity,
+    streamed: DatabaseIdentity,
     told: Lsn,
     recorded: Lsn,
     epoch: i64,
     server: watch::Receiver<Server>,
-    orders: UnboundedReceiver<Request>,
-    events: UnboundedSender<Event>,
+    orders: UnboundedReceiver<ControlRequest>,
+    events: UnboundedSender<ControlEvent>,
     /// Ordered and not committed.
     wanted: Option<Lsn>,
     /// The other orders, until they are carried out: they survive the connection.
@@ -85,9 +85,9 @@ impl Worker {
                 return;
             }
             if *self.server.borrow() == Server::Stopping {
-                self.tell(Event::ServerStopping("terminating connection".to_owned()));
+                self.tell(ControlEvent::ServerStopping("terminating connection".to_owned()));
             }
-            self.tell(Event::Disconnected("the connection was lost".to_owned()));
+            self.tell(ControlEvent::Disconnected("the connection was lost".to_owned()));
             self.world.pass(RECONNECT_AFTER).await;
             // Who is refused hears why.
             loop {
@@ -95,19 +95,19 @@ impl Worker {
                 match server {
                     Server::Up => break,
                     Server::Stopping => {
-                        self.tell(Event::ServerStopping("the database system is shutting down".to_owned()));
+                        self.tell(ControlEvent::ServerStopping("the database system is shutting down".to_owned()));
                     }
-                    Server::Down => self.tell(Event::Disconnected("connection refused".to_owned())),
+                    Server::Down => self.tell(ControlEvent::Disconnected("connection refused".to_owned())),
                 }
                 if self.server.changed().await.is_err() {
                     return;
                 }
             }
-            self.tell(Event::Connected);
+            self.tell(ControlEvent::Connected);
         }
     }
 
-    fn tell(&self, event: Event) {
+    fn tell(&self, event: ControlEvent) {
         let _ = self.events.send(event);
     }
 
@@ -118,7 +118,7 @@ impl Worker {
         match self.is_same_server().await {
             Ok(true) => {}
             Ok(false) => {
-                self.tell(Event::CheckpointLost("another server".to_owned()));
+                self.tell(ControlEvent::CheckpointLost("another server".to_owned()));
                 return Over::Finished;
             }
             Err(over) => return over,
@@ -150,22 +150,22 @@ impl Worker {
         Ok(history::is_streamed_log(&self.streamed, &now, self.told, self.recorded, found))
     }
 
-    fn take(&mut self, order: Request) {
+    fn take(&mut self, order: ControlRequest) {
         self.todo.push_back(match order {
-            Request::Checkpoint(lsn) => {
+            ControlRequest::Checkpoint(lsn) => {
                 self.world.lock().postgres.asked_at.get_or_insert_with(Instant::now);
                 self.wanted = Some(lsn);
                 return;
             }
-            Request::Received(lsn) => {
+            ControlRequest::Received(lsn) => {
                 self.told = self.told.max(lsn);
                 return;
             }
-            Request::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
-            Request::CheckPublication => Task::CheckPublication,
-            Request::FindResolved => Task::FindResolved,
-            Request::Settle(outcome) => Task::Settle(Arc::new(outcome)),
-            Request::SignOff => Task::SignOff,
+            ControlRequest::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
+            ControlRequest::CheckPublication => Task::CheckPublication,
+            ControlRequest::FindResolved => Task::FindResolved,
+            ControlRequest::Settle(outcome) => Task::Settle(Arc::new(outcome)),
+            ControlRequest::SignOff => Task::SignOff,
         });
     }
 
@@ -186,15 +186,15 @@ impl Worker {
                     let holder = self.holder.clone();
                     let parked = self.commit(move |state| state.park(&asides, epoch, &holder)).await?;
                     let Some((added, flushed)) = parked else {
-                        self.tell(Event::CheckpointLost("too late".to_owned()));
+                        self.tell(ControlEvent::CheckpointLost("too late".to_owned()));
                         return Err(Over::Finished);
                     };
                     self.uncertain = before;
-                    Event::Parked { added, flushed }
+                    ControlEvent::Parked { added, flushed }
                 }
                 Task::CheckPublication => {
                     self.commit(|_| ()).await?;
-                    Event::PublicationUnchanged
+                    ControlEvent::PublicationUnchanged
                 }
                 Task::FindResolved => {
                     let found = self.commit(|state| state.shelf.work()).await?;
@@ -203,13 +203,13 @@ impl Worker {
                             found.iter().map(|work| (work.message_id.clone(), work.resolution)).collect();
                         self.world.lock().note(|| format!("work is found: {what:?}"));
                     }
-                    Event::Resolved(found)
+                    ControlEvent::Resolved(found)
                 }
                 Task::Settle(outcome) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = self.commit(move |state| state.settle(&outcome)).await?;
                     self.uncertain = before;
-                    Event::Settled { gone, empty }
+                    ControlEvent::Settled { gone, empty }
                 }
             };
             self.todo.pop_front();
@@ -218,7 +218,7 @@ impl Worker {
         if self.uncertain {
             let size = self.commit(|state| state.shelf.size()).await?;
             self.uncertain = false;
-            self.tell(Event::ParkedSize(size));
+            self.tell(ControlEvent::ParkedSize(size));
         }
         Ok(())
     }
@@ -227,18 +227,24 @@ impl Worker {
         let epoch = self.epoch;
         let recorded = self.commit(move |state| state.record(lsn, epoch)).await?;
         self.wanted = None;
-        if matches!(recorded, Recorded::Done) {
+        if matches!(recorded, CheckpointOutcome::Done) {
             self.recorded = lsn;
         }
         self.tell(match recorded {
-            Recorded::Done => Event::Checkpointed(lsn),
-            Recorded::FingerprintChanged { .. } => Event::PublicationChanged(walpost::diagnosis::Diagnosis {
-                reason: "what is published was changed while rows were read".to_owned(),
-                remedy: "see what may be missing".to_owned(),
-            }),
-            Recorded::Behind { recorded } => Event::CheckpointLost(format!("another relay has recorded {recorded}")),
-            Recorded::Superseded { epoch, .. } => Event::CheckpointLost(format!("it is of epoch {epoch}")),
-            Recorded::Gone => Event::CheckpointLost("there is no record of this slot".to_owned()),
+            CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
+            CheckpointOutcome::FingerprintChanged { .. } => {
+                ControlEvent::PublicationChanged(walpost::diagnosis::Diagnosis {
+                    reason: "what is published was changed while rows were read".to_owned(),
+                    remedy: "see what may be missing".to_owned(),
+                })
+            }
+            CheckpointOutcome::Behind { recorded } => {
+                ControlEvent::CheckpointLost(format!("another relay has recorded {recorded}"))
+            }
+            CheckpointOutcome::Superseded { epoch, .. } => {
+                ControlEvent::CheckpointLost(format!("it is of epoch {epoch}"))
+            }
+            CheckpointOutcome::Gone => ControlEvent::CheckpointLost("there is no record of this slot".to_owned()),
         });
         Ok(())
     }

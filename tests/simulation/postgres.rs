@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::catalog::Identity;
+use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::slot::{SlotFacts, WalStatus};
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, Recorded, Replaces, State as RecordState};
+use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, CheckpointState as RecordState, ReplacedCheckpoint};
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
@@ -96,7 +96,7 @@ impl Postgres {
 
 /// What a look at the server finds.
 pub struct Inspection {
-    pub identity: Identity,
+    pub identity: DatabaseIdentity,
     pub slot: SlotFacts,
     pub record: Option<Checkpoint>,
     pub fingerprint: String,
@@ -104,8 +104,8 @@ pub struct Inspection {
 
 impl State {
     /// What relay `number` sees.
-    pub fn identity(&self) -> Identity {
-        Identity {
+    pub fn identity(&self) -> DatabaseIdentity {
+        DatabaseIdentity {
             system_identifier: SYSTEM.to_owned(),
             timeline: Some(self.postgres.timeline),
             flush_lsn: self.log.end,
@@ -140,7 +140,12 @@ impl State {
 
     /// A new epoch begins where the slot stands.
     /// None: the record is not of the epoch that may be replaced.
-    pub fn begin_epoch(&mut self, relay: &str, cluster: Option<&str>, replaces: Replaces) -> Option<Checkpoint> {
+    pub fn begin_epoch(
+        &mut self,
+        relay: &str,
+        cluster: Option<&str>,
+        replaces: ReplacedCheckpoint,
+    ) -> Option<Checkpoint> {
         let before = self.postgres.record.as_ref();
         if !replaces.allows(before.map(|before| before.epoch)) {
             return None;
@@ -190,24 +195,24 @@ impl State {
     }
 
     /// Commits a position, as the statement does.
-    pub fn record(&mut self, lsn: Lsn, epoch: i64) -> Recorded {
-        let Some(record) = self.postgres.record.clone() else { return Recorded::Gone };
+    pub fn record(&mut self, lsn: Lsn, epoch: i64) -> CheckpointOutcome {
+        let Some(record) = self.postgres.record.clone() else { return CheckpointOutcome::Gone };
         let now = self.postgres.fingerprint();
         if record.epoch != epoch {
-            return Recorded::Superseded { epoch: record.epoch, state: record.state.as_str().to_owned() };
+            return CheckpointOutcome::Superseded { epoch: record.epoch, state: record.state.as_str().to_owned() };
         }
         if record.fingerprint != now {
-            return Recorded::FingerprintChanged { recorded: record.fingerprint, now };
+            return CheckpointOutcome::FingerprintChanged { recorded: record.fingerprint, now };
         }
         if record.confirmed_lsn > lsn {
-            return Recorded::Behind { recorded: record.confirmed_lsn };
+            return CheckpointOutcome::Behind { recorded: record.confirmed_lsn };
         }
         self.note(|| format!("record: {lsn}"));
         self.check_confirmed(lsn, "recorded");
         self.postgres.asked_at = None;
         self.postgres.write(self.log.end, Checkpoint { confirmed_lsn: lsn, ..record });
         self.record_is_log_too();
-        Recorded::Done
+        CheckpointOutcome::Done
     }
 
     fn record_is_log_too(&mut self) {

@@ -9,18 +9,18 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use walpost::catalog::history::{SlotHistory, Verdict};
+use walpost::catalog::history::{ResumeVerdict, SlotHistory};
 use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
-use walpost::relay::carried::{AcquiredSlot, ResumeState};
+use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
-    Drained, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
+    DrainResult, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
 };
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::Replaces;
+use walpost::store::checkpoint::ReplacedCheckpoint;
 use walpost::units::Lsn;
 
 use crate::control::{self, statement};
@@ -117,7 +117,7 @@ pub fn new(world: &Shared, fate: &Arc<Fate>) -> (u32, watch::Receiver<bool>) {
 }
 
 /// Lives until it is told to stop. The error is a promise that it broke.
-pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) -> Option<Drained> {
+pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) -> Option<DrainResult> {
     let (config, telemetry) = {
         let state = world.lock();
         let mut config = settings(&state.plan, state.ledger.policy);
@@ -145,7 +145,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
 
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-fn settings(plan: &crate::plan::Plan, on_poison: OnPoison) -> Config {
+fn settings(plan: &crate::plan::RecoveryPlan, on_poison: OnPoison) -> Config {
     let mut config = Config { name: NAME.to_owned(), ..Config::default() };
     config.window.messages = plan.window_messages;
     config.window.bytes = plan.window_bytes;
@@ -180,7 +180,7 @@ enum StartBlocked {
 }
 
 impl Process {
-    async fn run(mut self) -> Option<Drained> {
+    async fn run(mut self) -> Option<DrainResult> {
         if !self.meet_kafka().await {
             return None;
         }
@@ -224,7 +224,7 @@ impl Process {
         }
     }
 
-    fn after(&mut self, end: SessionEnd, left: SessionResult, epoch: u64) -> Result<Duration, Drained> {
+    fn after(&mut self, end: SessionEnd, left: SessionResult, epoch: u64) -> Result<Duration, DrainResult> {
         let most = self.config.window.messages * 2;
         {
             let number = self.number;
@@ -248,7 +248,7 @@ impl Process {
             }
             let state = &mut *state;
             match &end {
-                SessionEnd::Drained(Drained { confirmed: true, .. }) => {
+                SessionEnd::Drained(DrainResult { confirmed: true, .. }) => {
                     if left.remembered.as_ref().is_some_and(|remembered| remembered.awaits(left.confirmed)) {
                         state.violated(format!("relay {number} ended in order, and what it has delivered comes again"));
                     }
@@ -296,7 +296,7 @@ impl Process {
             match self.sink.cluster() {
                 Some(Ok(_)) => return true,
                 Some(Err(_)) => {
-                    self.sink.ask_cluster();
+                    self.sink.request_cluster();
                     if !self.rest(Duration::from_secs(1)).await {
                         return false;
                     }
@@ -339,11 +339,11 @@ impl Process {
         if self.accept(&verdict, &again)? != from {
             return Err(StartBlocked::Transient);
         }
-        let same_history = matches!(verdict, Verdict::Resume { .. });
+        let same_history = matches!(verdict, ResumeVerdict::Resume { .. });
         let (epoch, confirmed) = match (&again.record, same_history) {
             (Some(record), true) => (record.epoch, self.carried.confirmed(record.confirmed_lsn)),
             _ => {
-                let replaces = Replaces::seen(again.record.as_ref());
+                let replaces = ReplacedCheckpoint::seen(again.record.as_ref());
                 let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
                 let begun = begun.flatten().ok_or(StartBlocked::Transient)?;
                 self.stumble()?;
@@ -401,7 +401,7 @@ impl Process {
         statement(&self.world, move |state| state.look(number)).await.ok_or(StartBlocked::Transient)
     }
 
-    fn judge(&mut self, seeing: &Inspection) -> Verdict {
+    fn judge(&mut self, seeing: &Inspection) -> ResumeVerdict {
         self.carried.judge(SlotHistory {
             relay: NAME,
             slot_name: SLOT,
@@ -414,23 +414,26 @@ impl Process {
         })
     }
 
-    fn accept(&self, verdict: &Verdict, seeing: &Inspection) -> Result<Lsn, StartBlocked> {
+    fn accept(&self, verdict: &ResumeVerdict, seeing: &Inspection) -> Result<Lsn, StartBlocked> {
         let mut state = self.world.lock();
         match verdict {
-            Verdict::Resume { start_lsn } => Ok(*start_lsn),
-            Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => Ok(Lsn::INVALID),
-            Verdict::Gap { slot_at, .. } => {
+            ResumeVerdict::Resume { start_lsn } => Ok(*start_lsn),
+            ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => Ok(Lsn::INVALID),
+            ResumeVerdict::Gap { slot_at, .. } => {
                 if !state.postgres.may_be_a_gap(*slot_at) {
                     state.violated(format!("relay {} sees a gap where there is none: {verdict:?}", self.number));
                 }
                 state.postgres.person = Some(RelayState::Gap);
                 Err(StartBlocked::DecisionRequired(RelayState::Gap))
             }
-            Verdict::PublicationChanged { .. } => {
+            ResumeVerdict::PublicationChanged { .. } => {
                 state.postgres.person = Some(RelayState::PublicationChanged);
                 Err(StartBlocked::DecisionRequired(RelayState::PublicationChanged))
             }
-            Verdict::NotSetUp { .. } | Verdict::Lost { .. } | Verdict::Recovering { .. } | Verdict::Refused { .. } => {
+            ResumeVerdict::NotSetUp { .. }
+            | ResumeVerdict::Lost { .. }
+            | ResumeVerdict::Recovering { .. }
+            | ResumeVerdict::Refused { .. } => {
                 state.violated(format!("{verdict:?} of {:?}", seeing.slot));
                 Err(StartBlocked::Transient)
             }

@@ -8,7 +8,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
 use walpost::injected_bug::{Bug, inject};
-use walpost::relay::session::Drained;
+use walpost::relay::session::DrainResult;
 use walpost::status::State as Said;
 
 use crate::faults;
@@ -129,7 +129,7 @@ async fn seat(world: Shared) {
         let fate = Arc::new(Fate::default());
         let (number, stopped) = relay::new(&world, &fate);
         let life = relay::live(world.clone(), number, stopped.clone());
-        let ended: Option<Option<Drained>> = Mortal::new(life, fate).await;
+        let ended: Option<Option<DrainResult>> = Mortal::new(life, fate).await;
         let pause = {
             let mut state = world.lock();
             state.note(|| format!("relay {number}: is gone: {ended:?}"));

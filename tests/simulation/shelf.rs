@@ -7,7 +7,7 @@ use std::sync::Arc;
 use walpost::config::Config;
 use walpost::message::router::Router;
 use walpost::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Queues, again};
+use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
 use walpost::units::Lsn;
 
 use crate::log::{Kind, RowId};
@@ -87,16 +87,16 @@ impl ParkedTable {
     }
 
     /// What a session begins with. Rows that were parked as they are stand where its settings have them.
-    pub fn queues(&mut self, config: &Config) -> Queues {
+    pub fn queues(&mut self, config: &Config) -> ParkedQueues {
         let mut router = Router::new(config).expect("the template is valid");
         for aside in self.messages.iter_mut().map(|message| &mut message.aside) {
-            let unit = aside.row.as_ref().and_then(|row| again::unit(row, config, &mut router, |_| None));
+            let unit = aside.row.as_ref().and_then(|row| reroute::unit(row, config, &mut router, |_| None));
             if let Some(OrderingScope { topic, key }) = unit {
                 let aside = Arc::make_mut(aside);
                 (aside.topic, aside.key) = (Some(topic), Some(key));
             }
         }
-        let mut heads: Vec<(OrderingScope, Option<walpost::store::parking::Position>)> = Vec::new();
+        let mut heads: Vec<(OrderingScope, Option<walpost::store::parking::StreamPosition>)> = Vec::new();
         for message in &self.messages {
             let Some(unit) = message.aside.scope() else { continue };
             let position = message.aside.position;
@@ -106,7 +106,7 @@ impl ParkedTable {
             }
         }
         let all = self.size();
-        Queues::new(heads, all.messages, all.bytes)
+        ParkedQueues::new(heads, all.messages, all.bytes)
     }
 
     /// What stands before the first message of its queue that waits for a person.

@@ -1,11 +1,11 @@
 //! What the catalog says, as it is and to whom it is said; and the plan that follows from it.
 
-use walpost::catalog::setup_plan::{self, DesiredState, Present, StepKind};
+use walpost::catalog::setup_plan::{self, CurrentState, DesiredState, StepKind};
 use walpost::catalog::{self, TableLookup};
 use walpost::catalog::{server, slot};
 use walpost::config::Preset;
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, Recorded, Recorder};
+use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
 use walpost::units::Lsn;
 
 use super::place::*;
@@ -44,7 +44,7 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
         };
         let plan = setup_plan::plan(
             &wanted,
-            &Present {
+            &CurrentState {
                 version: place.version,
                 table,
                 publication: published.as_ref(),
@@ -73,9 +73,15 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
     let fingerprint =
         catalog::fingerprint(&relay, place.version, publication, &table.schema, &table.name).await.unwrap();
     let begun = checkpoint::begin(&relay, place.beginning(&identity, &fingerprint)).await.unwrap();
-    let recorder =
-        Recorder::new(place.version, publication, (&table.schema, &table.name), &place.slot, begun.epoch, "relay-1");
-    assert_eq!(recorder.record(&relay, place.end_of_wal().await).await.unwrap(), Recorded::Done);
+    let recorder = CheckpointWriter::new(
+        place.version,
+        publication,
+        (&table.schema, &table.name),
+        &place.slot,
+        begun.epoch,
+        "relay-1",
+    );
+    assert_eq!(recorder.record(&relay, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     place.sql("DROP OWNED BY \"Relay o'neil\"").await;
     place.clean_up().await;
 }
@@ -104,7 +110,11 @@ async fn a_publication_is_seen_as_it_is() {
     place.sql("CREATE PUBLICATION everything FOR ALL TABLES").await;
     let facts = see("everything").await.unwrap();
     assert!(facts.all_tables && facts.covers());
-    assert!(facts.unusable().is_some_and(|problem| problem.reason.contains("public.other")), "{:?}", facts.strangers);
+    assert!(
+        facts.unusable().is_some_and(|problem| problem.reason.contains("public.other")),
+        "{:?}",
+        facts.other_tables
+    );
 
     if place.version >= catalog::COLUMN_LISTS {
         place.sql("CREATE PUBLICATION inschema FOR TABLES IN SCHEMA public").await;

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use walpost::message::router::Header;
 use walpost::store::parked::{self, ParkedStore, Resolution, RetryOutcome};
-use walpost::store::parking::reference::{self, Reference};
-use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position};
+use walpost::store::parking::reference::{self, ValueReference};
+use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
 use walpost::units::Lsn;
 
 use super::place::*;
 
 fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> ParkedMessage {
     ParkedMessage {
-        position: Position { commit_lsn: Lsn(commit_lsn), ordinal },
+        position: StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal },
         message_id: Some(format!("{key}-{commit_lsn}-{ordinal}")),
         topic: Some("orders".into()),
         key: Some(Bytes::from_static(key.as_bytes())),
@@ -53,7 +53,7 @@ async fn what_is_parked_twice_is_there_once_and_queues_have_heads() {
     let queues = lot.load(&place.client).await.unwrap();
     assert_eq!((queues.messages(), queues.bytes(), queues.scopes()), (4, 28, 2));
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
-    let at = |commit_lsn, ordinal| Position { commit_lsn: Lsn(commit_lsn), ordinal };
+    let at = |commit_lsn, ordinal| StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal };
     assert!(queues.holds(&topic, Some(&key), at(100, 2)) && !queues.holds(&topic, Some(&key), at(100, 0)));
     // After a restore the positions of the old server mean nothing.
     let elsewhere = ParkedStore { system_identifier: "1".into(), ..lot.clone() };
@@ -132,7 +132,7 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
          RETURNING message_id::text"
     );
     let id: String = place.client.query_one(&insert, &[]).await.unwrap().get(0);
-    let reference = |table: &str, column: &str, id: &str| Reference {
+    let reference = |table: &str, column: &str, id: &str| ValueReference {
         schema: "public".into(),
         table: table.into(),
         column: column.into(),
@@ -148,7 +148,7 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
         reference(table, "payload", other),
         reference(table, "no_such", &id),
         reference("no_such_table", "payload", &id),
-        Reference { id_type_oid: 1, ..reference(table, "payload", &id) },
+        ValueReference { id_type_oid: 1, ..reference(table, "payload", &id) },
     ];
     let mut found = Vec::new();
     for (number, reference) in references.into_iter().enumerate() {
@@ -212,7 +212,7 @@ async fn a_row_that_was_parked_as_it_is_moves_to_the_queue_that_is_told_for_it()
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let holds = async || {
         let queues = lot.load(&place.client).await.unwrap();
-        queues.holds(&topic, Some(&key), Position { commit_lsn: Lsn(100), ordinal: 0 })
+        queues.holds(&topic, Some(&key), StreamPosition { commit_lsn: Lsn(100), ordinal: 0 })
     };
     assert!(!holds().await);
     // Whoever has lost the slot changes nothing.

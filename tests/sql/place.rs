@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, Config, NoTls};
 use walpost::catalog::slot;
-use walpost::catalog::{self, Identity, TableFacts, TableLookup};
+use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
 use walpost::commands::doctor::{self, Check, Outcome};
 use walpost::commands::setup::{Setup, SetupArgs};
 use walpost::commands::teardown::TeardownArgs;
 use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, Beginning, Recorder, Replaces, State};
+use walpost::store::checkpoint::{self, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint};
 use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -84,7 +84,7 @@ impl Place {
         catalog::fingerprint(&self.client, self.version, "walpost", "public", "outbox_messages").await.unwrap()
     }
 
-    pub async fn identity(&self) -> Identity {
+    pub async fn identity(&self) -> DatabaseIdentity {
         catalog::identity(&self.client).await.unwrap()
     }
 
@@ -96,27 +96,27 @@ impl Place {
         slot::create(&self.client, self.version, &self.slot, WITHIN).await.unwrap();
     }
 
-    pub async fn begin(&self) -> Recorder {
+    pub async fn begin(&self) -> CheckpointWriter {
         let (identity, fingerprint) = (self.identity().await, self.fingerprint().await);
         let begun = checkpoint::begin(&self.client, self.beginning(&identity, &fingerprint)).await.unwrap();
         self.recorder(begun.epoch, "relay-1")
     }
 
-    pub fn recorder(&self, epoch: i64, holder: &str) -> Recorder {
+    pub fn recorder(&self, epoch: i64, holder: &str) -> CheckpointWriter {
         let table = ("public", "outbox_messages");
-        Recorder::new(self.version, "walpost", table, &self.slot, epoch, holder)
+        CheckpointWriter::new(self.version, "walpost", table, &self.slot, epoch, holder)
     }
 
-    pub fn beginning<'a>(&'a self, identity: &'a Identity, fingerprint: &'a str) -> Beginning<'a> {
-        Beginning {
+    pub fn beginning<'a>(&'a self, identity: &'a DatabaseIdentity, fingerprint: &'a str) -> NewCheckpoint<'a> {
+        NewCheckpoint {
             slot: &self.slot,
             relay: "orders",
             identity,
             table_oid: 1,
             kafka_cluster_id: None,
             fingerprint,
-            state: State::SignedOff,
-            replaces: Replaces::Any,
+            state: CheckpointState::SignedOff,
+            replaces: ReplacedCheckpoint::Any,
         }
     }
 

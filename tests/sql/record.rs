@@ -6,7 +6,7 @@ use walpost::postgres::QueryError;
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, Beginning, Recorded, Replaces, State};
+use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -58,24 +58,24 @@ async fn the_record_moves_forward_and_only_forward() {
     let start = place.record().await;
     let facts = slot::facts(&place.client, &place.slot).await.unwrap().unwrap();
     assert_eq!(Some(start.confirmed_lsn), facts.confirmed_flush_lsn);
-    assert_eq!((start.state, start.pending, start.relay_name.as_str()), (State::SignedOff, None, "orders"));
+    assert_eq!((start.state, start.pending, start.relay_name.as_str()), (CheckpointState::SignedOff, None, "orders"));
     assert_eq!(start.epoch, recorder.epoch());
 
     assert!(recorder.sign_on(&place.client, None).await.unwrap());
     let further = Lsn(start.confirmed_lsn.0 + 100);
-    assert_eq!(recorder.record(&place.client, further).await.unwrap(), Recorded::Done);
-    assert_eq!(recorder.record(&place.client, further).await.unwrap(), Recorded::Done);
+    assert_eq!(recorder.record(&place.client, further).await.unwrap(), CheckpointOutcome::Done);
+    assert_eq!(recorder.record(&place.client, further).await.unwrap(), CheckpointOutcome::Done);
     let behind = recorder.record(&place.client, start.confirmed_lsn).await.unwrap();
-    assert_eq!(behind, Recorded::Behind { recorded: further });
+    assert_eq!(behind, CheckpointOutcome::Behind { recorded: further });
     let record = place.record().await;
-    assert_eq!((record.confirmed_lsn, record.state), (further, State::Streaming));
+    assert_eq!((record.confirmed_lsn, record.state), (further, CheckpointState::Streaming));
 
     let other = place.recorder(recorder.epoch(), "relay-2");
     assert!(other.sign_on(&place.client, None).await.unwrap());
     assert!(!recorder.sign_off(&place.client).await.unwrap(), "another one streams by now");
-    assert_eq!(place.record().await.state, State::Streaming);
+    assert_eq!(place.record().await.state, CheckpointState::Streaming);
     assert!(other.sign_off(&place.client).await.unwrap());
-    assert_eq!(place.record().await.state, State::SignedOff);
+    assert_eq!(place.record().await.state, CheckpointState::SignedOff);
     assert!(checkpoint::set_kafka_cluster(&place.client, &place.slot, "kafka-a").await.unwrap());
     assert!(!checkpoint::set_kafka_cluster(&place.client, &place.slot, "kafka-b").await.unwrap());
     assert_eq!(place.record().await.kafka_cluster_id.as_deref(), Some("kafka-a"));
@@ -86,7 +86,7 @@ async fn the_record_moves_forward_and_only_forward() {
     let record = place.record().await;
     assert_eq!((record.confirmed_lsn, record.kafka_cluster_id.as_deref()), (start.confirmed_lsn, Some("kafka-a")));
     let superseded = recorder.record(&place.client, further).await.unwrap();
-    assert_eq!(superseded, Recorded::Superseded { epoch: next.epoch(), state: "signed_off".into() });
+    assert_eq!(superseded, CheckpointOutcome::Superseded { epoch: next.epoch(), state: "signed_off".into() });
     assert!(!recorder.sign_off(&place.client).await.unwrap());
 
     assert!(checkpoint::adopt(&place.client, &place.slot, "others").await.unwrap());
@@ -94,12 +94,12 @@ async fn the_record_moves_forward_and_only_forward() {
     assert_eq!((record.relay_name.as_str(), record.kafka_cluster_id), ("others", None));
 
     place.sql("UPDATE walpost.checkpoint SET state = 'recovering'").await;
-    assert!(matches!(next.record(&place.client, further).await.unwrap(), Recorded::Superseded { .. }));
+    assert!(matches!(next.record(&place.client, further).await.unwrap(), CheckpointOutcome::Superseded { .. }));
     assert!(!next.sign_on(&place.client, None).await.unwrap());
 
     assert!(checkpoint::end(&place.client, &place.slot).await.unwrap());
     assert!(!checkpoint::end(&place.client, &place.slot).await.unwrap());
-    assert_eq!(next.record(&place.client, further).await.unwrap(), Recorded::Gone);
+    assert_eq!(next.record(&place.client, further).await.unwrap(), CheckpointOutcome::Gone);
     place.clean_up().await;
 }
 
@@ -147,12 +147,12 @@ async fn nothing_is_recorded_once_the_publication_or_the_table_has_changed() {
         let recorder = place.begin().await;
         let before = place.fingerprint().await;
         let lsn = place.end_of_wal().await;
-        assert_eq!(recorder.record(&place.client, lsn).await.unwrap(), Recorded::Done, "before {change}");
-        assert_eq!(recorder.look(&place.client).await.unwrap(), Recorded::Done, "before {change}");
+        assert_eq!(recorder.record(&place.client, lsn).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        assert_eq!(recorder.look(&place.client).await.unwrap(), CheckpointOutcome::Done, "before {change}");
         place.sql(change).await;
         let answer = recorder.record(&place.client, place.end_of_wal().await).await.unwrap();
         assert_eq!(recorder.look(&place.client).await.unwrap(), answer, "{change}");
-        let Recorded::FingerprintChanged { recorded, now } = answer else { panic!("{change}: {answer:?}") };
+        let CheckpointOutcome::FingerprintChanged { recorded, now } = answer else { panic!("{change}: {answer:?}") };
         assert_eq!(recorded, before, "{change}");
         assert_ne!(now, before, "{change}");
         assert_eq!(place.record().await.confirmed_lsn, lsn, "{change}");
@@ -177,7 +177,7 @@ async fn a_change_that_was_noted_is_not_undone() {
     assert_ne!(place.fingerprint().await, before);
     let lsn = place.end_of_wal().await;
     let answer = recorder.record(&place.client, lsn).await.unwrap();
-    assert!(matches!(answer, Recorded::FingerprintChanged { .. }), "{answer:?}");
+    assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
     place.sql("ALTER TABLE outbox_a SET LOGGED").await;
     assert_eq!(place.fingerprint().await, before);
     let slot = place.record().await.slot_name;
@@ -185,7 +185,7 @@ async fn a_change_that_was_noted_is_not_undone() {
         let recorded = place.record().await.fingerprint;
         assert_eq!(checkpoint::mark_changed(&place.client, &slot, &recorded).await.unwrap(), first, "noted once");
         let answer = recorder.record(&place.client, lsn).await.unwrap();
-        assert!(matches!(answer, Recorded::FingerprintChanged { .. }), "{answer:?}");
+        assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
     }
     place.clean_up().await;
 }
@@ -240,7 +240,7 @@ async fn the_horizon_never_passes_a_transaction_whose_rows_may_be_unpublished() 
     assert!(first <= open, "{first} {open}");
     for _ in 0..5 {
         place.sql("CREATE TABLE IF NOT EXISTS busy (n int); INSERT INTO busy VALUES (1)").await;
-        assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), Recorded::Done);
+        assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
         let record = place.record().await;
         assert!(record.horizon.unwrap() <= open, "{record:?}");
         assert!(record.pending.unwrap().0 <= open, "{record:?}");
@@ -298,15 +298,15 @@ async fn an_epoch_begins_only_in_the_place_of_the_one_that_was_seen() {
     place.set_up().await;
     let (identity, fingerprint) = (place.identity().await, place.fingerprint().await);
     let begin = async |replaces| {
-        let new = Beginning { replaces, ..place.beginning(&identity, &fingerprint) };
+        let new = NewCheckpoint { replaces, ..place.beginning(&identity, &fingerprint) };
         checkpoint::begin(&place.client, new).await.map(|begun| begun.epoch)
     };
     place.begin().await;
     let seen = place.record().await.epoch;
-    assert!(begin(Replaces::Nothing).await.is_err(), "there is one");
-    let next = begin(Replaces::Epoch(seen)).await.unwrap();
-    assert!(begin(Replaces::Epoch(seen)).await.is_err(), "it was replaced meanwhile");
+    assert!(begin(ReplacedCheckpoint::Nothing).await.is_err(), "there is one");
+    let next = begin(ReplacedCheckpoint::Epoch(seen)).await.unwrap();
+    assert!(begin(ReplacedCheckpoint::Epoch(seen)).await.is_err(), "it was replaced meanwhile");
     assert_eq!(place.record().await.epoch, next);
-    assert!(begin(Replaces::Any).await.unwrap() > next);
+    assert!(begin(ReplacedCheckpoint::Any).await.unwrap() > next);
     place.clean_up().await;
 }

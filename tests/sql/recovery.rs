@@ -7,17 +7,17 @@ use walpost::postgres::QueryError;
 use walpost::catalog::slot;
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
-use walpost::store::checkpoint::{self, State};
+use walpost::store::checkpoint::{self, CheckpointState};
 use walpost::table::reader::TableReader;
-use walpost::table::recovery::{self, AtRisk, Recovered, Selection};
+use walpost::table::recovery::{self, RecoveredSlot, RowSelection, RowsAtRisk};
 use walpost::units::Lsn;
 
 fn recovered<'a>(
     record: &'a checkpoint::Checkpoint,
-    identity: &'a walpost::catalog::Identity,
+    identity: &'a walpost::catalog::DatabaseIdentity,
     at: Lsn,
-) -> Recovered<'a> {
-    Recovered {
+) -> RecoveredSlot<'a> {
+    RecoveredSlot {
         record,
         consistent_point: at,
         identity,
@@ -35,7 +35,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let before = place.record().await;
     assert!(recovery::begin(&place.client, &before, "who").await.unwrap());
     let record = place.record().await;
-    assert_eq!((record.state, record.holder.as_deref()), (State::Recovering, Some("who")));
+    assert_eq!((record.state, record.holder.as_deref()), (CheckpointState::Recovering, Some("who")));
     assert_eq!(
         (record.horizon, record.epoch, record.confirmed_lsn),
         (before.horizon, before.epoch, before.confirmed_lsn)
@@ -55,7 +55,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     let begun = recovery::finish(&place.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
     assert!(begun.epoch > before.epoch);
     let record = place.record().await;
-    assert_eq!((record.state, record.holder.as_deref(), record.pending), (State::SignedOff, None, None));
+    assert_eq!((record.state, record.holder.as_deref(), record.pending), (CheckpointState::SignedOff, None, None));
     assert_eq!((record.confirmed_lsn, record.epoch, record.table_oid), (at, begun.epoch, 77));
     assert_eq!((record.kafka_cluster_id.as_deref(), record.fingerprint.as_str()), (Some("kafka-a"), "f"));
     let catalog_xmin =
@@ -70,7 +70,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     assert!(recovery::begin(&place.client, &now, "who").await.unwrap());
     assert!(recovery::give_up(&place.client, &place.slot).await.unwrap());
     assert!(!recovery::give_up(&place.client, &place.slot).await.unwrap());
-    assert_eq!(place.record().await.state, State::SignedOff);
+    assert_eq!(place.record().await.state, CheckpointState::SignedOff);
     place.clean_up().await;
 }
 
@@ -104,7 +104,7 @@ async fn columns_are_told_as_the_stream_tells_them() {
         told,
         [("a", 20, true), ("b", 23, true), ("c", 20, false), ("d", 17, false), ("e", 25, false), ("f", 23, false)]
     );
-    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::Generated::Stored).count();
+    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::GeneratedColumn::Stored).count();
     assert_eq!(stored, 1);
 }
 
@@ -169,10 +169,10 @@ async fn a_reader_sees_what_committed_before_the_slot_that_it_makes_and_nothing_
         name: table.name.clone(),
         columns: columns.to_vec(),
     });
-    let selection = Selection {
+    let selection = RowSelection {
         table: &table,
         columns: &relation.columns,
-        at_risk: AtRisk::Since(horizon),
+        at_risk: RowsAtRisk::Since(horizon),
         row_filter: None,
         order_by: Some("id"),
         mark: None,
@@ -191,7 +191,7 @@ async fn a_reader_sees_what_committed_before_the_slot_that_it_makes_and_nothing_
     // The slot outlives the transaction, and the reader is as good as new.
     assert_eq!(place.slot_at().await, Some(at));
     reader.begin().await.unwrap();
-    let all = Selection { at_risk: AtRisk::All, order_by: None, ..selection };
+    let all = RowSelection { at_risk: RowsAtRisk::All, order_by: None, ..selection };
     reader.open(&all.sql(), relation).await.unwrap();
     let mut count = 0;
     while !reader.is_at_end() {

@@ -4,7 +4,7 @@ use walpost::catalog;
 use walpost::catalog::slot;
 use walpost::commands::setup::{Installable, PartitionBy, Setup, SetupArgs};
 use walpost::config::Preset;
-use walpost::store::checkpoint::{self, Recorded, State};
+use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState};
 
 use super::place::*;
 
@@ -16,7 +16,10 @@ async fn setup_makes_everything_once_and_says_from_where_the_slot_streams() {
     assert!(said.contains(&format!("streams what commits from {at} on")), "{said}");
     assert!(said.contains("already are not published"), "{said}");
     let record = place.record().await;
-    assert_eq!((record.confirmed_lsn, record.relay_name.as_str(), record.state), (at, "orders", State::SignedOff));
+    assert_eq!(
+        (record.confirmed_lsn, record.relay_name.as_str(), record.state),
+        (at, "orders", CheckpointState::SignedOff)
+    );
     assert_eq!(record.table_oid, place.table().await.oid);
     let published = catalog::publication(&place.client, place.version, "walpost", Some(&place.table().await)).await;
     let published = published.unwrap().unwrap();
@@ -51,7 +54,7 @@ async fn setup_publishes_the_mapped_columns_only_and_takes_the_record_along_when
     } else {
         assert_eq!(place.fingerprint().await, before);
     }
-    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), Recorded::Done);
+    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     place.clean_up().await;
 }
 
@@ -171,7 +174,7 @@ async fn a_publication_that_was_changed_is_accepted_where_it_is_and_one_made_ane
     place.setup(accept_gap()).await;
     assert!(place.slot_at().await > at);
     let recorder = place.recorder(place.record().await.epoch, "relay-1");
-    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), Recorded::Done);
+    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
     place.clean_up().await;
 }
 

@@ -4,7 +4,7 @@ use walpost::catalog::slot;
 use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::SetupArgs;
 use walpost::names::quote_ident;
-use walpost::store::division::{self, Duty, ShardPlace, ShardState};
+use walpost::store::shard_layout::{self, ShardSlot, ShardState, ShardTask};
 use walpost::store::shards::{Shard, ShardError, reopened};
 use walpost::table::recovery;
 use walpost::units::Lsn;
@@ -160,18 +160,21 @@ async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_c
     place.sql(insert).await;
     open.batch_execute(&format!("{insert}; COMMIT")).await.unwrap();
 
-    let division = division::read(&place.client, &place.slot).await.unwrap();
+    let division = shard_layout::read(&place.client, &place.slot).await.unwrap();
     let mut shards = 0;
     for open in division.in_state(ShardState::Open) {
-        assert_eq!(division.duty(&open.slot), Duty::Wait { former: vec![place.slot.clone()] });
+        assert_eq!(division.duty(&open.slot), ShardTask::Wait { former: vec![place.slot.clone()] });
         let sends = place.sends(&open.slot, &open.publication).await;
         assert!(sends > 0 && sends < 40, "{sends}");
         shards += sends;
     }
     assert_eq!((place.sends(&place.slot, "walpost").await, shards), (20, 40));
-    assert_eq!(division.duty(&place.slot), Duty::Close);
-    let end = division::closes_at(&place.client, &place.slot).await.unwrap();
-    assert!(end.is_some() && end == division::closes_at(&place.client, &place.slot).await.unwrap(), "it holds still");
+    assert_eq!(division.duty(&place.slot), ShardTask::Close);
+    let end = shard_layout::closes_at(&place.client, &place.slot).await.unwrap();
+    assert!(
+        end.is_some() && end == shard_layout::closes_at(&place.client, &place.slot).await.unwrap(),
+        "it holds still"
+    );
     // A recovery of the slot that is closing has to know its rows.
     let closing = catalog::publication(&place.client, place.version, "walpost", Some(&place.table().await)).await;
     assert_eq!(reopened(closing.unwrap().unwrap().row_filter().unwrap()), "true");
@@ -181,7 +184,7 @@ async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_c
     // What a relay does when all is sent.
     slot::drop(&place.client, &place.slot).await.unwrap();
     walpost::store::checkpoint::end(&place.client, &place.slot).await.unwrap();
-    assert!(division::closed(&place.client, &place.slot).await.unwrap());
+    assert!(shard_layout::closed(&place.client, &place.slot).await.unwrap());
     let said = place.setup(divide(2)).await;
     assert!(said.contains("publication walpost: dropped") && said.contains("2 shards already"), "{said}");
     for shard in division.in_state(ShardState::Open) {
@@ -232,7 +235,7 @@ async fn what_commits_while_an_outbox_is_first_divided_is_in_a_shard() {
     stop.send(()).unwrap();
     let begun = writing.await.unwrap();
     let (mut sent, mut from) = (0, Lsn::INVALID);
-    let division = division::read(&place.client, &place.slot).await.unwrap();
+    let division = shard_layout::read(&place.client, &place.slot).await.unwrap();
     for shard in &division.places {
         sent += place.sends(&shard.slot, &shard.publication).await;
         let slot = slot::facts(&place.client, &shard.slot).await.unwrap().unwrap();
@@ -252,7 +255,7 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
     place.setup(create_table()).await;
     walpost::store::steps::make_shards_table(&place.client).await.unwrap();
     let left = format!("{}_1_0", place.slot);
-    let shard = ShardPlace {
+    let shard = ShardSlot {
         slot: left.clone(),
         publication: "walpost_1_0".into(),
         generation: 1,
@@ -261,7 +264,7 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
         state: ShardState::Prepared,
         closes_at: None,
     };
-    division::prepare(&place.client, &place.slot, &shard).await.unwrap();
+    shard_layout::prepare(&place.client, &place.slot, &shard).await.unwrap();
     slot::create(&place.client, place.version, &left, WITHIN).await.unwrap();
     let at_work = connect(&place.config).await;
     assert_eq!(recovery::lock(&at_work, &place.slot).await.unwrap(), None);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::status::{Activity, FineLatencies, Metrics, human_bytes, human_count};
+use crate::status::{Activity, LatencyHistogram, Metrics, human_bytes, human_count};
 
 /// Above this share of the time the loop itself is the limit.
 const BUSY: f64 = 0.7;
@@ -47,7 +47,7 @@ pub struct SteadyResult {
     /// Acknowledged a second.
     pub published: f64,
     pub seconds: u32,
-    pub latencies: FineLatencies,
+    pub latencies: LatencyHistogram,
     /// The server's clock minus ours, in seconds: part of every latency.
     pub clock_skew: Option<f64>,
     pub shares: LoopTime,
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_report_says_the_rate_the_percentiles_and_the_limit() {
-        let mut latencies = FineLatencies::default();
+        let mut latencies = LatencyHistogram::default();
         latencies.add(Duration::from_millis(2), 990);
         latencies.add(Duration::from_millis(20), 10);
         let report = BenchReport {

@@ -49,7 +49,8 @@ fn properties_before_and_after_the_command_add_up() {
 fn a_flag_may_be_written_as_other_programs_write_theirs() {
     let shown = |line: &str| {
         let loaded = load(&parse(&format!("config show {line}")).unwrap(), &Environment::default()).unwrap();
-        let flags = loaded.sources.into_iter().filter(|effective| matches!(effective.source, config::Source::Flag(_)));
+        let flags =
+            loaded.sources.into_iter().filter(|effective| matches!(effective.source, config::SettingSource::Flag(_)));
         flags.map(|effective| format!("{}={}", effective.key, effective.value.unwrap())).collect::<Vec<_>>().join(" ")
     };
     for line in
@@ -99,7 +100,7 @@ fn every_flag_of_a_setting_reaches_the_configuration() {
         let cli = Cli::try_parse_from(["walpost", "config", "show", &flag, value]).unwrap();
         let loaded = load(&cli, &Environment::default()).unwrap();
         let effective = loaded.sources.iter().find(|effective| effective.key == setting.key).unwrap();
-        assert_eq!(effective.source, config::Source::Flag(flag));
+        assert_eq!(effective.source, config::SettingSource::Flag(flag));
     }
     let cli = parse("setup --print --preset laravel").unwrap();
     let loaded = load(&cli, &Environment::default()).unwrap();

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-use crate::kafka::reader::Arrival;
+use crate::kafka::reader::ConsumedRecord;
 
 const PAYLOAD_WIDTH: usize = 40;
 
@@ -62,7 +62,7 @@ impl Screen {
     }
 
     /// A message has arrived, `wait` after its commit.
-    pub fn row(&self, arrival: &Arrival, wait: Option<Duration>, note: &str) -> io::Result<()> {
+    pub fn row(&self, arrival: &ConsumedRecord, wait: Option<Duration>, note: &str) -> io::Result<()> {
         if !self.heading_shown.replace(true) {
             let heading = table_row(["time", "topic", "part", "key", "event", "payload", "commit to", ""]);
             self.print(&self.style(Style::Bold, heading.trim_end()))?;

@@ -13,8 +13,8 @@ use libc::{SIGKILL, SIGQUIT};
 
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Secret;
+use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader;
-use crate::kafka::stand_in::StandIn;
 
 use super::child::{self, Child, Signal};
 use super::failed;
@@ -103,7 +103,7 @@ pub enum Broker {
         _child: Child,
     },
     /// Not a Kafka.
-    StandIn(StandIn),
+    StandIn(MockBroker),
 }
 
 impl Broker {
@@ -112,7 +112,7 @@ impl Broker {
         match KafkaPrograms::find() {
             Ok(programs) => Broker::kafka(&programs, folder, screen).await,
             Err(why) => {
-                let stand_in = StandIn::start().map_err(failed("cannot start a broker"))?;
+                let stand_in = MockBroker::start().map_err(failed("cannot start a broker"))?;
                 screen.warning(&format!(
                     "This is NOT Apache Kafka: {why}.\n\
                      Records go to a stand-in, the broker that the client library carries for its own tests. It shows\n\

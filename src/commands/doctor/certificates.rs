@@ -4,7 +4,7 @@ use super::Check;
 use crate::commands::certificates::shown;
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::status::certificates::{Certificate, Pem, ShownTo};
+use crate::status::certificates::{Certificate, CertificatePeer, Pem};
 use crate::units::human_estimate;
 
 /// One check for each that expires soon, and one for all where none does. None where no certificate is shown.
@@ -29,11 +29,13 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
     };
     let in_place = "replace it; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {
-        ShownTo::Http => {
+        CertificatePeer::Http => {
             ("clients of the admin server", "clients that verify it then get no metrics and no status", in_place)
         }
-        ShownTo::Postgres => ("Postgres", "the server then refuses new connections, and nothing is read", in_place),
-        ShownTo::Kafka => (
+        CertificatePeer::Postgres => {
+            ("Postgres", "the server then refuses new connections, and nothing is read", in_place)
+        }
+        CertificatePeer::Kafka => (
             "Kafka",
             "the brokers then refuse new connections, and nothing is published",
             "replace it, and restart the relay: Kafka's client reads it once",

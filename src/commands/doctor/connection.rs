@@ -1,7 +1,7 @@
 //! Do the SQL and the replication connection both reach Postgres itself, the same server, and encrypted?
 
 use super::Check;
-use crate::catalog::Identity;
+use crate::catalog::DatabaseIdentity;
 use crate::catalog::server::SessionEncryption;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::replication::connection::{Connection, SystemIdentity};
@@ -44,7 +44,7 @@ pub fn checks(
     address: &str,
     target: &str,
     link: &SessionEncryption,
-    identity: &Identity,
+    identity: &DatabaseIdentity,
     replication: &Replication,
 ) -> Vec<Check> {
     let mut checks = vec![Check::ok("connection.sql", format!("{address}, reached as {target}"))];
@@ -128,8 +128,8 @@ mod tests {
     use crate::postgres::replication::connection::SystemIdentity;
     use crate::units::Lsn;
 
-    fn identity() -> Identity {
-        Identity {
+    fn identity() -> DatabaseIdentity {
+        DatabaseIdentity {
             system_identifier: "1".into(),
             timeline: Some(1),
             flush_lsn: Lsn(1),

@@ -1,6 +1,6 @@
 use super::super::Outcome::{self, Fail, Ok, Skip, Warn};
 use super::*;
-use crate::catalog::setup_plan::{self, DesiredState, Present};
+use crate::catalog::setup_plan::{self, CurrentState, DesiredState};
 use crate::catalog::{PublishedTable, RelationName};
 use crate::config::Preset;
 use crate::names::TableName;
@@ -12,7 +12,7 @@ fn table() -> TableFacts {
 fn publication() -> PublicationFacts {
     let (schema, name) = ("public".to_owned(), "outbox_messages".to_owned());
     PublicationFacts {
-        strangers: Vec::new(),
+        other_tables: Vec::new(),
         oid: 1,
         name: "walpost".into(),
         owner: "app".into(),
@@ -46,8 +46,14 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         grant_delete: false,
         by_day: false,
     };
-    let present =
-        Present { version: 170_000, table, publication, slot: None, schema_version: None, current_schema: "public" };
+    let present = CurrentState {
+        version: 170_000,
+        table,
+        publication,
+        slot: None,
+        schema_version: None,
+        current_schema: "public",
+    };
     let plan = setup_plan::plan(&wanted, &present);
     let input = PublicationInput {
         name: "walpost",
@@ -121,7 +127,7 @@ fn what_works_but_is_odd_warns() {
     let all = changed(|p, _| {
         p.all_tables = true;
         p.in_itself = false;
-        p.strangers = vec![RelationName { oid: 0, schema: "public".into(), name: "orders".into() }];
+        p.other_tables = vec![RelationName { oid: 0, schema: "public".into(), name: "orders".into() }];
     });
     assert_eq!(names(&all), [("publication.only_inserts", Fail)]);
     let leaves = changed(|p, t| {

@@ -291,7 +291,7 @@ fn clock(input: &ServerInput<'_>) -> Check {
 mod tests {
     use super::super::Outcome;
     use super::*;
-    use crate::catalog::server::{Setting, SlotUse};
+    use crate::catalog::server::{ServerSetting, SlotSummary};
 
     fn server() -> ServerFacts {
         let settings = [
@@ -302,7 +302,8 @@ mod tests {
             ("max_slot_wal_keep_size", "1024", Some("MB")),
         ];
         let settings = settings.map(|(name, setting, unit): (&str, &str, Option<&str>)| {
-            let setting = Setting { setting: setting.into(), unit: unit.map(str::to_owned), pending_restart: false };
+            let setting =
+                ServerSetting { setting: setting.into(), unit: unit.map(str::to_owned), pending_restart: false };
             (name.to_owned(), setting)
         });
         ServerFacts {
@@ -322,12 +323,18 @@ mod tests {
         }
     }
 
-    fn slot(name: &str, active: bool, retained: i64) -> SlotUse {
-        SlotUse { name: name.into(), kind: "logical".into(), database: None, active, retained_bytes: Some(retained) }
+    fn slot(name: &str, active: bool, retained: i64) -> SlotSummary {
+        SlotSummary {
+            name: name.into(),
+            kind: "logical".into(),
+            database: None,
+            active,
+            retained_bytes: Some(retained),
+        }
     }
 
     fn set(server: &mut ServerFacts, name: &str, setting: &str, unit: Option<&str>, pending_restart: bool) {
-        let setting = Setting { setting: setting.into(), unit: unit.map(str::to_owned), pending_restart };
+        let setting = ServerSetting { setting: setting.into(), unit: unit.map(str::to_owned), pending_restart };
         server.settings.insert(name.to_owned(), setting);
     }
 

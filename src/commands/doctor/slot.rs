@@ -1,8 +1,8 @@
 //! Does the slot exist, is it ours, is it intact, who holds it, and how much does it hold?
 
 use super::{Check, Outcome};
-use crate::catalog::checkpoint::State;
-use crate::catalog::history::{SlotHistory, Verdict, judge};
+use crate::catalog::checkpoint::CheckpointState;
+use crate::catalog::history::{ResumeVerdict, SlotHistory, judge};
 use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
@@ -33,37 +33,39 @@ fn history(seen: &SlotHistory<'_>) -> Check {
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
-            State::Streaming => "a relay streams, or did not stop gracefully",
-            State::SignedOff if record.is_unused() => "no relay has streamed from it yet",
-            State::SignedOff => "the last relay stopped gracefully",
-            State::Recovering => "being recovered",
+            CheckpointState::Streaming => "a relay streams, or did not stop gracefully",
+            CheckpointState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
+            CheckpointState::SignedOff => "the last relay stopped gracefully",
+            CheckpointState::Recovering => "being recovered",
         };
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
     });
     let record = record.unwrap_or_default();
     let fail = |why, diagnosis| Check::of(Outcome::Fail, name, why, diagnosis);
     match judge(seen) {
-        Verdict::Resume { start_lsn } => {
+        ResumeVerdict::Resume { start_lsn } => {
             Check::ok(name, format!("slot {slot_name} streams on from {start_lsn}{record}"))
         }
-        Verdict::NewEpoch { why } => Check::warn(
+        ResumeVerdict::NewEpoch { why } => Check::warn(
             name,
             format!("slot {slot_name}{record}; {why}"),
             "the next run begins a new epoch where the slot stands; rows since then may be published again",
             "nothing, if the failover or restore was intended",
         ),
-        Verdict::FirstUse { streams_from } => Check::ok(
+        ResumeVerdict::FirstUse { streams_from } => Check::ok(
             name,
             format!(
                 "slot {slot_name} has no checkpoint yet; the first run takes it over, and streams from {streams_from}"
             ),
         ),
-        Verdict::NotSetUp(diagnosis) => fail("there is nothing to stream from", diagnosis),
-        Verdict::Lost(diagnosis) | Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis) => {
+        ResumeVerdict::NotSetUp(diagnosis) => fail("there is nothing to stream from", diagnosis),
+        ResumeVerdict::Lost(diagnosis)
+        | ResumeVerdict::Gap { diagnosis, .. }
+        | ResumeVerdict::PublicationChanged(diagnosis) => {
             fail("manual decision required: run stays up and streams nothing", diagnosis)
         }
-        Verdict::Recovering(diagnosis) => fail("nothing may stream meanwhile", diagnosis),
-        Verdict::Refused(diagnosis) => fail("walpost does not touch what is not its own", diagnosis),
+        ResumeVerdict::Recovering(diagnosis) => fail("nothing may stream meanwhile", diagnosis),
+        ResumeVerdict::Refused(diagnosis) => fail("walpost does not touch what is not its own", diagnosis),
     }
 }
 

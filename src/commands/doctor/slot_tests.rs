@@ -1,8 +1,8 @@
 use super::super::Outcome::{self, Fail, Ok, Warn};
 use super::*;
-use crate::catalog::Identity;
+use crate::catalog::DatabaseIdentity;
 use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::server::Setting;
+use crate::catalog::server::ServerSetting;
 use crate::config::Config;
 use crate::units::Lsn;
 
@@ -40,7 +40,7 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: None,
         pending: None,
-        state: State::SignedOff,
+        state: CheckpointState::SignedOff,
         holder: None,
         age_seconds: 2.0,
     }
@@ -48,7 +48,7 @@ fn record() -> Checkpoint {
 
 /// The checks that are not in order, after a change to a situation that is.
 fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
-    let cap = Setting { setting: "102400".into(), unit: Some("MB".into()), pending_restart: false };
+    let cap = ServerSetting { setting: "102400".into(), unit: Some("MB".into()), pending_restart: false };
     let server = ServerFacts {
         version: 170_000,
         version_text: "17".into(),
@@ -73,7 +73,7 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
         open: Vec::new(),
     };
     change(&mut case);
-    let identity = Identity {
+    let identity = DatabaseIdentity {
         system_identifier: HISTORY.into(),
         timeline: Some(1),
         flush_lsn: Lsn(0x9000),

@@ -2,7 +2,7 @@
 //! the primary: of a standby's settings it sees what the standby's physical slot shows.
 
 use super::Check;
-use crate::catalog::server::{Follower, ServerFacts};
+use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
 /// The input of the checks.
@@ -11,7 +11,7 @@ pub struct StandbyInput<'a> {
     pub server: &'a ServerFacts,
     /// Ours, which is not lost.
     pub slot: &'a SlotFacts,
-    pub followers: &'a [Follower],
+    pub followers: &'a [PhysicalReplica],
 }
 
 pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
@@ -19,7 +19,7 @@ pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
         // There, replicas never take over: the server that does has the disk, and all slots on it.
         return Vec::new();
     }
-    let standbys: Vec<&Follower> = seen.followers.iter().filter(|follower| follower.is_standby()).collect();
+    let standbys: Vec<&PhysicalReplica> = seen.followers.iter().filter(|follower| follower.is_standby()).collect();
     if seen.server.version < FAILOVER_SLOTS {
         return left_behind(seen.server, &standbys).into_iter().collect();
     }
@@ -30,7 +30,7 @@ pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
     checks
 }
 
-fn left_behind(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
+fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check> {
     let names = names(standbys)?;
     Some(Check::warn(
         "slot.failover",
@@ -56,7 +56,7 @@ fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
 }
 
 /// Whether this standby has what the copy of a slot needs, as far as it shows here.
-fn copies(seen: &StandbyInput<'_>, standby: &Follower) -> Check {
+fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     let name = "standby.settings";
     let who = label(standby);
     let mut lacks = Vec::new();
@@ -89,7 +89,7 @@ fn copies(seen: &StandbyInput<'_>, standby: &Follower) -> Check {
     )
 }
 
-fn hidden(followers: &[Follower]) -> Option<Check> {
+fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
     let hidden = followers.iter().any(|follower| follower.hidden && !follower.is_standby());
     hidden.then(|| {
         Check::skip(
@@ -100,7 +100,7 @@ fn hidden(followers: &[Follower]) -> Option<Check> {
 }
 
 /// Nothing holds the relay back from publishing what no standby has. A list that is there is looked at with the server's settings.
-fn barrier(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
+fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check> {
     let listed = server.setting("synchronized_standby_slots")?;
     let slots: Vec<&str> = standbys.iter().filter_map(|standby| standby.slot.as_deref()).collect();
     (listed.trim().is_empty() && !slots.is_empty()).then(|| {
@@ -116,11 +116,11 @@ fn barrier(server: &ServerFacts, standbys: &[&Follower]) -> Option<Check> {
     })
 }
 
-fn names(standbys: &[&Follower]) -> Option<String> {
+fn names(standbys: &[&PhysicalReplica]) -> Option<String> {
     (!standbys.is_empty()).then(|| standbys.iter().map(|standby| label(standby)).collect::<Vec<_>>().join(", "))
 }
 
-fn label(standby: &Follower) -> String {
+fn label(standby: &PhysicalReplica) -> String {
     let application = standby.application.as_deref().filter(|name| !name.is_empty());
     let name = standby.slot.as_deref().or(application).unwrap_or("without a name");
     match &standby.address {
@@ -133,10 +133,10 @@ fn label(standby: &Follower) -> String {
 mod tests {
     use super::super::Outcome::{self, Ok, Skip, Warn};
     use super::*;
-    use crate::catalog::server::Setting;
+    use crate::catalog::server::ServerSetting;
 
-    fn standby() -> Follower {
-        Follower {
+    fn standby() -> PhysicalReplica {
+        PhysicalReplica {
             slot: Some("standby_1".into()),
             application: Some("walreceiver".into()),
             address: Some("10.0.0.2".into()),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     fn facts(version: u32, marked: bool, barrier: &str, signs: &[&str]) -> (SlotFacts, ServerFacts) {
-        let setting = Setting { setting: barrier.into(), unit: None, pending_restart: false };
+        let setting = ServerSetting { setting: barrier.into(), unit: None, pending_restart: false };
         let server = ServerFacts {
             version,
             version_text: (version / 10_000).to_string(),
@@ -175,7 +175,12 @@ mod tests {
         (serde_json::from_value(slot).unwrap(), server)
     }
 
-    fn seen(version: u32, marked: bool, barrier: &str, followers: &[Follower]) -> Vec<(&'static str, Outcome, String)> {
+    fn seen(
+        version: u32,
+        marked: bool,
+        barrier: &str,
+        followers: &[PhysicalReplica],
+    ) -> Vec<(&'static str, Outcome, String)> {
         let (slot, server) = facts(version, marked, barrier, &[]);
         let checks = checks(&StandbyInput { server: &server, slot: &slot, followers });
         checks.into_iter().map(|c| (c.name, c.outcome, format!("{} {} {}", c.saw, c.why, c.remedy))).collect()
@@ -202,14 +207,14 @@ mod tests {
     fn a_slot_that_a_failover_would_lose_is_a_warning_where_there_are_standbys() {
         odd(seen(170_000, false, "standby_1", &[standby()]), "slot.failover", Warn, "walpost setup --failover");
         // One that is down now, or an archiver.
-        let waits = Follower { slot: Some("standby_1".into()), ..Follower::default() };
+        let waits = PhysicalReplica { slot: Some("standby_1".into()), ..PhysicalReplica::default() };
         odd(seen(170_000, false, "", &[waits]), "slot.failover", Warn, "walpost setup --failover");
         odd(seen(160_000, false, "", &[standby()]), "slot.failover", Warn, "walpost recover");
     }
 
     #[test]
     fn what_a_standby_lacks_is_named_with_its_settings() {
-        let lacks = |change: fn(&mut Follower), text: &str| {
+        let lacks = |change: fn(&mut PhysicalReplica), text: &str| {
             let mut standby = standby();
             change(&mut standby);
             odd(seen(170_000, true, "standby_1", &[standby]), "standby.settings", Warn, text);
@@ -222,9 +227,9 @@ mod tests {
 
     #[test]
     fn an_archiver_is_no_standby_and_nothing_is_said_of_what_may_not_be_seen() {
-        let archiver = Follower { replays: false, feedback: false, has_logical_slots: false, ..standby() };
+        let archiver = PhysicalReplica { replays: false, feedback: false, has_logical_slots: false, ..standby() };
         assert!(seen(170_000, true, "", std::slice::from_ref(&archiver)).iter().all(|check| check.1 == Ok));
-        let hidden = Follower { hidden: true, ..archiver };
+        let hidden = PhysicalReplica { hidden: true, ..archiver };
         odd(seen(170_000, true, "", &[hidden]), "standby.hidden", Skip, "pg_read_all_stats");
     }
 
@@ -238,7 +243,7 @@ mod tests {
         let (slot, server) = facts(170_000, false, "", &["cloudsqlsuperuser"]);
         assert_eq!(checks(&StandbyInput { server: &server, slot: &slot, followers: &[standby()] }), []);
         let (slot, server) = facts(170_000, true, "", &["rds_superuser"]);
-        let replica = Follower { feedback: false, ..standby() };
+        let replica = PhysicalReplica { feedback: false, ..standby() };
         let found = checks(&StandbyInput { server: &server, slot: &slot, followers: &[replica] });
         assert!(found.iter().any(|check| check.remedy.contains("rds.logical_slot_sync_dbname")), "{found:?}");
     }

@@ -82,7 +82,7 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{Generated, Persistence, setup_plan};
+    use crate::catalog::{GeneratedColumn, Persistence, setup_plan};
     use crate::config::Preset;
 
     fn role() -> RoleFacts {
@@ -120,10 +120,10 @@ mod tests {
 
     #[test]
     fn generated_columns_fail_where_the_version_does_not_send_them() {
-        let stored = |table: &mut TableFacts| table.columns[2].generated = Generated::Stored;
+        let stored = |table: &mut TableFacts| table.columns[2].generated = GeneratedColumn::Stored;
         assert_eq!(failing(&judged(stored, 170_000)), ["table.generated"]);
         assert_eq!(failing(&judged(stored, 180_000)), Vec::<&str>::new());
-        let computed = |table: &mut TableFacts| table.columns[2].generated = Generated::Virtual;
+        let computed = |table: &mut TableFacts| table.columns[2].generated = GeneratedColumn::Virtual;
         assert_eq!(failing(&judged(computed, 180_000)), ["table.generated"]);
     }
 

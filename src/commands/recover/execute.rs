@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::plan::Plan;
+use super::plan::RecoveryPlan;
 use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
 use crate::commands::slot_admin::{FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation};
@@ -22,11 +22,11 @@ use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::relay::table_publisher::TableSource;
-use crate::store::checkpoint::{self, Beginning, Begun, Replaces, State};
+use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplacedCheckpoint};
 use crate::store::first_rows::{self, FirstRow};
-use crate::store::{backlog, division};
+use crate::store::{backlog, shard_layout};
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, AtRisk, Recovered};
+use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
 use crate::units::Lsn;
 
 /// Requests of a relay that has died may reach the brokers for this long.
@@ -70,7 +70,7 @@ impl Recovery<'_> {
         reader.end().await.map_err(replication_failed)?;
         let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
         *is_recovering = false;
-        if plan.at_risk == AtRisk::All {
+        if plan.at_risk == RowsAtRisk::All {
             // Every row is in Kafka now, whichever relay has published it.
             if let Err(error) = self.save_first_rows(plan, FirstRow::All).await {
                 tracing::warn!("after_publish and `walpost prune` will leave older rows alone: {error}");
@@ -87,7 +87,7 @@ impl Recovery<'_> {
         let Ok(None) = checkpoint::read(&self.control, &self.config.postgres.slot).await else { return Ok(()) };
         let database = self.inspect(self.config).await?;
         let Some(inferred) = &database.checkpoint else { return Ok(()) };
-        let new = Beginning {
+        let new = NewCheckpoint {
             slot: &inferred.slot_name,
             relay: &inferred.relay_name,
             identity: &database.identity,
@@ -95,22 +95,22 @@ impl Recovery<'_> {
             kafka_cluster_id: None,
             fingerprint: &inferred.fingerprint,
             state: inferred.state,
-            replaces: Replaces::Nothing,
+            replaces: ReplacedCheckpoint::Nothing,
         };
         Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
     }
 
-    async fn save_first_rows(&self, plan: &Plan<'_>, first: FirstRow) -> CommandResult {
-        let outbox = division::outbox_of(&self.control, &self.config.postgres.slot).await?;
+    async fn save_first_rows(&self, plan: &RecoveryPlan<'_>, first: FirstRow) -> CommandResult {
+        let outbox = shard_layout::outbox_of(&self.control, &self.config.postgres.slot).await?;
         for rows in plan.tables() {
-            let saved = first_rows::note_first_row(&self.control, &outbox, &rows.table, &rows.mapping, first).await;
+            let saved = first_rows::record_first_row(&self.control, &outbox, &rows.table, &rows.mapping, first).await;
             saved.map_err(|error| CommandError::from(error).with_remedy("run this as the owner of schema walpost"))?;
         }
         Ok(())
     }
 
     /// Commits the state `recovering`.
-    async fn begin(&self, plan: &Plan<'_>) -> CommandResult {
+    async fn begin(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let control = &self.control;
         checkpoint::make_durable(control).await?;
         // A backend that waits for a lock must not write the checkpoint long after this process has ended. Where the server's
@@ -127,7 +127,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the new slot's consistent point. `reader` is left in its snapshot, with a lock on each table.
-    async fn recreate_slot(&self, plan: &Plan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
+    async fn recreate_slot(&self, plan: &RecoveryPlan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
         let (control, name) = (&self.control, &self.config.postgres.slot);
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
         self.drop_slot(plan).await?;
@@ -150,7 +150,7 @@ impl Recovery<'_> {
                 return try_again(format!("table {table} was rewritten (by {by}) while the slot was created"));
             }
         }
-        if plan.checkpoint.state != State::SignedOff && Instant::now() < takeover_at {
+        if plan.checkpoint.state != CheckpointState::SignedOff && Instant::now() < takeover_at {
             tracing::info!("waiting for requests of the slot's last holder, at most {} s", TAKEOVER_DELAY.as_secs());
             sleep_until(takeover_at).await;
         }
@@ -158,11 +158,11 @@ impl Recovery<'_> {
     }
 
     /// Drops the lost or moved slot, or the one that an interrupted recovery created.
-    async fn drop_slot(&self, plan: &Plan<'_>) -> CommandResult {
+    async fn drop_slot(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let (name, deadline) = (&self.config.postgres.slot, Instant::now() + RELEASE_TIMEOUT);
         while let Some(existing) = slot::facts(&self.control, name).await? {
             match require_free(Some(&existing)) {
-                Err(_) if plan.checkpoint.state == State::Recovering && Instant::now() < deadline => {
+                Err(_) if plan.checkpoint.state == CheckpointState::Recovering && Instant::now() < deadline => {
                     sleep(Duration::from_millis(200)).await;
                 }
                 Err(held) => return Err(held.into()),
@@ -201,7 +201,7 @@ impl Recovery<'_> {
     }
 
     /// Writes the new slot's checkpoint.
-    async fn finish(&self, plan: &Plan<'_>, consistent_point: Lsn) -> CommandResult<Begun> {
+    async fn finish(&self, plan: &RecoveryPlan<'_>, consistent_point: Lsn) -> CommandResult<EpochStart> {
         let (database, table, publication) = (&plan.database, &plan.first.table, &self.config.postgres.publication);
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
@@ -210,7 +210,7 @@ impl Recovery<'_> {
             return try_again(format!("the publication or the table was changed while rows were published ({change})"));
         }
         self.check_slot(consistent_point).await?;
-        let new = Recovered {
+        let new = RecoveredSlot {
             record: &plan.checkpoint,
             consistent_point,
             identity: &database.identity,

@@ -6,30 +6,30 @@ use tokio::time::{Instant, sleep};
 
 use super::rows::TableRows;
 use super::{BACKFILL, RELEASE_TIMEOUT, Recovery};
-use crate::catalog::history::Verdict;
+use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{Inspection, fingerprint};
 use crate::commands::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
 use crate::message::outbox::MARK;
 use crate::store::checkpoint::Checkpoint;
-use crate::store::{backlog, division};
-use crate::table::recovery::{self, AtRisk, Untold};
+use crate::store::{backlog, shard_layout};
+use crate::table::recovery::{self, RiskUnknown, RowsAtRisk};
 
 /// Which rows are published, and why.
-pub(super) struct Plan<'a> {
+pub(super) struct RecoveryPlan<'a> {
     pub reason: String,
     /// The slot is healthy and has been streamed from: only rows from before it are published.
     pub keeps_slot: bool,
     pub database: Inspection,
     pub checkpoint: Checkpoint,
-    pub at_risk: AtRisk,
+    pub at_risk: RowsAtRisk,
     /// Of `postgres.table`.
     pub first: TableRows<'a>,
     others: Vec<TableRows<'a>>,
 }
 
-impl Plan<'_> {
+impl RecoveryPlan<'_> {
     pub fn tables(&self) -> impl Iterator<Item = &TableRows<'_>> {
         std::iter::once(&self.first).chain(&self.others)
     }
@@ -41,16 +41,18 @@ impl Plan<'_> {
 }
 
 /// What has to be done, with the reason.
-enum Action {
+enum RecoveryAction {
     Nothing(String),
     Publish(String),
 }
 
 impl Recovery<'_> {
     /// None: there is nothing to do, which has been printed.
-    pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<Plan<'_>>> {
+    pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan<'_>>> {
         let (client, slot) = (&self.control, &self.config.postgres.slot);
-        if self.args.backfill && division::is_known(client).await? && division::closes_at(client, slot).await?.is_some()
+        if self.args.backfill
+            && shard_layout::is_known(client).await?
+            && shard_layout::closes_at(client, slot).await?.is_some()
         {
             return refuse(
                 format!("slot {slot} has been divided into shards, and still has rows to send"),
@@ -64,8 +66,8 @@ impl Recovery<'_> {
             let action =
                 if self.args.backfill { self.backfill_action(&database, is_late) } else { self.action(&database) };
             let reason = match action? {
-                Action::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
-                Action::Publish(reason) => reason,
+                RecoveryAction::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
+                RecoveryAction::Publish(reason) => reason,
             };
             // The session of an interrupted recovery is waited for when the slot is dropped.
             let was_interrupted = recovery::is_under_way(database.checkpoint.as_ref());
@@ -104,54 +106,66 @@ impl Recovery<'_> {
     }
 
     /// For `walpost recover`.
-    fn action(&self, database: &Inspection) -> CommandResult<Action> {
+    fn action(&self, database: &Inspection) -> CommandResult<RecoveryAction> {
         let slot = &self.config.postgres.slot;
         match database.verdict(self.config, self.cluster_id.as_deref()) {
-            Verdict::Refused(diagnosis) | Verdict::NotSetUp(diagnosis) => refuse(diagnosis.reason, diagnosis.remedy),
-            Verdict::FirstUse { streams_from } => refuse(
+            ResumeVerdict::Refused(diagnosis) | ResumeVerdict::NotSetUp(diagnosis) => {
+                refuse(diagnosis.reason, diagnosis.remedy)
+            }
+            ResumeVerdict::FirstUse { streams_from } => refuse(
                 format!(
                     "slot {slot}, at {streams_from}, has no checkpoint, so it is unknown which rows were published"
                 ),
                 "run `walpost setup` first, which takes it over or says what it lacks",
             ),
             // A recovery would miss what the polling relay left before the slot was created.
-            Verdict::Recovering(diagnosis) if is_backfill(database) => {
+            ResumeVerdict::Recovering(diagnosis) if is_backfill(database) => {
                 refuse(diagnosis.reason, format!("run `{BACKFILL} --where-unpublished` again"))
             }
-            Verdict::Resume { start_lsn } => {
+            ResumeVerdict::Resume { start_lsn } => {
                 let reader = database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} reads it"));
-                Ok(Action::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
+                Ok(RecoveryAction::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
             }
-            Verdict::NewEpoch { why } => {
-                Ok(Action::Nothing(format!("slot {slot} is healthy; the next run begins a new epoch, because {why}")))
-            }
-            Verdict::Lost(diagnosis)
-            | Verdict::Gap { diagnosis, .. }
-            | Verdict::PublicationChanged(diagnosis)
-            | Verdict::Recovering(diagnosis) => Ok(Action::Publish(diagnosis.reason)),
+            ResumeVerdict::NewEpoch { why } => Ok(RecoveryAction::Nothing(format!(
+                "slot {slot} is healthy; the next run begins a new epoch, because {why}"
+            ))),
+            ResumeVerdict::Lost(diagnosis)
+            | ResumeVerdict::Gap { diagnosis, .. }
+            | ResumeVerdict::PublicationChanged(diagnosis)
+            | ResumeVerdict::Recovering(diagnosis) => Ok(RecoveryAction::Publish(diagnosis.reason)),
         }
     }
 
     /// For `walpost backfill`. `is_late`: there is a [`Recovery::late_backlog`].
-    fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<Action> {
+    fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RecoveryAction> {
         let slot = &self.config.postgres.slot;
         let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
         match database.verdict(self.config, self.cluster_id.as_deref()) {
-            Verdict::Refused(_) | Verdict::NotSetUp(_) | Verdict::FirstUse { .. } => self.action(database),
-            Verdict::Recovering(diagnosis) if !is_unused => refuse(diagnosis.reason, "run `walpost recover` again"),
-            Verdict::Resume { .. } | Verdict::NewEpoch { .. } if is_backfill(database) => {
-                Ok(Action::Nothing(format!("slot {slot} is backfilled; `walpost run` continues from there")))
+            ResumeVerdict::Refused(_) | ResumeVerdict::NotSetUp(_) | ResumeVerdict::FirstUse { .. } => {
+                self.action(database)
             }
-            Verdict::Lost(diagnosis) | Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis)
+            ResumeVerdict::Recovering(diagnosis) if !is_unused => {
+                refuse(diagnosis.reason, "run `walpost recover` again")
+            }
+            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_backfill(database) => {
+                Ok(RecoveryAction::Nothing(format!("slot {slot} is backfilled; `walpost run` continues from there")))
+            }
+            ResumeVerdict::Lost(diagnosis)
+            | ResumeVerdict::Gap { diagnosis, .. }
+            | ResumeVerdict::PublicationChanged(diagnosis)
                 if is_backfill(database) =>
             {
                 refuse(diagnosis.reason, "the backfill is already done, so run `walpost recover`")
             }
-            Verdict::Resume { .. } | Verdict::NewEpoch { .. } if is_late => Ok(Action::Publish(format!(
-                "{MARK} is null in rows from before slot {slot}; they will arrive after newer messages of their keys"
-            ))),
+            ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
+                Ok(RecoveryAction::Publish(format!(
+                    "{MARK} is null in rows from before slot {slot}; they will arrive after newer messages of their keys"
+                )))
+            }
             // The slot's state does not matter: it is recreated, and the marks say what is missing.
-            _ if is_unused => Ok(Action::Publish(format!("{MARK} is null in rows that the polling relay has left"))),
+            _ if is_unused => {
+                Ok(RecoveryAction::Publish(format!("{MARK} is null in rows that the polling relay has left")))
+            }
             // walpost marks its own rows later, if at all (`after_publish`).
             _ => refuse(
                 format!("walpost has already streamed from slot {slot}, so {MARK} no longer tells what is unpublished"),
@@ -160,12 +174,17 @@ impl Recovery<'_> {
         }
     }
 
-    async fn select_rows(&self, database: Inspection, reason: String, keeps_slot: bool) -> CommandResult<Plan<'_>> {
+    async fn select_rows(
+        &self,
+        database: Inspection,
+        reason: String,
+        keeps_slot: bool,
+    ) -> CommandResult<RecoveryPlan<'_>> {
         super::rows::working_publication(self.config, &database)?;
         refuse_if(database.row_filter_mismatch(&self.control, self.config).await?)?;
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         let at_risk = if self.args.all_rows {
-            AtRisk::All
+            RowsAtRisk::All
         } else {
             let (table, next) = (database.usable_table()?, recovery::next_transaction(&self.control).await?);
             recovery::at_risk(&checkpoint, &database.identity, table.oid, next, self.args.after_pg_upgrade)
@@ -176,7 +195,7 @@ impl Recovery<'_> {
         for config in &self.config.further {
             let other = self.inspect(config).await?;
             let table = other.usable_table()?;
-            if at_risk != AtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
+            if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
                 return refuse(
                     format!("{} is not a table of the checkpoint, so its rows at risk are unknown", table.sql()),
                     "`walpost recover --all-rows` publishes every row of all tables; or remove its section from the \
@@ -186,7 +205,7 @@ impl Recovery<'_> {
             others.push(self.table_rows(config, &other, at_risk).await?);
             refuse_if(other.row_filter_mismatch(&self.control, config).await?)?;
         }
-        Ok(Plan { reason, keeps_slot, database, checkpoint, at_risk, first, others })
+        Ok(RecoveryPlan { reason, keeps_slot, database, checkpoint, at_risk, first, others })
     }
 }
 
@@ -196,12 +215,12 @@ fn is_backfill(database: &Inspection) -> bool {
     holder.is_some_and(|holder| holder.starts_with(BACKFILL))
 }
 
-fn rows_unknown(reason: &str, cause: &Untold) -> CommandError {
+fn rows_unknown(reason: &str, cause: &RiskUnknown) -> CommandError {
     let upgrade = "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise ";
     let remedy = format!(
         "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, \
          `walpost setup --accept-gap` continues without them",
-        if matches!(cause, Untold::Cluster { .. }) { upgrade } else { "" }
+        if matches!(cause, RiskUnknown::Cluster { .. }) { upgrade } else { "" }
     );
     CommandError::new(exit::DECISION, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use super::Recovery;
-use super::plan::Plan;
+use super::plan::RecoveryPlan;
 use crate::commands::CommandResult;
 use crate::config::OnPoison;
-use crate::relay::table_publisher::Tally;
-use crate::store::checkpoint::Begun;
-use crate::table::recovery::AtRisk;
+use crate::relay::table_publisher::RowCounts;
+use crate::store::checkpoint::EpochStart;
+use crate::table::recovery::RowsAtRisk;
 use crate::units::counted;
 
 /// The text form only counts the topics beyond these.
@@ -20,8 +20,8 @@ impl Recovery<'_> {
     pub(super) fn print_json(
         &self,
         reason: &str,
-        rows: Option<(&Plan<'_>, &Tally)>,
-        new_epoch: Option<Begun>,
+        rows: Option<(&RecoveryPlan<'_>, &RowCounts)>,
+        new_epoch: Option<EpochStart>,
         out: &mut dyn Write,
     ) -> CommandResult {
         let (plan, tally) = rows.unzip();
@@ -33,8 +33,8 @@ impl Recovery<'_> {
             "healed": plan.is_some() && !self.args.dry_run,
             "reason": reason,
             "table": first.map(|rows| rows.table.sql()),
-            "all_rows": plan.map(|plan| plan.at_risk == AtRisk::All),
-            "horizon": plan.and_then(|plan| if let AtRisk::Since(xid) = plan.at_risk { Some(xid) } else { None }),
+            "all_rows": plan.map(|plan| plan.at_risk == RowsAtRisk::All),
+            "horizon": plan.and_then(|plan| if let RowsAtRisk::Since(xid) = plan.at_risk { Some(xid) } else { None }),
             "rows": tally.map(|tally| tally.rows),
             "skipped": tally.map(|tally| tally.skipped),
             "parked": tally.map(|tally| tally.parked),
@@ -60,7 +60,12 @@ impl Recovery<'_> {
         Ok(writeln!(out, "nothing to {}: {reason}", if self.args.backfill { "publish" } else { "recover" })?)
     }
 
-    pub(super) fn print_preview(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+    pub(super) fn print_preview(
+        &self,
+        plan: &RecoveryPlan<'_>,
+        tally: &RowCounts,
+        out: &mut dyn Write,
+    ) -> CommandResult {
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
         writeln!(out, "  {}", plan.first.select)?;
@@ -79,9 +84,9 @@ impl Recovery<'_> {
 
     pub(super) fn print_result(
         &self,
-        plan: &Plan<'_>,
-        tally: &Tally,
-        new_epoch: Option<Begun>,
+        plan: &RecoveryPlan<'_>,
+        tally: &RowCounts,
+        new_epoch: Option<EpochStart>,
         out: &mut dyn Write,
     ) -> CommandResult {
         if self.args.json {
@@ -92,7 +97,7 @@ impl Recovery<'_> {
         self.print_rows(plan, tally, out)?;
         self.print_notes(plan, tally, out)?;
         let (slot, relay) = (&self.config.postgres.slot, &self.config.name);
-        if let Some(Begun { epoch, confirmed_lsn, .. }) = new_epoch {
+        if let Some(EpochStart { epoch, confirmed_lsn, .. }) = new_epoch {
             writeln!(out, "slot {slot}: recreated; it streams what commits from {confirmed_lsn} on, in epoch {epoch}")?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;
@@ -103,11 +108,11 @@ impl Recovery<'_> {
         )?)
     }
 
-    fn print_rows(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+    fn print_rows(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let which = match plan.at_risk {
-            AtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
-            AtRisk::All if self.args.backfill => "not marked as published",
-            AtRisk::All => "all of them",
+            RowsAtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
+            RowsAtRisk::All if self.args.backfill => "not marked as published",
+            RowsAtRisk::All => "all of them",
         };
         let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref());
         let ids = ids.map_or(String::new(), |(first, last)| format!(", from id {first} to {last}"));
@@ -122,7 +127,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    fn print_notes(&self, plan: &Plan<'_>, tally: &Tally, out: &mut dyn Write) -> CommandResult {
+    fn print_notes(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let counts = [
             (tally.skipped, "left out, as the settings ask"),
             (tally.parked, "parked already, and left there"),
@@ -136,7 +141,7 @@ impl Recovery<'_> {
         if let Some(filter) = &plan.first.row_filter {
             writeln!(out, "note: the publication leaves out every row for which {filter} is not true; so does this")?;
         }
-        if plan.at_risk != AtRisk::All && plan.publication_changed() {
+        if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(
                 out,
                 "note: the earlier publication may have left out older rows, so after_publish and `walpost prune` skip all \
@@ -151,6 +156,6 @@ impl Recovery<'_> {
     }
 }
 
-fn topics(tally: &Tally) -> BTreeMap<&str, u64> {
+fn topics(tally: &RowCounts) -> BTreeMap<&str, u64> {
     tally.topics.iter().filter(|(_, count)| **count > 0).map(|(topic, count)| (&**topic, *count)).collect()
 }

@@ -13,7 +13,7 @@ use crate::pgoutput::Relation;
 use crate::postgres::ErrorKind;
 use crate::store::shards;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, AtRisk, Selection, StreamedColumn};
+use crate::table::recovery::{self, RowSelection, RowsAtRisk, StreamedColumn};
 
 /// The rows of one table that are to be published.
 pub(super) struct TableRows<'a> {
@@ -46,7 +46,7 @@ impl Recovery<'_> {
         &self,
         config: &'a Config,
         database: &Inspection,
-        at_risk: AtRisk,
+        at_risk: RowsAtRisk,
     ) -> CommandResult<TableRows<'a>> {
         let (table, publication) = (database.usable_table()?, working_publication(config, database)?);
         let mapping = columns::mapping(config, table)?;
@@ -60,7 +60,7 @@ impl Recovery<'_> {
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
         let backlog = self.late_backlog(database).await?.map(|backlog| backlog.condition());
         let conditions: Vec<String> = row_filter.iter().chain(&backlog).map(|part| format!("({part})")).collect();
-        let select = Selection {
+        let select = RowSelection {
             table,
             columns: &relation.columns,
             at_risk,
@@ -97,7 +97,7 @@ pub(super) fn working_publication<'a>(
     }
     let (name, table) = (&config.postgres.publication, database.usable_table()?.sql());
     let mut remedy = format!("as the owner of the table run: {}", database.publication_script(config));
-    if let Some(other) = publication.and_then(|publication| publication.strangers.first()) {
+    if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
         let own = "its own slot and publication (postgres.slot, postgres.publication)";
         remedy = format!("if {} is another outbox, give {table} {own}; otherwise, {remedy}", other.sql());
     }

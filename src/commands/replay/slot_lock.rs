@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, Session};
-use crate::store::checkpoint::{self, Recorder, State};
+use crate::store::checkpoint::{self, CheckpointState, CheckpointWriter};
 use crate::store::parked;
 use crate::units::Lsn;
 
@@ -25,7 +25,7 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 pub struct SlotLock {
     /// Ends when a connection is lost.
     task: JoinHandle<()>,
-    recorders: Vec<Recorder>,
+    recorders: Vec<CheckpointWriter>,
 }
 
 impl Drop for SlotLock {
@@ -65,9 +65,9 @@ impl SlotLock {
             let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
             streams.push(stream);
             let Some(record) = checkpoint::read(session, slot).await? else { continue };
-            signed_off &= record.state == State::SignedOff;
+            signed_off &= record.state == CheckpointState::SignedOff;
             let (version, table) = (session.server_version(), (table.schema.as_str(), table.name.as_str()));
-            let recorder = Recorder::new(version, publication, table, slot, record.epoch, &holder);
+            let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);
             // Should this die, the next relay waits for what it may have sent.
             if !recorder.sign_on(session, None).await? {
                 return Err(in_use(slot));

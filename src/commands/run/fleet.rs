@@ -15,9 +15,9 @@ use super::{new_relay, telemetry_of};
 use crate::commands::{CommandResult, background};
 use crate::config::Config;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{Outcome, RunOptions};
+use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{ProcessStatus, Telemetry, Traces};
-use crate::store::division::{Division, ShardState};
+use crate::store::shard_layout::{ShardLayout, ShardState};
 
 /// Runs the relay of the slot in the settings, or those of its shards, until all is done.
 pub(super) async fn run(
@@ -33,9 +33,9 @@ pub(super) async fn run(
         // Only the first relay runs the setup.
         let options = RunOptions { until_caught_up, prepare: options.prepare.take(), ..RunOptions::default() };
         let division = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
-            Outcome::Done => return Ok(()),
-            Outcome::Closed => continue,
-            Outcome::Divided(division) => division,
+            RunOutcome::Done => return Ok(()),
+            RunOutcome::Closed => continue,
+            RunOutcome::Divided(division) => division,
         };
         if !shards(config, &division, until_caught_up, status, &shutdown, telemetry.traces()).await? {
             return Ok(());
@@ -46,7 +46,7 @@ pub(super) async fn run(
 /// Runs a relay for each shard that this process serves. True: all of them are closed, and others have taken over.
 async fn shards(
     config: &Config,
-    division: &Division,
+    division: &ShardLayout,
     until_caught_up: bool,
     status: &ProcessStatus,
     shutdown: &Shutdown,
@@ -96,7 +96,7 @@ async fn shards(
     for end in ends {
         // A relay that ended without a result has panicked, which ends the process.
         let Ok(outcome) = end else { continue };
-        is_closed &= matches!(outcome?, Outcome::Closed | Outcome::Divided(_));
+        is_closed &= matches!(outcome?, RunOutcome::Closed | RunOutcome::Divided(_));
     }
     Ok(is_closed && !shutdown.is_asked())
 }

@@ -10,9 +10,9 @@ use serde_json::{Map, json};
 
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TopicsCreate};
-use crate::kafka::reader::{self, Arrival};
-use crate::kafka::stand_in::StandIn;
-use crate::pgoutput::KeptText;
+use crate::kafka::mock_broker::MockBroker;
+use crate::kafka::reader::{self, ConsumedRecord};
+use crate::pgoutput::StoredText;
 use crate::relay::RunOptions;
 use crate::status::Events;
 
@@ -27,7 +27,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
             "unset the brokers (also KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or leave out --to-stdout",
         ));
     }
-    let broker = StandIn::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;
+    let broker = MockBroker::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;
     config.kafka.brokers = Some(broker.brokers());
     config.kafka.properties.clear();
     config.topics.create = TopicsCreate::Broker;
@@ -47,8 +47,8 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
 }
 
 /// As `tail --json` shows a record.
-fn json(record: &Arrival) -> serde_json::Value {
-    let text = |bytes: Option<&Vec<u8>>| json!(KeptText::of(bytes.map(Vec::as_slice)));
+fn json(record: &ConsumedRecord) -> serde_json::Value {
+    let text = |bytes: Option<&Vec<u8>>| json!(StoredText::of(bytes.map(Vec::as_slice)));
     let headers: Map<_, _> = record.headers.iter().map(|(name, value)| (name.clone(), text(value.as_ref()))).collect();
     json!({
         "topic": record.topic,

@@ -8,14 +8,14 @@ use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::store::backlog::{self, Backlog};
 use crate::store::first_rows::{self, FirstRow};
-use crate::store::{checkpoint, division};
+use crate::store::{checkpoint, shard_layout};
 use crate::table::days;
 
 impl Setup<'_> {
     /// Decides before setup what is saved after it. Rows that commit in between count as unpublished, which is the safe side.
     pub(super) async fn reset_first_row(&mut self, config: &Config) -> CommandResult<FirstRow> {
         let outbox = &config.postgres.slot;
-        let is_used = division::read(self.client, outbox).await?.is_divided()
+        let is_used = shard_layout::read(self.client, outbox).await?.is_divided()
             // Without the schema there is no checkpoint either.
             || matches!(checkpoint::read(self.client, outbox).await, Ok(Some(_)));
         if self.args.print || is_used && !self.args.accept_gap {
@@ -34,14 +34,15 @@ impl Setup<'_> {
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
         let (client, out) = (self.client, &mut self.out);
         if days::is_by_day(client, &table).await? {
-            match days::make_ahead(client, &table).await.as_deref() {
+            match days::create_ahead(client, &table).await.as_deref() {
                 Ok([]) => {}
                 Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
                 Err(error) => writeln!(out, "warning: the partitions of the next days are missing: {}", error.text())?,
             }
         }
         if let Ok(Some(_)) = checkpoint::schema_version(client).await
-            && let Err(error) = first_rows::note_first_row(client, &config.postgres.slot, &table, &mapping, first).await
+            && let Err(error) =
+                first_rows::record_first_row(client, &config.postgres.slot, &table, &mapping, first).await
         {
             writeln!(out, "note: after_publish and `walpost prune` will not work: {}", error.text())?;
         }

@@ -2,7 +2,7 @@
 
 use super::{APPLICATION_NAME, Setup};
 use crate::catalog::provider::set_and_reload;
-use crate::catalog::server::{self, Follower};
+use crate::catalog::server::{self, PhysicalReplica};
 use crate::catalog::slot::{self, FAILOVER_SLOTS};
 use crate::commands::doctor::{Outcome, Report, standby};
 use crate::commands::slot_admin::{refuse, require_free};
@@ -43,7 +43,7 @@ impl Setup<'_> {
         let name = provider.name().unwrap_or("the provider");
         match provider.standby_settings("standby_1") {
             None => writeln!(out, "failover is managed by {name}; docs/providers.md says what happens to slots")?,
-            Some(_) if followers.iter().any(Follower::is_standby) => {
+            Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
                 if checks.is_empty() {
                     writeln!(out, "the standbys have what they need, as far as the primary can tell")?;
                 }

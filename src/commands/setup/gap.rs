@@ -1,8 +1,8 @@
 //! If rows may be missing, setup stops. With `--accept-gap` it prints what is known about them and continues.
 
 use super::Setup;
-use crate::catalog::history::Verdict;
-use crate::catalog::publication_age::Younger;
+use crate::catalog::history::ResumeVerdict;
+use crate::catalog::publication_age::NewerThanSlot;
 use crate::catalog::{self, Inspection, fingerprint};
 use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
@@ -32,24 +32,27 @@ impl Setup<'_> {
         database.infer_checkpoint(client, config, true).await?;
         refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
         let (diagnosis, keeps_slot) = match database.verdict(config, None) {
-            Verdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),
-            Verdict::NotSetUp(_) | Verdict::FirstUse { .. } | Verdict::Resume { .. } | Verdict::NewEpoch { .. } => {
+            ResumeVerdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),
+            ResumeVerdict::NotSetUp(_)
+            | ResumeVerdict::FirstUse { .. }
+            | ResumeVerdict::Resume { .. }
+            | ResumeVerdict::NewEpoch { .. } => {
                 if self.args.accept_gap {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
                 }
                 return Ok(Gap::None);
             }
-            Verdict::Recovering(diagnosis) if !self.args.accept_gap => return Err(decision_required(diagnosis)),
-            Verdict::Recovering(diagnosis) => {
+            ResumeVerdict::Recovering(diagnosis) if !self.args.accept_gap => return Err(decision_required(diagnosis)),
+            ResumeVerdict::Recovering(diagnosis) => {
                 lock(client, slot, "recovered").await?;
                 (diagnosis, false)
             }
-            Verdict::Lost(diagnosis) => (diagnosis, false),
-            Verdict::Gap { diagnosis, .. } | Verdict::PublicationChanged(diagnosis) => {
+            ResumeVerdict::Lost(diagnosis) => (diagnosis, false),
+            ResumeVerdict::Gap { diagnosis, .. } | ResumeVerdict::PublicationChanged(diagnosis) => {
                 let saved = database.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.fingerprint);
                 let current = database.publication.as_ref().map(|publication| publication.oid.to_string());
                 let is_same = fingerprint::publication(saved).is_none_or(|oid| Some(oid) == current.as_deref());
-                (diagnosis, is_same && fingerprint::younger(saved) != Some(Younger::Publication))
+                (diagnosis, is_same && fingerprint::younger(saved) != Some(NewerThanSlot::Publication))
             }
         };
         if !self.args.accept_gap {

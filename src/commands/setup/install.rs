@@ -1,7 +1,7 @@
 //! `walpost setup --install`: optional SQL objects for the application.
 
 use super::{Setup, step_failed_with};
-use crate::catalog::setup_plan::{self, Step, StepKind};
+use crate::catalog::setup_plan::{self, SetupStep, StepKind};
 use crate::catalog::{self, ColumnFacts, columns};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse;
@@ -22,8 +22,8 @@ pub enum Installable {
 }
 
 impl Installable {
-    fn step(self, config: &Config, table: &str, preset: Preset, payload: &ColumnFacts) -> CommandResult<Step> {
-        let step = |title: &str, sql| Ok(Step::todo(StepKind::Piece, title.to_owned(), sql));
+    fn step(self, config: &Config, table: &str, preset: Preset, payload: &ColumnFacts) -> CommandResult<SetupStep> {
+        let step = |title: &str, sql| Ok(SetupStep::todo(StepKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
             (Installable::Record, _) if preset != Preset::Walpost => refuse(
@@ -58,7 +58,7 @@ impl Setup<'_> {
         let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
         let Some(payload) = payload else { return Ok(()) };
         // If one is refused, none is installed.
-        let steps: CommandResult<Vec<Step>> =
+        let steps: CommandResult<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
         for (object, step) in objects.iter().zip(steps?) {
             if self.args.print {

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use super::{OLDEST_VERSION, Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::{self, Plan, Present, StepKind};
+use crate::catalog::setup_plan::{self, CurrentState, SetupPlan, StepKind};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::inspect;
 use crate::config::Config;
@@ -13,7 +13,7 @@ use crate::names::TableName;
 
 impl Setup<'_> {
     /// Prints the first table's `plan`, with the steps of the other tables before the slot.
-    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: Plan) -> CommandResult {
+    pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> CommandResult {
         for config in &config.further {
             let mut database = inspect(self.client, config).await?;
             if !self.args.create_table {
@@ -34,13 +34,13 @@ impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
     pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> CommandResult {
         let table = TableName::parse(&config.postgres.table)?;
-        let empty = Present { version: OLDEST_VERSION, current_schema: "public", ..Present::default() };
+        let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
         comment(out, "walpost setup, for an empty database of PostgreSQL 14 or later: no server was inspected")?;
         write_plan(&setup_plan::plan(&self.wanted(config, &table), &empty), out)
     }
 }
 
-fn write_plan(plan: &Plan, out: &mut dyn Write) -> CommandResult {
+fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
     for step in &plan.steps {
         writeln!(out)?;
         if step.done {
@@ -72,14 +72,14 @@ pub(super) fn comment(out: &mut dyn Write, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::setup_plan::Step;
+    use crate::catalog::setup_plan::SetupStep;
 
     #[test]
     fn a_line_break_in_a_name_does_not_leave_its_comment() {
         let title = "table \"a\n; DROP TABLE b\"".to_owned();
-        let step = Step { kind: StepKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
+        let step = SetupStep { kind: StepKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
         let mut out = Vec::new();
-        write_plan(&Plan { steps: vec![step], notes: vec!["x\ny".into()] }, &mut out).unwrap();
+        write_plan(&SetupPlan { steps: vec![step], notes: vec!["x\ny".into()] }, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         let code: Vec<&str> = text.lines().filter(|line| !line.starts_with("--") && !line.is_empty()).collect();
         assert_eq!(code, ["SELECT 1;"]);

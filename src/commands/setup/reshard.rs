@@ -7,7 +7,7 @@
 //!  the relays send what the old slots have left, drop them, and continue with the new ones
 //! ```
 //!
-//! [`crate::store::division`] has the states of a shard.
+//! [`crate::store::shard_layout`] has the states of a shard.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::gap::decision_required;
 use super::{Setup, following, step_failed_with};
-use crate::catalog::history::Verdict;
+use crate::catalog::history::ResumeVerdict;
 use crate::catalog::setup_plan::StepKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
 use crate::commands::slot_admin::{inspect, lock, refuse, require_free};
@@ -24,7 +24,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::message::outbox::Field;
 use crate::postgres::Client;
-use crate::store::division::{self, Division, ShardPlace, ShardState};
+use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{Shard, closed_filter};
 use crate::store::steps::{self, Handover};
 use crate::store::{checkpoint, first_rows, parked};
@@ -41,7 +41,7 @@ impl Setup<'_> {
     /// Sets up the one slot, or each shard.
     pub(super) async fn each_shard(&mut self, config: &Config) -> CommandResult {
         let (client, outbox) = (self.client, &config.postgres.slot);
-        let division = division::read(client, outbox).await?;
+        let division = shard_layout::read(client, outbox).await?;
         if !division.is_divided() {
             self.one_slot(config, None).await?;
         }
@@ -55,7 +55,7 @@ impl Setup<'_> {
             return Ok(());
         }
         // A relay reads these tables even if only another outbox has rows in them.
-        if self.args.grants.is_some() && division::is_known(client).await? {
+        if self.args.grants.is_some() && shard_layout::is_known(client).await? {
             steps::make_shards_table(client).await?;
         }
         if self.args.grants.is_some() && first_rows::is_known(client).await? {
@@ -75,7 +75,7 @@ impl Setup<'_> {
         let (client, outbox) = (self.client, &config.postgres.slot);
         let table = self.prepare_schema(config).await?;
         lock(client, outbox, "divided or recovered").await?;
-        let division = division::read(client, outbox).await?;
+        let division = shard_layout::read(client, outbox).await?;
         if let Some(closing) = division.in_state(ShardState::Closing).next() {
             let reason = format!("the last resharding is not finished: slot {} still has rows to send", closing.slot);
             let remedy = "start its relay, or see `walpost status` and `walpost parked list`";
@@ -83,7 +83,7 @@ impl Setup<'_> {
         }
         self.remove_leftovers(config).await?;
         let shards = counted(count.into(), if count == 1 { "slot" } else { "shard" });
-        let mut old: Vec<ShardPlace> = division.in_state(ShardState::Open).cloned().collect();
+        let mut old: Vec<ShardSlot> = division.in_state(ShardState::Open).cloned().collect();
         if old.len().max(1) == count as usize {
             self.each_shard(config).await?;
             return Ok(writeln!(self.out, "the outbox has {shards} already")?);
@@ -106,7 +106,7 @@ impl Setup<'_> {
         }
         let switched = async {
             for (shard, filter) in filters.iter().skip(old.len()) {
-                division::prepare(client, outbox, shard).await?;
+                shard_layout::prepare(client, outbox, shard).await?;
                 // Without old slots, nothing else would have the rows that commit before the switch.
                 let filter = if old.is_empty() { filter.clone() } else { Some(closed_filter(filter.as_deref())) };
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
@@ -147,7 +147,7 @@ impl Setup<'_> {
         &mut self,
         config: &Config,
         table: &TableFacts,
-        filters: &Filters<'_>,
+        filters: &ShardFilters<'_>,
     ) -> CommandResult {
         let mut attempts = 0;
         while let Err(error) = switch(self.client, config, table, filters).await {
@@ -169,7 +169,7 @@ impl Setup<'_> {
     /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
     async fn remove_leftovers(&mut self, config: &Config) -> CommandResult {
         let (client, out) = (self.client, &mut *self.out);
-        for shard in division::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
+        for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
             let database = inspect(client, &shard.config(config)).await?;
             // The slot first, because it retains WAL.
             if shard.state == ShardState::Prepared {
@@ -183,21 +183,21 @@ impl Setup<'_> {
             if let Some(publication) = database.publication.filter(|found| found.is_only_for(&database.table_name)) {
                 drop_publication(client, &publication, out).await?;
             }
-            division::forget(client, &shard.slot).await?;
+            shard_layout::forget(client, &shard.slot).await?;
         }
         Ok(())
     }
 
     /// Waits until the relays, if any are running, have sent what the old slots have left.
-    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardPlace]) -> CommandResult {
+    async fn wait_until_drained(&mut self, config: &Config, old: &[ShardSlot]) -> CommandResult {
         let mut has_relay = false;
         for shard in old {
-            division::closes_at(self.client, &shard.slot).await?;
+            shard_layout::closes_at(self.client, &shard.slot).await?;
             has_relay |= slot::facts(self.client, &shard.slot).await?.is_some_and(|slot| slot.active);
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            let division = division::read(self.client, &config.postgres.slot).await?;
+            let division = shard_layout::read(self.client, &config.postgres.slot).await?;
             let closing: Vec<&str> = division.in_state(ShardState::Closing).map(|shard| shard.slot.as_str()).collect();
             if closing.is_empty() {
                 return self.remove_leftovers(config).await;
@@ -216,10 +216,10 @@ impl Setup<'_> {
 }
 
 /// The old shards and then the new ones, each with its publication's row filter.
-type Filters<'a> = [(&'a ShardPlace, Option<String>)];
+type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
 /// The transaction in which the new shards replace the old ones.
-async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &Filters<'_>) -> CommandResult {
+async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
     let handover = Handover { client, table, columns: &columns::mapped_columns(config, table)? };
     handover.begin().await?;
@@ -233,20 +233,20 @@ async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &
         };
         handover.pass(following(&checkpoint, &shard.publication, table, version), filter.as_deref()).await?;
         if shard.generation == 0 {
-            division::note_undivided(client, &shard.slot, &shard.publication).await?;
+            shard_layout::note_undivided(client, &shard.slot, &shard.publication).await?;
         }
     }
     let generation = filters.last().map_or(0, |(shard, _)| shard.generation);
-    division::switch(client, &config.postgres.slot, generation).await?;
+    shard_layout::switch(client, &config.postgres.slot, generation).await?;
     Ok(handover.commit().await?)
 }
 
-fn is_leftover(shard: &ShardPlace) -> bool {
+fn is_leftover(shard: &ShardSlot) -> bool {
     matches!(shard.state, ShardState::Prepared | ShardState::Closed)
 }
 
 /// The condition for the shard's rows, including `route.row_filter`. None: all rows.
-fn row_filter(config: &Config, table: &TableFacts, shard: &ShardPlace) -> CommandResult<Option<String>> {
+fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> CommandResult<Option<String>> {
     let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
     if shard.count == 1 {
         return Ok(configured.cloned());
@@ -265,39 +265,39 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardPlace) -> Comman
 }
 
 /// A single shard has the names from the settings again.
-fn new_shards(config: &Config, division: &Division, count: u32) -> CommandResult<Vec<ShardPlace>> {
+fn new_shards(config: &Config, division: &ShardLayout, count: u32) -> CommandResult<Vec<ShardSlot>> {
     let generation = division.generation() + 1;
-    let whole = ShardPlace { generation, count, state: ShardState::Prepared, ..undivided(config) };
+    let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
     if count == 1 {
         return Ok(vec![whole]);
     }
     let named = |shard: Shard| {
         let (slot, publication) = (shard.slot(&whole.slot)?, shard.publication(&whole.publication)?);
-        Ok(ShardPlace { slot, publication, index: shard.index(), ..whole })
+        Ok(ShardSlot { slot, publication, index: shard.index(), ..whole })
     };
     Shard::all(generation, count)?.into_iter().map(named).collect()
 }
 
-fn undivided(config: &Config) -> ShardPlace {
+fn undivided(config: &Config) -> ShardSlot {
     let (slot, publication) = (config.postgres.slot.clone(), config.postgres.publication.clone());
-    ShardPlace { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
+    ShardSlot { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
 }
 
 /// Whether new shards may take over from this one.
-async fn require_replaceable(client: &Client, config: &Config, shard: &ShardPlace) -> CommandResult {
+async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
     let config = shard.config(config);
     let database = inspect(client, &config).await?;
     match database.verdict(&config, None) {
-        Verdict::Resume { .. } | Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => {}
-        Verdict::NotSetUp(diagnosis) | Verdict::Refused(diagnosis) => {
+        ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => {}
+        ResumeVerdict::NotSetUp(diagnosis) | ResumeVerdict::Refused(diagnosis) => {
             return refuse(diagnosis.reason, diagnosis.remedy);
         }
-        Verdict::Lost(diagnosis)
-        | Verdict::Gap { diagnosis, .. }
-        | Verdict::PublicationChanged(diagnosis)
-        | Verdict::Recovering(diagnosis) => return Err(decision_required(diagnosis)),
+        ResumeVerdict::Lost(diagnosis)
+        | ResumeVerdict::Gap { diagnosis, .. }
+        | ResumeVerdict::PublicationChanged(diagnosis)
+        | ResumeVerdict::Recovering(diagnosis) => return Err(decision_required(diagnosis)),
     }
-    let ShardPlace { slot, publication, .. } = shard;
+    let ShardSlot { slot, publication, .. } = shard;
     if parked::size(client, slot).await?.messages > 0 {
         let reason = format!("messages are parked for slot {slot}, and later ones of their keys wait behind them");
         return refuse(reason, "publish or discard them first: `walpost parked list`, `walpost parked retry --all`");
@@ -311,7 +311,7 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardPlac
 }
 
 /// An existing object with a new shard's name would pass rows too early, or be dropped with the shard.
-async fn require_unused_names(client: &Client, config: &Config, shard: &ShardPlace) -> CommandResult {
+async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
     let database = inspect(client, &shard.config(config)).await?;
     let taken = match (database.publication, database.slot) {
         (None, None) => return Ok(()),

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::names::TableName;
 use crate::store::checkpoint;
 use crate::store::first_rows::{self, FirstRow};
-use crate::store::steps::Follow;
+use crate::store::steps::FingerprintUpdate;
 use crate::units::counted;
 
 /// A relay that streams while a table is added would mistake its rows for those of the first table.
@@ -83,7 +83,7 @@ impl Setup<'_> {
                     // If the table was published earlier, that first row says nothing about the rows since.
                     first_rows::forget_table(self.client, &postgres.slot, Some(table.oid)).await?;
                 }
-                self.run_step(step, follow.map(|follow| Follow { alone: true, ..follow })).await?;
+                self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: true, ..follow })).await?;
                 if is_new {
                     self.finish_table(config, FirstRow::Next).await?;
                 }

@@ -13,7 +13,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::message::outbox::Mapping;
 use crate::postgres::Client;
-use crate::table::marks::Marks;
+use crate::table::marks::PollerMarks;
 use crate::units::{Lsn, counted, human_count};
 
 /// A polling relay polls at intervals, and marks a batch when all of it is published.
@@ -25,7 +25,7 @@ const IDS_PER_QUERY: usize = 10_000;
 const NAMED: usize = 10;
 
 pub(super) struct Comparison {
-    marks: Marks,
+    marks: PollerMarks,
     /// The highest id at the start. None: rows that are missing from the WAL cannot be detected.
     last_id: Option<i64>,
     seen: HashMap<String, Instant>,
@@ -60,7 +60,7 @@ impl Comparison {
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
         let reason = format!("there is nothing to compare with: table {} lacks the column published_at", table.sql());
         let no_mark = CommandError::new(exit::CONFIGURATION, reason, "the polling relay must mark what it publishes");
-        let marks = Marks::of(table, &mapping).ok_or(no_mark)?;
+        let marks = PollerMarks::of(table, &mapping).ok_or(no_mark)?;
         let last_id = marks.last_id(client).await?;
         Ok(Comparison { marks, last_id, seen: HashMap::new(), marked: Vec::new(), report: ComparisonReport::default() })
     }

@@ -9,8 +9,8 @@ use serde_json::{Map, json};
 
 use crate::config::Config;
 use crate::message::outbox::{Mapping, MappingError, Poison, row_json};
-use crate::message::router::{Record, Routed, Router, TemplateError, Token};
-use crate::pgoutput::{KeptText, Relation, Row};
+use crate::message::router::{Record, RouteResult, Router, TemplateError, Token};
+use crate::pgoutput::{Relation, Row, StoredText};
 use crate::units::Lsn;
 
 /// How much of a payload the text output shows. JSON has all of it.
@@ -74,8 +74,8 @@ impl Previewer {
         };
         let token = Token { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
         let outcome = match self.router.route(&message, row, token) {
-            Ok(Routed::Publish(record)) => RoutingOutcome::Publish(record),
-            Ok(Routed::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
+            Ok(RouteResult::Publish(record)) => RoutingOutcome::Publish(record),
+            Ok(RouteResult::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
             Err(poison) => poisoned(poison),
         };
         Ok(RowPreview { place, outcome, message_id: Some(message.message_id) })
@@ -111,7 +111,7 @@ impl RowPreview {
         let raw = |row: &str| RawValue::from_string(row.to_owned()).ok();
         let mut object = match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
-                let text = |bytes: &Option<Bytes>| json!(KeptText::of(bytes.as_deref()));
+                let text = |bytes: &Option<Bytes>| json!(StoredText::of(bytes.as_deref()));
                 let headers: Map<_, _> =
                     headers.iter().map(|header| (header.name.to_string(), text(&header.value))).collect();
                 json!({ "fate": "publish", "topic": **topic, "key": text(key), "headers": headers, "value": text(value) })

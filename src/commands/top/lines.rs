@@ -1,7 +1,7 @@
 //! What `walpost top` shows, as lines for a terminal of any size. Pure.
 
 use crate::status::client::{RequestError, StatusResponse};
-use crate::status::{Recent, Severity, Status, readiness, severity, state_title, summaries};
+use crate::status::{RecentActivity, Severity, Status, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 /// The result of one status request.
@@ -118,7 +118,7 @@ impl Page {
         }
     }
 
-    fn charts(&mut self, recent: &Recent) {
+    fn charts(&mut self, recent: &RecentActivity) {
         let width = self.terminal.width.saturating_sub(LABEL_WIDTH + VALUE_WIDTH + 3).min(CHART_WIDTH);
         if !self.terminal.is_unicode || width < 10 {
             return;
@@ -153,7 +153,7 @@ impl Page {
         }
     }
 
-    fn topics(&mut self, recent: &Recent) {
+    fn topics(&mut self, recent: &RecentActivity) {
         if recent.topics.is_empty() {
             return;
         }
@@ -166,7 +166,7 @@ impl Page {
         }
     }
 
-    fn events(&mut self, recent: &Recent) {
+    fn events(&mut self, recent: &RecentActivity) {
         self.heading("Lately");
         for event in &recent.events {
             let times = if event.times > 1 { format!("({} times) ", event.times) } else { String::new() };
@@ -202,11 +202,11 @@ mod tests {
         status.slot.name = Some("orders".into());
         status.parked.messages = Some(3);
         let lag_bytes = (0..120).map(|step| Some(step << 20)).collect();
-        status.recent = Some(Recent {
+        status.recent = Some(RecentActivity {
             history: History { interval_seconds: 5, lag_bytes, published_per_second: vec![None, Some(0.0)] },
             topics: vec![TopicStatus { name: "outbox.event.order".into(), failed: 2, ..TopicStatus::default() }],
             events: vec![EventStatus { text: "stalled: why".into(), times: 7, ..EventStatus::default() }],
-            ..Recent::default()
+            ..RecentActivity::default()
         });
         Ok(StatusResponse { from: "http://127.0.0.1:9464".into(), document: serde_json::Value::Null, status })
     }

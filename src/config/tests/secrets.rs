@@ -21,7 +21,7 @@ proptest! {
             ("DATABASE_URL", &url),
             ("WALPOST_HTTP_TOKEN", &secret),
         ]);
-        let loaded = load(&given, &variables, Needs::default()).unwrap();
+        let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
         prop_assert!(everything(&loaded.config).matches(&secret).count() >= 5);
         let printed = [show::toml(&loaded), show::json(&loaded).to_string(), format!("{loaded:?} {variables:?}")];
         for printed in printed {
@@ -42,7 +42,7 @@ proptest! {
         given.settings.push(("postgres.slot", "--slot".to_owned(), Secret::new(format!("password={secret}"))));
         given.properties.push(("sasl.pasword".to_owned(), Secret::new(&secret)));
         let variables = environment([("WALPOST_HTTP", url.as_str()), ("WALPOST_PASSWORD", &secret)]);
-        let errors = load(&given, &variables, Needs::default()).unwrap_err();
+        let errors = load(&given, &variables, RequiredServers::default()).unwrap_err();
         prop_assert!(errors.problems.len() >= 8, "{errors}");
         prop_assert!(!errors.to_string().contains(&secret), "{errors}");
         let debug = format!("{errors:?}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::kafka::metadata::{ClusterIdentity, Short};
+use crate::kafka::metadata::{ClusterIdentity, UnderMinIsr};
 
 /// A connection error counts once records have waited this long: it may concern only one of several brokers.
 const FAILING_AFTER: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
     pub error: Option<String>,
-    pub under_min_isr: Option<Short>,
+    pub under_min_isr: Option<UnderMinIsr>,
     /// The last report, or the first record after an idle period.
     pub silent_since: Instant,
     connected: bool,
@@ -69,14 +69,14 @@ impl BrokerWatch {
         now > oldest_sent_at + PROBE_AFTER && self.next_probe.take_if(|at| now >= *at).is_some()
     }
 
-    pub fn finish_probe(&mut self, under_min_isr: Option<Short>, now: Instant) {
+    pub fn finish_probe(&mut self, under_min_isr: Option<UnderMinIsr>, now: Instant) {
         (self.under_min_isr, self.next_probe) = (under_min_isr, Some(now + PROBE_EVERY));
     }
 
     /// How long the producer has been silent, if it should be restarted for that.
     pub fn take_stall(&mut self, now: Instant) -> Option<Duration> {
         // Such a partition rejects a new producer too, and what only its leader has stored would be duplicated.
-        let explained = self.under_min_isr.as_ref().is_some_and(Short::is_certain);
+        let explained = self.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);
         let timeout = if explained { STALL_TIMEOUT_MAX } else { self.stall_timeout };
         let silence = Some(now - self.silent_since).filter(|silence| *silence > timeout)?;
         // A broker that is only slow must not cause a restart every ten seconds.

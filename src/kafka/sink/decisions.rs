@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::pending::{Entry, wire_size};
+use super::pending::{PendingRecord, wire_size};
 use crate::kafka::{KafkaSink, Ticket, TopicId};
 use crate::message::router::Record;
 
 impl KafkaSink {
     /// Skips a ticket whose message is not published.
     pub fn pass(&mut self, ticket: Ticket) {
-        self.pending.push(ticket.0, Entry::new(TopicId(0), 0, 0, Instant::now()));
+        self.pending.push(ticket.0, PendingRecord::new(TopicId(0), 0, 0, Instant::now()));
         self.pending.settle(ticket.0);
     }
 

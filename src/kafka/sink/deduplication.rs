@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::config::Config;
 use crate::kafka::TopicId;
 use crate::kafka::client::Client;
-use crate::kafka::tail::{IdentityHeaders, Tail, TailRequest, TailResponse};
+use crate::kafka::tail::{IdentityHeaders, PartitionTail, TailRequest, TailResponse};
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
 
@@ -29,11 +29,11 @@ pub struct Deduplication {
 enum TailState {
     /// With the request's id, because a response may belong to an earlier session.
     Requested(u64),
-    Loaded(Tail),
+    Loaded(PartitionTail),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lookup {
+pub enum DuplicateLookup {
     New,
     /// The partition's tail is being read.
     Loading,
@@ -60,26 +60,26 @@ impl Deduplication {
         count: u32,
         record: &Record,
         client: &dyn Client,
-    ) -> Lookup {
-        let Some(names) = &self.headers else { return Lookup::New };
+    ) -> DuplicateLookup {
+        let Some(names) = &self.headers else { return DuplicateLookup::New };
         let Some(partitions) = self.topics.get_mut(&topic) else {
             self.request_tails(topic, &record.topic, (0..count).collect(), client);
-            return Lookup::Loading;
+            return DuplicateLookup::Loading;
         };
         let tail = match partitions.get(&partition) {
-            None => return Lookup::New,
-            Some(TailState::Requested(_)) => return Lookup::Loading,
+            None => return DuplicateLookup::New,
+            Some(TailState::Requested(_)) => return DuplicateLookup::Loading,
             Some(TailState::Loaded(tail)) => tail,
         };
         let headers = record.headers.iter().map(|header| (header.name.as_bytes(), header.value.as_deref()));
         // A republished row is outside the commit order, so it does not end skipping.
-        let Some(row) = names.identify(headers) else { return Lookup::New };
+        let Some(row) = names.identify(headers) else { return DuplicateLookup::New };
         let found = tail.contains(row.message_id, row.commit_lsn) && !injected_bug!(ReadsNothingBack);
         if found || injected_bug!(TakesAnythingForTheRow) {
-            return Lookup::Duplicate;
+            return DuplicateLookup::Duplicate;
         }
         partitions.remove(&partition);
-        Lookup::New
+        DuplicateLookup::New
     }
 
     /// Also needed after records failed that may have been stored anyway.

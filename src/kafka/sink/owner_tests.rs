@@ -4,16 +4,16 @@ use std::cell::RefCell;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use super::deduplication::Lookup;
-use super::pending::Entry;
+use super::deduplication::DuplicateLookup;
+use super::pending::PendingRecord;
 use super::producers::SendResult;
-use super::topics::NotReady;
+use super::topics::TopicUnavailable;
 use super::*;
 use crate::kafka::client::Produce;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::ProducerKind;
 use crate::kafka::refusal::TopicProblem;
-use crate::kafka::tail::{Tail, TailRequest, TailResponse};
+use crate::kafka::tail::{PartitionTail, TailRequest, TailResponse};
 use crate::message::router::{Header, Token};
 
 const TOPIC: TopicId = TopicId(0);
@@ -72,7 +72,7 @@ fn info(partitions: u32) -> TopicInfo {
 fn pending_records_count_one_report_each_and_only_from_their_producer() {
     let (mut pending, now) = (PendingRecords::default(), Instant::now());
     for (ticket, partition) in [(5, 0), (6, 1), (7, 0)] {
-        pending.push(ticket, Entry::new(TOPIC, 0, 1, now));
+        pending.push(ticket, PendingRecord::new(TOPIC, 0, 1, now));
         pending.on_produced(ticket, partition, 2, now);
     }
     assert!(pending.on_report(7, 1).is_none() && pending.on_report(4, 2).is_none());
@@ -116,12 +116,12 @@ fn producers_isolate_for_a_thousand_deliveries() {
 fn topics_change_a_partition_count_only_when_idle() {
     let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
     let id = topics.id(&"t".into());
-    assert_eq!(topics.ready(id, false, now, &client), Err(NotReady::Loading));
+    assert_eq!(topics.ready(id, false, now, &client), Err(TopicUnavailable::Loading));
     assert!(topics.has_unresolved());
     topics.on_response(id, Ok(info(2)), false, now);
     assert_eq!(topics.ready(id, false, now, &client), Ok(info(2)));
     topics.on_response(id, Ok(info(4)), false, now);
-    assert_eq!(topics.ready(id, false, now, &client), Err(NotReady::Blocked));
+    assert_eq!(topics.ready(id, false, now, &client), Err(TopicUnavailable::Blocked));
     assert_eq!(topics.ready(id, true, now, &client), Ok(info(4)));
     assert!(!topics.has_unresolved());
 }
@@ -131,7 +131,7 @@ fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
     let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
     topics.block(&"t".into(), Code::TopicAuthorizationFailed.into(), now);
     for (at, requests) in [(now, 0), (now + SECOND, 1), (now + 2 * SECOND, 0)] {
-        assert_eq!(topics.ready(TOPIC, true, at, &client), Err(NotReady::Blocked));
+        assert_eq!(topics.ready(TOPIC, true, at, &client), Err(TopicUnavailable::Blocked));
         assert_eq!(client.metadata.take().len(), requests);
         assert!(topics.has_unresolved());
     }
@@ -148,15 +148,15 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
     let (mut deduplication, client) = (Deduplication::new(&Config::default()), Calls::default());
     for _ in 0..2 {
         deduplication.begin(Lsn(1));
-        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), Lookup::Loading);
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
     }
     for TailRequest { topic, id, .. } in client.tails.take() {
-        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), Lookup::Loading);
-        let tail = Tail::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
+        assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
+        let tail = PartitionTail::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
         deduplication.on_response(TOPIC, TailResponse { topic, id, tails: Ok(vec![(0, tail)]) });
     }
     let found = [1, 2, 3].map(|lsn| deduplication.lookup(TOPIC, 0, 1, &record(lsn), &client));
-    assert_eq!(found, [Lookup::Duplicate, Lookup::New, Lookup::New]);
+    assert_eq!(found, [DuplicateLookup::Duplicate, DuplicateLookup::New, DuplicateLookup::New]);
 }
 
 #[test]

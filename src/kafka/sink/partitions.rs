@@ -21,12 +21,12 @@ const REOPEN_AFTER: Duration = Duration::from_secs(600);
 pub struct PartitionStates(HashMap<(TopicId, u32), Partition>);
 
 struct Partition {
-    state: State,
+    state: PartitionState,
     /// Of the last acknowledged record, or -1.
     offset: i64,
 }
 
-enum State {
+enum PartitionState {
     Closed,
     /// Until the record with this ticket is acknowledged.
     Opening(usize),
@@ -36,20 +36,21 @@ enum State {
 
 impl PartitionStates {
     pub fn accepts(&self, topic: TopicId, partition: u32) -> bool {
-        !matches!(self.0.get(&(topic, partition)), Some(Partition { state: State::Opening(_), .. }))
+        !matches!(self.0.get(&(topic, partition)), Some(Partition { state: PartitionState::Opening(_), .. }))
     }
 
     /// For a new producer, which no partition knows.
     pub fn close_all(&mut self) {
-        self.0.values_mut().for_each(|partition| partition.state = State::Closed);
+        self.0.values_mut().for_each(|partition| partition.state = PartitionState::Closed);
     }
 
     pub fn produced(&mut self, topic: TopicId, partition: u32, ticket: usize, now: Instant) {
-        let partition = self.0.entry((topic, partition)).or_insert(Partition { state: State::Closed, offset: -1 });
+        let partition =
+            self.0.entry((topic, partition)).or_insert(Partition { state: PartitionState::Closed, offset: -1 });
         match partition.state {
-            State::Opening(_) => {}
-            State::Open(last) if now - last <= REOPEN_AFTER => {}
-            State::Open(_) | State::Closed => partition.state = State::Opening(ticket),
+            PartitionState::Opening(_) => {}
+            PartitionState::Open(last) if now - last <= REOPEN_AFTER => {}
+            PartitionState::Open(_) | PartitionState::Closed => partition.state = PartitionState::Opening(ticket),
         }
     }
 
@@ -58,9 +59,9 @@ impl PartitionStates {
     pub fn delivered(&mut self, topic: TopicId, number: u32, ticket: usize, offset: i64, now: Instant) -> Option<i64> {
         let partition = self.0.get_mut(&(topic, number))?;
         match partition.state {
-            State::Opening(opener) if opener != ticket => {}
-            State::Opening(_) | State::Open(_) => partition.state = State::Open(now),
-            State::Closed => {}
+            PartitionState::Opening(opener) if opener != ticket => {}
+            PartitionState::Opening(_) | PartitionState::Open(_) => partition.state = PartitionState::Open(now),
+            PartitionState::Closed => {}
         }
         let before = std::mem::replace(&mut partition.offset, offset);
         (offset <= before).then_some(before)

@@ -13,7 +13,7 @@ use crate::message::router::Record;
 #[derive(Default)]
 pub struct PendingRecords {
     /// From `first_ticket` on, without gaps. The first one is never settled.
-    entries: VecDeque<Entry>,
+    entries: VecDeque<PendingRecord>,
     first_ticket: usize,
     in_flight: usize,
     /// Nothing from this ticket on is produced any more.
@@ -30,17 +30,17 @@ pub struct PendingRecords {
 
 /// What the sink keeps of a record while librdkafka has the only copy.
 #[derive(Clone, Copy)]
-pub struct Entry {
+pub struct PendingRecord {
     pub topic: TopicId,
     pub partition: u32,
     pub partition_hash: u32,
     pub bytes: usize,
     pub sent_at: Instant,
-    state: State,
+    state: RecordState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum RecordState {
     Unsent,
     /// With the producer of this generation.
     InFlight(u32),
@@ -48,9 +48,9 @@ enum State {
     Settled,
 }
 
-impl Entry {
-    pub fn new(topic: TopicId, partition_hash: u32, bytes: usize, now: Instant) -> Entry {
-        Entry { topic, partition: 0, partition_hash, bytes, sent_at: now, state: State::Unsent }
+impl PendingRecord {
+    pub fn new(topic: TopicId, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
+        PendingRecord { topic, partition: 0, partition_hash, bytes, sent_at: now, state: RecordState::Unsent }
     }
 
     pub fn delivery(&self, ticket: usize, now: Instant) -> Delivery {
@@ -60,7 +60,7 @@ impl Entry {
 }
 
 impl PendingRecords {
-    pub fn push(&mut self, ticket: usize, entry: Entry) {
+    pub fn push(&mut self, ticket: usize, entry: PendingRecord) {
         if self.entries.is_empty() {
             self.first_ticket = ticket;
         }
@@ -68,16 +68,16 @@ impl PendingRecords {
         self.entries.push_back(entry);
     }
 
-    pub fn get_mut(&mut self, ticket: usize) -> Option<&mut Entry> {
+    pub fn get_mut(&mut self, ticket: usize) -> Option<&mut PendingRecord> {
         self.entries.get_mut(ticket.checked_sub(self.first_ticket)?)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (usize, &Entry)> {
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
         (self.first_ticket..).zip(&self.entries)
     }
 
-    pub fn in_flight(&self) -> impl Iterator<Item = (usize, &Entry)> {
-        self.iter().filter(|(_, entry)| matches!(entry.state, State::InFlight(_))).take(self.in_flight)
+    pub fn in_flight(&self) -> impl Iterator<Item = (usize, &PendingRecord)> {
+        self.iter().filter(|(_, entry)| matches!(entry.state, RecordState::InFlight(_))).take(self.in_flight)
     }
 
     /// No record is in flight.
@@ -88,14 +88,14 @@ impl PendingRecords {
     pub fn on_produced(&mut self, ticket: usize, partition: u32, generation: u32, now: Instant) {
         self.in_flight += 1;
         if let Some(entry) = self.get_mut(ticket) {
-            (entry.sent_at, entry.state, entry.partition) = (now, State::InFlight(generation), partition);
+            (entry.sent_at, entry.state, entry.partition) = (now, RecordState::InFlight(generation), partition);
         }
     }
 
     /// The record is no longer in flight. None if the report is from an earlier producer.
-    pub fn on_report(&mut self, ticket: usize, generation: u32) -> Option<Entry> {
-        let entry = self.get_mut(ticket).filter(|entry| entry.state == State::InFlight(generation))?;
-        entry.state = State::Unsent;
+    pub fn on_report(&mut self, ticket: usize, generation: u32) -> Option<PendingRecord> {
+        let entry = self.get_mut(ticket).filter(|entry| entry.state == RecordState::InFlight(generation))?;
+        entry.state = RecordState::Unsent;
         let entry = *entry;
         self.in_flight -= 1;
         Some(entry)
@@ -103,9 +103,9 @@ impl PendingRecords {
 
     pub fn settle(&mut self, ticket: usize) {
         if let Some(entry) = self.get_mut(ticket) {
-            entry.state = State::Settled;
+            entry.state = RecordState::Settled;
         }
-        while self.entries.front().is_some_and(|entry| entry.state == State::Settled) {
+        while self.entries.front().is_some_and(|entry| entry.state == RecordState::Settled) {
             self.entries.pop_front();
             self.first_ticket += 1;
         }
@@ -116,11 +116,14 @@ impl PendingRecords {
         let Some(index) = ticket.checked_sub(self.first_ticket) else { return false };
         let mut later = self.entries.iter().skip(index);
         let own = later.next().map(|own| (own.topic, own.partition));
-        later.any(|entry| entry.state == State::Settled && Some((entry.topic, entry.partition)) == own)
+        later.any(|entry| entry.state == RecordState::Settled && Some((entry.topic, entry.partition)) == own)
     }
 
-    pub fn unsettled_before(&self, ticket: usize) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().take(ticket.saturating_sub(self.first_ticket)).filter(|entry| entry.state != State::Settled)
+    pub fn unsettled_before(&self, ticket: usize) -> impl Iterator<Item = &PendingRecord> {
+        self.entries
+            .iter()
+            .take(ticket.saturating_sub(self.first_ticket))
+            .filter(|entry| entry.state != RecordState::Settled)
     }
 
     pub fn freeze(&mut self, ticket: usize) {

@@ -2,20 +2,20 @@
 
 use tokio::time::Instant;
 
-use super::deduplication::Lookup;
-use super::pending::{Entry, wire_size};
+use super::deduplication::DuplicateLookup;
+use super::pending::{PendingRecord, wire_size};
 use super::producers::SendResult;
-use super::topics::NotReady;
-use super::{Busy, KafkaSink, Mode};
+use super::topics::TopicUnavailable;
+use super::{KafkaSink, SinkBusy, SinkMode};
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::{Ticket, TopicId};
 use crate::message::router::Record;
 
 impl KafkaSink {
     /// Accepts a record or returns it. Tickets must ascend without gaps.
-    pub fn send(&mut self, ticket: Ticket, record: Record, now: Instant) -> Result<(), Busy> {
+    pub fn send(&mut self, ticket: Ticket, record: Record, now: Instant) -> Result<(), SinkBusy> {
         if !self.may_produce(now) || self.pending.held.first_in_main().is_some() || self.pending.frozen_at().is_some() {
-            return Err(Busy(record));
+            return Err(SinkBusy(record));
         }
         let topic = self.topics.id(&record.topic);
         let result = match self.pending.held.has_topic_queue(topic) && !injected_bug!(OvertakesItsTopic) {
@@ -23,15 +23,15 @@ impl KafkaSink {
             false => self.produce(ticket.0, topic, &record, now),
         };
         if result == SendResult::Blocked {
-            return Err(Busy(record));
+            return Err(SinkBusy(record));
         }
-        self.pending.push(ticket.0, Entry::new(topic, record.partition_hash, wire_size(&record), now));
+        self.pending.push(ticket.0, PendingRecord::new(topic, record.partition_hash, wire_size(&record), now));
         self.apply(result, ticket.0, topic, record, now);
         Ok(())
     }
 
     fn may_produce(&self, now: Instant) -> bool {
-        let Mode::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
+        let SinkMode::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
         self.producers.have_room(self.pending.is_idle())
             && self.pending.undecided.is_empty()
             && not_before.is_none_or(|at| now >= at)
@@ -40,9 +40,9 @@ impl KafkaSink {
     fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,
-            Err(NotReady::Loading) => return SendResult::TopicNotReady,
-            Err(NotReady::Blocked) => return SendResult::Blocked,
-            Err(NotReady::SmallerBatches) => {
+            Err(TopicUnavailable::Loading) => return SendResult::TopicNotReady,
+            Err(TopicUnavailable::Blocked) => return SendResult::Blocked,
+            Err(TopicUnavailable::SmallerBatches) => {
                 self.drain("batch_size", format!("the topic {:?} takes smaller batches", &*record.topic), false, now);
                 return SendResult::Blocked;
             }
@@ -51,11 +51,11 @@ impl KafkaSink {
         // A batch has a header of its own.
         let oversize = info.max_message_bytes.is_some_and(|limit| wire_size(record) + 128 > limit);
         match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
-            Lookup::Loading => SendResult::TopicNotReady,
-            Lookup::Duplicate => SendResult::Duplicate,
-            Lookup::New if !oversize => self.producers.send(ticket, record, topic, partition, now),
-            Lookup::New if !self.pending.is_idle() => SendResult::Blocked,
-            Lookup::New => {
+            DuplicateLookup::Loading => SendResult::TopicNotReady,
+            DuplicateLookup::Duplicate => SendResult::Duplicate,
+            DuplicateLookup::New if !oversize => self.producers.send(ticket, record, topic, partition, now),
+            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Blocked,
+            DuplicateLookup::New => {
                 let sent = self.producers.send_oversize(ticket, record, partition, &*self.client);
                 sent.inspect_err(|error| self.on_creation_error(error, now)).unwrap_or(SendResult::Blocked)
             }

@@ -11,14 +11,14 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::config::Secret;
-use crate::kafka::reader::Reader;
-use crate::kafka::stand_in::StandIn;
+use crate::kafka::mock_broker::MockBroker;
+use crate::kafka::reader::TopicReader;
 
 const TOPIC: &str = "orders";
 const WITHIN: Duration = Duration::from_secs(20);
 
 struct Script {
-    broker: StandIn,
+    broker: MockBroker,
     sink: KafkaSink,
     next: usize,
 }
@@ -30,7 +30,7 @@ impl Script {
     }
 
     fn with(batch_size: &str, linger_ms: &str) -> Script {
-        let broker = StandIn::start().expect("a mock cluster");
+        let broker = MockBroker::start().expect("a mock cluster");
         let mut config = Config::default();
         config.kafka.brokers = Some(broker.brokers());
         config.kafka.properties.insert("batch.size".into(), Secret::new(batch_size));
@@ -64,7 +64,7 @@ impl Script {
 
     /// The values that the broker holds, in its order; waits until it holds each number below `distinct`.
     async fn stored(&self, distinct: usize) -> Vec<usize> {
-        let mut reader = Reader::start(&self.broker.brokers(), &[TOPIC]).expect("a reader");
+        let mut reader = TopicReader::start(&self.broker.brokers(), &[TOPIC]).expect("a reader");
         let mut stored = Vec::new();
         let whole = |stored: &[usize]| (0..distinct).all(|number| stored.contains(&number));
         let all = async {

@@ -39,7 +39,7 @@ struct Topic {
     /// Metadata with a new partition count.
     deferred: Option<TopicInfo>,
     /// Cleared only by a delivery: the cluster may list a topic that it does not let us write to.
-    failure: Option<Failure>,
+    failure: Option<TopicFailure>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -51,7 +51,7 @@ enum TopicState {
     RetryAt(Instant),
 }
 
-struct Failure {
+struct TopicFailure {
     problem: TopicProblem,
     since: Instant,
     /// See [`BlockedTopic::refused_since`].
@@ -61,7 +61,7 @@ struct Failure {
 
 /// Why a topic accepts no record now.
 #[derive(Debug, PartialEq, Eq)]
-pub enum NotReady {
+pub enum TopicUnavailable {
     /// Its metadata is requested, and no problem is known.
     Loading,
     /// It has failed, or its new partition count waits for records in flight.
@@ -94,17 +94,23 @@ impl Topics {
     }
 
     /// The topic's metadata, if records may go to it now. Requests it if necessary.
-    pub fn ready(&mut self, id: TopicId, idle: bool, now: Instant, client: &dyn Client) -> Result<TopicInfo, NotReady> {
+    pub fn ready(
+        &mut self,
+        id: TopicId,
+        idle: bool,
+        now: Instant,
+        client: &dyn Client,
+    ) -> Result<TopicInfo, TopicUnavailable> {
         let topic = &mut self.list[id.0 as usize];
         if let Some(info) = topic.deferred.take_if(|_| idle) {
             topic.update(info);
         }
         match topic.state {
-            TopicState::Known(_) if topic.deferred.is_some() => return Err(NotReady::Blocked),
+            TopicState::Known(_) if topic.deferred.is_some() => return Err(TopicUnavailable::Blocked),
             TopicState::Known(TopicInfo { max_message_bytes: Some(limit), .. }) if limit < self.batch_size => {
                 // Leaves room for the batch's header.
                 self.batch_size = limit.saturating_sub(512).max(1);
-                return Err(NotReady::SmallerBatches);
+                return Err(TopicUnavailable::SmallerBatches);
             }
             TopicState::Known(info) => return Ok(info),
             TopicState::Requested => {}
@@ -116,10 +122,10 @@ impl Topics {
             }
         }
         if topic.failure.is_none() {
-            return Err(NotReady::Loading);
+            return Err(TopicUnavailable::Loading);
         }
         self.blocked = Some(id);
-        Err(NotReady::Blocked)
+        Err(TopicUnavailable::Blocked)
     }
 
     pub fn on_delivery(&mut self, id: TopicId) {
@@ -231,6 +237,6 @@ impl Topic {
         let attempts = if refused && refused_since.is_none() { 0 } else { attempts };
         let refused_since = refused.then(|| refused_since.unwrap_or(now));
         self.state = TopicState::RetryAt(now + super::backoff(RETRY_BACKOFF, attempts));
-        self.failure = Some(Failure { problem, since, refused_since, attempts });
+        self.failure = Some(TopicFailure { problem, since, refused_since, attempts });
     }
 }

@@ -5,7 +5,7 @@
 //! old records at the very end, which would hide everything before them.
 
 use crate::kafka::tail::identity::RowIdentity;
-use crate::kafka::tail::{Tail, Truncation, digest};
+use crate::kafka::tail::{PartitionTail, TailTruncation, digest};
 use crate::units::Lsn;
 
 /// Of the first chunk, for a few partitions. Most tails are short, and the first response shows how large records are.
@@ -30,24 +30,24 @@ pub struct BackwardScan {
     /// The commit LSN of the chunk's first own record.
     oldest: Option<Lsn>,
     known: Vec<u128>,
-    state: State,
+    state: ScanState,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum State {
+enum ScanState {
     Reading,
     Done,
-    Truncated(Truncation),
+    Truncated(TailTruncation),
 }
 
 /// Offsets to be read, the second excluded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chunk {
+pub struct OffsetChunk {
     pub from: i64,
     pub until: i64,
 }
 
-impl Chunk {
+impl OffsetChunk {
     pub fn len(self) -> i64 {
         self.until.saturating_sub(self.from)
     }
@@ -55,7 +55,7 @@ impl Chunk {
 
 /// What a record means for its chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum ScanProgress {
     More,
     /// The chunk is complete.
     Complete,
@@ -66,24 +66,24 @@ impl BackwardScan {
     pub fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> BackwardScan {
         let share = FIRST_CHUNKS / i64::try_from(partitions).unwrap_or(i64::MAX).max(1);
         let from = high.saturating_sub(share.clamp(1, FIRST_CHUNK)).max(low);
-        let state = if low < high { State::Reading } else { State::Done };
+        let state = if low < high { ScanState::Reading } else { ScanState::Done };
         BackwardScan { low, from, until: high, confirmed, allowed: records_max, oldest: None, known: Vec::new(), state }
     }
 
     /// None when the read is finished.
-    pub fn chunk(&self) -> Option<Chunk> {
-        (self.state == State::Reading).then_some(Chunk { from: self.from, until: self.until })
+    pub fn chunk(&self) -> Option<OffsetChunk> {
+        (self.state == ScanState::Reading).then_some(OffsetChunk { from: self.from, until: self.until })
     }
 
     /// A record of the partition, after the ones with smaller offsets.
-    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> Progress {
-        if self.state != State::Reading {
-            return Progress::Complete;
+    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> ScanProgress {
+        if self.state != ScanState::Reading {
+            return ScanProgress::Complete;
         }
         if offset < self.from {
             // The log ended before the requested offset, so it is not the one whose end was looked up.
             self.replaced();
-            return Progress::Complete;
+            return ScanProgress::Complete;
         }
         // A record after the chunk was already read, or came after the end was looked up.
         if offset < self.until {
@@ -95,19 +95,19 @@ impl BackwardScan {
                 }
             }
         }
-        if offset >= self.until.saturating_sub(1) { Progress::Complete } else { Progress::More }
+        if offset >= self.until.saturating_sub(1) { ScanProgress::Complete } else { ScanProgress::More }
     }
 
     /// The whole chunk was seen. `affordable`: records that the next one should hold at most.
     pub fn next_chunk(&mut self, affordable: u64) {
-        if self.state != State::Reading {
+        if self.state != ScanState::Reading {
             return;
         }
         let below = self.oldest.take().is_some_and(|oldest| oldest < self.confirmed);
         if below || self.from <= self.low {
-            self.state = State::Done;
+            self.state = ScanState::Done;
         } else if self.allowed == 0 {
-            self.state = State::Truncated(Truncation::Records);
+            self.state = ScanState::Truncated(TailTruncation::Records);
         } else {
             let most = i64::try_from(self.allowed.min(affordable)).unwrap_or(i64::MAX).max(1);
             let len = self.until.saturating_sub(self.from).saturating_mul(GROWTH).clamp(1, most);
@@ -117,26 +117,26 @@ impl BackwardScan {
     }
 
     /// Stops an unfinished read.
-    pub fn truncate(&mut self, reason: Truncation) {
-        if self.state == State::Reading {
-            self.state = State::Truncated(reason);
+    pub fn truncate(&mut self, reason: TailTruncation) {
+        if self.state == ScanState::Reading {
+            self.state = ScanState::Truncated(reason);
         }
     }
 
     /// Discards what was read: it is deleted, or may belong to another log.
     pub fn replaced(&mut self) {
         self.known.clear();
-        self.state = State::Truncated(Truncation::Replaced);
+        self.state = ScanState::Truncated(TailTruncation::Replaced);
     }
 
-    pub fn into_tail(self) -> Tail {
+    pub fn into_tail(self) -> PartitionTail {
         let cut = match self.state {
-            State::Truncated(cut) => Some(cut),
-            State::Done => None,
+            ScanState::Truncated(cut) => Some(cut),
+            ScanState::Done => None,
             // The read was abandoned.
-            State::Reading => Some(Truncation::Time),
+            ScanState::Reading => Some(TailTruncation::Time),
         };
-        Tail::new(self.known, cut)
+        PartitionTail::new(self.known, cut)
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     }
 
     /// Reads `log` as a broker serves it, and counts chunks.
-    fn read(log: &Log, low: i64, high: i64, mut plan: BackwardScan, affordable: u64) -> (Tail, usize) {
+    fn read(log: &Log, low: i64, high: i64, mut plan: BackwardScan, affordable: u64) -> (PartitionTail, usize) {
         let mut chunks = 0;
         while let Some(chunk) = plan.chunk() {
             chunks += 1;
@@ -164,7 +164,7 @@ mod tests {
             for (offset, lsn) in log.iter().filter(|(offset, _)| *offset >= chunk.from) {
                 let id = id(*offset);
                 let own = lsn.map(|lsn| RowIdentity { message_id: id.as_bytes(), commit_lsn: Lsn(lsn) });
-                if plan.record(*offset, own) == Progress::Complete {
+                if plan.record(*offset, own) == ScanProgress::Complete {
                     break;
                 }
             }
@@ -177,13 +177,13 @@ mod tests {
         (0..).zip(lsns.into_iter().map(Some)).collect()
     }
 
-    fn whole(log: &Log, confirmed: u64) -> (Tail, usize) {
+    fn whole(log: &Log, confirmed: u64) -> (PartitionTail, usize) {
         let high = log.last().map_or(0, |(offset, _)| offset + 1);
         read(log, 0, high, BackwardScan::new(0, high, 1, ALL, Lsn(confirmed)), ALL)
     }
 
     /// Offsets of the records that the tail holds.
-    fn held(log: &Log, tail: &Tail) -> Vec<i64> {
+    fn held(log: &Log, tail: &PartitionTail) -> Vec<i64> {
         let holds = |(offset, lsn): &&(i64, Option<u64>)| {
             lsn.is_some_and(|lsn| tail.contains(id(*offset).as_bytes(), Lsn(lsn)))
         };
@@ -195,7 +195,7 @@ mod tests {
         for high in [0, 7] {
             let plan = BackwardScan::new(high, high, 1, ALL, Lsn(1));
             assert_eq!(plan.chunk(), None);
-            assert_eq!(plan.into_tail(), Tail::default());
+            assert_eq!(plan.into_tail(), PartitionTail::default());
         }
     }
 
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn among_many_partitions_each_begins_with_a_small_chunk() {
-        let first = |partitions| BackwardScan::new(0, 1_000, partitions, ALL, Lsn(1)).chunk().map(Chunk::len);
+        let first = |partitions| BackwardScan::new(0, 1_000, partitions, ALL, Lsn(1)).chunk().map(OffsetChunk::len);
         assert_eq!(first(1), Some(32));
         assert_eq!(first(400), Some(32));
         assert_eq!(first(4_000), Some(4));
@@ -240,7 +240,7 @@ mod tests {
         log.extend((10..1_000).map(|offset| (offset, None)));
         assert_eq!(whole(&log, 5).0.len(), 5);
         let (tail, _) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, 100, Lsn(5)), ALL);
-        assert_eq!((tail.len(), tail.truncation()), (0, Some(Truncation::Records)));
+        assert_eq!((tail.len(), tail.truncation()), (0, Some(TailTruncation::Records)));
     }
 
     #[test]
@@ -248,17 +248,20 @@ mod tests {
         let log = dense(0..1_000);
         let (tail, _) = read(&log, 0, 1_000, BackwardScan::new(0, 1_000, 1, 100, Lsn(0)), ALL);
         assert_eq!(held(&log, &tail), Vec::from_iter(900..1_000));
-        assert_eq!(tail.truncation(), Some(Truncation::Records));
+        assert_eq!(tail.truncation(), Some(TailTruncation::Records));
     }
 
     #[test]
     fn a_log_that_was_replaced_meanwhile_is_not_believed() {
         let mut plan = BackwardScan::new(0, 100, 1, ALL, Lsn(0));
-        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), Progress::More);
-        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), Progress::Complete);
+        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), ScanProgress::More);
+        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), ScanProgress::Complete);
         plan.next_chunk(ALL);
         assert_eq!(plan.chunk(), None);
-        assert_eq!(plan.into_tail(), Tail { known: Box::default(), truncation: Some(Truncation::Replaced) });
+        assert_eq!(
+            plan.into_tail(),
+            PartitionTail { known: Box::default(), truncation: Some(TailTruncation::Replaced) }
+        );
     }
 
     #[test]

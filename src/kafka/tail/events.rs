@@ -11,7 +11,7 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use super::identity::{IdentityHeaders, RowIdentity};
-use crate::kafka::ffi::{self, Owned};
+use crate::kafka::ffi::{self, OwnedPointer};
 use crate::kafka::reader::Consumer;
 
 pub enum ConsumerEvent<'e> {
@@ -21,8 +21,8 @@ pub enum ConsumerEvent<'e> {
 
 pub struct EventQueue<'c> {
     /// Owns what the last [`ConsumerEvent`] borrows.
-    current: Option<Owned<native::rd_kafka_event_t>>,
-    queue: Owned<native::rd_kafka_queue_t>,
+    current: Option<OwnedPointer<native::rd_kafka_event_t>>,
+    queue: OwnedPointer<native::rd_kafka_queue_t>,
     consumer: &'c Consumer,
 }
 
@@ -31,7 +31,7 @@ impl<'c> EventQueue<'c> {
     pub fn of(consumer: &'c Consumer) -> Option<EventQueue<'c>> {
         // SAFETY: the client is alive for 'c, and we own the returned reference.
         let queue = unsafe { native::rd_kafka_queue_get_consumer(consumer.client().native_ptr()) };
-        let queue = unsafe { Owned::new(queue, native::rd_kafka_queue_destroy) }?;
+        let queue = unsafe { OwnedPointer::new(queue, native::rd_kafka_queue_destroy) }?;
         Some(EventQueue { current: None, queue, consumer })
     }
 
@@ -57,7 +57,7 @@ impl<'c> EventQueue<'c> {
                     self.consumer.context().error(KafkaError::Global(code), reason.trim());
                     let copy = native::rd_kafka_event_topic_partition(event);
                     let partition = copy.as_ref().and_then(|copy| Some((ffi::string(copy.topic)?, copy.partition)));
-                    drop(Owned::new(copy, native::rd_kafka_topic_partition_destroy));
+                    drop(OwnedPointer::new(copy, native::rd_kafka_topic_partition_destroy));
                     Some(ConsumerEvent::Error { code, partition })
                 }
                 native::RD_KAFKA_EVENT_LOG => {

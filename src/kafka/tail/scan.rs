@@ -8,9 +8,9 @@ use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use super::backwards::{BackwardScan, Progress};
+use super::backwards::{BackwardScan, ScanProgress};
 use super::events::{ConsumerEvent, EventQueue};
-use super::{IdentityHeaders, Limits, Tail, TailError, TailRequest, TailResult, Truncation, offsets};
+use super::{IdentityHeaders, PartitionTail, TailError, TailLimits, TailRequest, TailResult, TailTruncation, offsets};
 use crate::kafka::reader::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
@@ -38,7 +38,7 @@ struct TailScan<'a> {
     requests: &'a [TailRequest],
     headers: &'a IdentityHeaders,
     cancelled: &'a dyn Fn() -> bool,
-    limits: Limits,
+    limits: TailLimits,
     until: Instant,
     bytes: u64,
     /// Records and partition ends received.
@@ -56,7 +56,7 @@ pub(super) fn read_tails(
     consumer: &Consumer,
     requests: &[TailRequest],
     headers: &IdentityHeaders,
-    limits: Limits,
+    limits: TailLimits,
     cancelled: &dyn Fn() -> bool,
 ) -> Vec<Option<TailResult>> {
     let mut scan = TailScan {
@@ -149,7 +149,7 @@ impl TailScan<'_> {
                 return Err(TopicProblem::new(Code::OperationTimedOut, "no broker answered"));
             }
             if left.is_zero() || self.bytes >= self.limits.bytes {
-                let reason = if left.is_zero() { Truncation::Time } else { Truncation::Bytes };
+                let reason = if left.is_zero() { TailTruncation::Time } else { TailTruncation::Bytes };
                 self.partitions.values_mut().for_each(|scan| scan.truncate(reason));
                 break;
             }
@@ -167,7 +167,7 @@ impl TailScan<'_> {
                 self.bytes = self.bytes.saturating_add((bytes as u64).max(RECORD_BYTES));
                 if let Some(key) = self.indexes.get(topic).map(|index| (*index, partition))
                     && let Some(scan) = self.partitions.get_mut(&key).filter(|_| self.open.contains(&key))
-                    && scan.record(offset, row) == Progress::Complete
+                    && scan.record(offset, row) == ScanProgress::Complete
                 {
                     self.finish_chunk(key);
                 }
@@ -219,10 +219,12 @@ impl TailScan<'_> {
         }
         let tails = Vec::from_iter(request.partitions.iter().map(|&number| {
             let scan = self.partitions.remove(&(index, number.cast_signed()));
-            (number, scan.map_or_else(Tail::default, BackwardScan::into_tail))
+            (number, scan.map_or_else(PartitionTail::default, BackwardScan::into_tail))
         }));
         // The topics of a batch share these two limits.
-        let starved = |(_, tail): &(u32, Tail)| matches!(tail.truncation, Some(Truncation::Time | Truncation::Bytes));
+        let starved = |(_, tail): &(u32, PartitionTail)| {
+            matches!(tail.truncation, Some(TailTruncation::Time | TailTruncation::Bytes))
+        };
         (alone || !tails.iter().any(starved)).then_some(Ok(tails))
     }
 

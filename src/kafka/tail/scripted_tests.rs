@@ -12,13 +12,13 @@ use rdkafka::types::RDKafkaApiKey::FindCoordinator;
 use super::*;
 use crate::config::{Secret, kafka};
 use crate::kafka::mailbox::Inbox;
-use crate::kafka::stand_in::StandIn;
+use crate::kafka::mock_broker::MockBroker;
 use crate::message::router::Token;
 
 const WITHIN: Duration = Duration::from_secs(20);
 
 struct Script {
-    broker: StandIn,
+    broker: MockBroker,
     config: Config,
     producer: BaseProducer,
     mailbox: Arc<Mailbox>,
@@ -26,7 +26,7 @@ struct Script {
 
 impl Script {
     fn new() -> Script {
-        let broker = StandIn::start().expect("a mock cluster");
+        let broker = MockBroker::start().expect("a mock cluster");
         let mut config = Config::default();
         config.kafka.brokers = Some(broker.brokers());
         let mut client = ClientConfig::new();
@@ -50,7 +50,7 @@ impl Script {
         self.producer.flush(WITHIN).expect("all records stored");
     }
 
-    fn reader(&self, limits: Option<Limits>) -> TailReader {
+    fn reader(&self, limits: Option<TailLimits>) -> TailReader {
         let mailbox = self.mailbox.clone();
         match limits {
             None => TailReader::start(&self.config, mailbox),
@@ -59,7 +59,7 @@ impl Script {
         .expect("a reader")
     }
 
-    fn tails(&self, reader: &TailReader, topic: &str, partitions: &[u32], confirmed: u64) -> Vec<(u32, Tail)> {
+    fn tails(&self, reader: &TailReader, topic: &str, partitions: &[u32], confirmed: u64) -> Vec<(u32, PartitionTail)> {
         reader.send(TailRequest {
             topic: topic.into(),
             partitions: partitions.to_vec(),
@@ -75,11 +75,11 @@ fn id(lsn: u64) -> String {
 }
 
 /// The LSNs below `below` whose records the tail holds.
-fn held(tail: &Tail, below: u64) -> Vec<u64> {
+fn held(tail: &PartitionTail, below: u64) -> Vec<u64> {
     (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
 }
 
-const LIMITS: Limits = Limits { records: 100_000, bytes: 1 << 30, within: Duration::from_secs(10) };
+const LIMITS: TailLimits = TailLimits { records: 100_000, bytes: 1 << 30, within: Duration::from_secs(10) };
 
 /// Waits for one answer.
 pub fn answer(mailbox: &Mailbox) -> TailResponse {
@@ -108,7 +108,7 @@ fn own_records_from_the_confirmed_lsn_on_are_known_and_no_others() {
     let tails = script.tails(&reader, "orders", &[2, 0, 1, 99], 400);
     assert_eq!(Vec::from_iter(tails.iter().map(|(partition, _)| *partition)), [2, 0, 1, 99]);
     assert_eq!(held(&tails[1].1, 2_000), Vec::from_iter(400..1_005));
-    assert!([0, 2, 3].iter().all(|index| tails[*index].1 == Tail::default()), "{tails:?}");
+    assert!([0, 2, 3].iter().all(|index| tails[*index].1 == PartitionTail::default()), "{tails:?}");
     // The client is used again.
     let tails = script.tails(&reader, "orders", &[2], 1);
     assert_eq!(held(&tails[0].1, 10), [1, 2]);
@@ -119,7 +119,10 @@ fn a_missing_topic_is_answered_at_once_and_not_made() {
     let script = Script::new();
     let reader = script.reader(None);
     let begun = Instant::now();
-    assert_eq!(script.tails(&reader, "nowhere", &[0, 1], 1), [(0, Tail::default()), (1, Tail::default())]);
+    assert_eq!(
+        script.tails(&reader, "nowhere", &[0, 1], 1),
+        [(0, PartitionTail::default()), (1, PartitionTail::default())]
+    );
     assert_eq!(script.tails(&reader, "nowhere", &[], 1), []);
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
@@ -136,7 +139,7 @@ fn an_answer_carries_the_number_of_its_ask() {
 }
 
 /// What a client tells of topics that are read together: the LSNs below 10,000 whose records are there, for each partition.
-fn together(script: &Script, requests: &[(&str, &[u32])], limits: Limits) -> Vec<Option<Vec<Vec<u64>>>> {
+fn together(script: &Script, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
         properties::tail(&script.config).create_with_context(QuietContext::default()).expect("a client");
     let names = IdentityHeaders::of(&script.config.headers).expect("both headers are on");
@@ -175,7 +178,7 @@ fn a_tail_that_is_cut_by_a_limit_which_topics_share_is_read_again_alone() {
     for topic in topics {
         script.append(topic, 0, Some(0), 300, &"x".repeat(1_000));
     }
-    let limits = Limits { bytes: 700_000, ..LIMITS };
+    let limits = TailLimits { bytes: 700_000, ..LIMITS };
     let requests = topics.map(|topic| (topic, &[0][..]));
     assert!(together(&script, &requests, limits).contains(&None), "the limit is wide enough for all");
     let reader = script.reader(Some(limits));
@@ -198,17 +201,17 @@ fn reading_ends_at_each_limit_and_says_so() {
         (tails[0].1.len(), tails[0].1.truncation())
     };
     assert_eq!(cut(LIMITS), (2_000, None));
-    assert_eq!(cut(Limits { records: 150, ..LIMITS }), (150, Some(Truncation::Records)));
-    let (len, why) = cut(Limits { bytes: 500_000, ..LIMITS });
-    assert!((100..500).contains(&len) && why == Some(Truncation::Bytes), "{len} {why:?}");
+    assert_eq!(cut(TailLimits { records: 150, ..LIMITS }), (150, Some(TailTruncation::Records)));
+    let (len, why) = cut(TailLimits { bytes: 500_000, ..LIMITS });
+    assert!((100..500).contains(&len) && why == Some(TailTruncation::Bytes), "{len} {why:?}");
 }
 
 #[test]
 fn where_no_broker_answers_the_ask_ends_in_time_with_the_reason() {
     let mut script = Script::new();
-    let down = StandIn::unreachable();
+    let down = MockBroker::unreachable();
     script.config.kafka.brokers = Some(down.brokers());
-    let reader = script.reader(Some(Limits { within: Duration::from_secs(1), ..LIMITS }));
+    let reader = script.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
     let begun = Instant::now();
     reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
     let error = answer(&script.mailbox).tails.expect_err("no tails");

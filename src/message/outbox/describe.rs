@@ -17,13 +17,13 @@ const WHOLE_BYTES: usize = 64 * 1024;
 impl OutboxMessage {
     /// `message_id 42, aggregate_id "order-7", topic "orders"`: for log lines about a message.
     pub fn describe(&self) -> String {
-        let key = self.aggregate_id.as_ref().map_or("NULL".to_owned(), |key| Shown(key).to_string());
+        let key = self.aggregate_id.as_ref().map_or("NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let route = match (&self.topic, &self.aggregate_type) {
-            (Some(topic), _) => format!(", topic {}", Shown(topic)),
-            (None, Some(kind)) => format!(", aggregate_type {}", Shown(kind)),
+            (Some(topic), _) => format!(", topic {}", QuotedBytes(topic)),
+            (None, Some(kind)) => format!(", aggregate_type {}", QuotedBytes(kind)),
             (None, None) => String::new(),
         };
-        format!("message_id {}, aggregate_id {key}{route}", Shown(&self.message_id))
+        format!("message_id {}, aggregate_id {key}{route}", QuotedBytes(&self.message_id))
     }
 }
 
@@ -63,9 +63,9 @@ fn whole(value: &[u8]) -> Json {
 }
 
 /// Bytes of a user in a sentence: quoted, control characters escaped, at most 64 characters, and then how long it is.
-pub struct Shown<'a>(pub &'a [u8]);
+pub struct QuotedBytes<'a>(pub &'a [u8]);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for QuotedBytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // No character takes more than four bytes, and one byte more shows that there is more.
         let beginning = self.0.get(..SHOWN_CHARS * 4 + 4).unwrap_or(self.0);

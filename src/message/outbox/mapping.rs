@@ -8,7 +8,7 @@ use super::expression::{Expression, ExpressionError, Filter, ValueSource};
 use super::field::{TOPIC_NAMES, plain};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
-use super::{Field, Mark, OutboxMessage, Poison, PoisonReason, REPLACE_ROW};
+use super::{Field, OutboxMessage, Poison, PoisonReason, PublishedMark, REPLACE_ROW};
 use crate::config::{Columns, Config, Preset};
 use crate::diagnosis::Diagnosis;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -43,7 +43,7 @@ pub struct Mapping {
     ambiguous: Vec<(Field, Vec<String>)>,
     rows: RelationSource,
     preset_is_set: bool,
-    mark: Option<Mark>,
+    mark: Option<PublishedMark>,
     /// Each header value is base64, not the JSON as a whole.
     headers_are_base64: bool,
 }
@@ -105,7 +105,7 @@ impl Mapping {
         mapping.look_into_envelope(columns);
         if rows == RelationSource::Catalog {
             let wrong = |problem| MappingError::Mark { table: table_name(relation), problem };
-            mapping.mark = Mark::find(relation, &columns.published_at).map_err(wrong)?;
+            mapping.mark = PublishedMark::find(relation, &columns.published_at).map_err(wrong)?;
         }
         let mut unclear = if preset.is_none() { mapping.find_by_name(relation, columns) } else { Vec::new() };
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
@@ -308,7 +308,7 @@ impl Mapping {
     }
 
     /// How a row says that a polling relay has published it; None: it does not.
-    pub fn mark(&self) -> Option<&Mark> {
+    pub fn mark(&self) -> Option<&PublishedMark> {
         self.mark.as_ref()
     }
 

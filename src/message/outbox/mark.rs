@@ -10,7 +10,7 @@ pub const MARK: &str = "published_at";
 
 /// The mark of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct PublishedMark {
     /// The column that is written.
     pub column: String,
     /// In SQL: NULL where a row is not marked.
@@ -19,9 +19,9 @@ pub struct Mark {
     pub assignment: String,
 }
 
-impl Mark {
+impl PublishedMark {
     /// Where no setting says anything else: `published_at`, if the table has it.
-    pub(super) fn find(relation: &Relation, texts: &[String]) -> Result<Option<Mark>, String> {
+    pub(super) fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
         let column = |name: &str| {
             let same = |column: &&Column| column.name == name;
             let folded = name.to_lowercase();
@@ -39,7 +39,7 @@ impl Mark {
             {
                 let (name, value) = (quote_ident(&found.name), literal(value.trim())?);
                 let condition = format!("{name} = {value}");
-                return Ok(Some(Mark {
+                return Ok(Some(PublishedMark {
                     column: found.name.clone(),
                     value: format!("(CASE WHEN {condition} THEN true END)"),
                     assignment: condition,
@@ -50,7 +50,7 @@ impl Mark {
     }
 }
 
-fn of_column(column: &Column) -> Result<Mark, String> {
+fn of_column(column: &Column) -> Result<PublishedMark, String> {
     let name = quote_ident(&column.name);
     let (value, assignment) = match column.type_oid {
         BOOL => (format!("(CASE WHEN {name} THEN true END)"), format!("{name} = true")),
@@ -66,7 +66,7 @@ fn of_column(column: &Column) -> Result<Mark, String> {
             ));
         }
     };
-    Ok(Mark { column: column.name.clone(), value, assignment })
+    Ok(PublishedMark { column: column.name.clone(), value, assignment })
 }
 
 /// A text in quotes, a number, true or false: nothing else reaches a statement.
@@ -92,8 +92,8 @@ mod tests {
         for (column, type_oid) in relation.columns.iter_mut().zip([1184, 16, 25, 20]) {
             column.type_oid = type_oid;
         }
-        let find = |text: &str| Mark::find(&relation, &[text.to_owned()]);
-        let default = Mark::find(&relation, &[]).unwrap().unwrap();
+        let find = |text: &str| PublishedMark::find(&relation, &[text.to_owned()]);
+        let default = PublishedMark::find(&relation, &[]).unwrap().unwrap();
         assert_eq!((&*default.value, &*default.assignment), ("published_at", "published_at = now()"));
         for (text, value, assignment) in [
             ("sent", "(CASE WHEN sent THEN true END)", "sent = true"),
@@ -107,6 +107,6 @@ mod tests {
         for text in ["status", "absent", "status = now()", "status = 'a' OR true"] {
             assert!(find(text).is_err(), "{text}");
         }
-        assert_eq!(Mark::find(&crate::message::outbox::tests::relation(&["id"]), &[]), Ok(None));
+        assert_eq!(PublishedMark::find(&crate::message::outbox::tests::relation(&["id"]), &[]), Ok(None));
     }
 }

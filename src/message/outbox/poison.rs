@@ -50,7 +50,7 @@ pub enum PoisonReason {
     TooLarge,
     /// The broker refused the record for what it is.
     InvalidRecord,
-    /// A parked value was left in the outbox because of its size, and is not to be had from there any more.
+    /// A parked value was left in the outbox because of its size, and cannot be read from there any more.
     ValueGone,
     /// Its table's columns cannot be read as an outbox, among several tables.
     BadTable,

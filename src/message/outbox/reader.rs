@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use heck::{ToKebabCase as _, ToSnakeCase as _};
 
-use super::Shown;
+use super::QuotedBytes;
 use super::expression::{Expression, ExpressionError, Filter, PathSql, PathStep, ValueSource};
 use super::filters::{base64, last_part};
 use super::json::member;
@@ -110,7 +110,7 @@ impl FieldReader {
         if self.is_bytea {
             let Some(bytes) = value.strip_prefix(b"\\x").and_then(|digits| hex::decode(digits).ok()) else {
                 let remedy = "the replication connection needs bytea_output = hex, which walpost requests";
-                return Err(format!("bytea column \"{column}\" is not hexadecimal: {}; {remedy}", Shown(&value)));
+                return Err(format!("bytea column \"{column}\" is not hexadecimal: {}; {remedy}", QuotedBytes(&value)));
             };
             value = bytes.into();
         }
@@ -121,13 +121,15 @@ impl FieldReader {
             value = member;
         }
         for filter in &self.filters {
-            let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8: {}", Shown(&value)));
+            let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8: {}", QuotedBytes(&value)));
             value = match filter {
                 Filter::Last => value.slice_ref(last_part(text()?).as_bytes()),
                 Filter::Lower => text()?.to_lowercase().into(),
                 Filter::Snake => text()?.to_snake_case().into(),
                 Filter::Kebab => text()?.to_kebab_case().into(),
-                Filter::Base64 => base64(&value).ok_or_else(|| format!("{name} is not base64: {}", Shown(&value)))?,
+                Filter::Base64 => {
+                    base64(&value).ok_or_else(|| format!("{name} is not base64: {}", QuotedBytes(&value)))?
+                }
             };
         }
         Ok(Some(value))

@@ -377,10 +377,10 @@ fn a_message_is_described_in_one_short_line() {
 
 #[test]
 fn exactly_as_many_characters_as_are_shown_are_not_called_cut() {
-    let ends = |count: usize| Shown("ä".repeat(count).as_bytes()).to_string();
+    let ends = |count: usize| QuotedBytes("ä".repeat(count).as_bytes()).to_string();
     assert_eq!(ends(64), format!("\"{}\"", "ä".repeat(64)));
     assert_eq!(ends(65), format!("\"{}…\" (130 bytes)", "ä".repeat(64)));
-    assert_eq!(Shown(b"it's\xff").to_string(), "\"it's\u{fffd}\"");
+    assert_eq!(QuotedBytes(b"it's\xff").to_string(), "\"it's\u{fffd}\"");
 }
 
 #[test]
@@ -484,7 +484,7 @@ proptest! {
 
     #[test]
     fn any_bytes_can_be_shown(bytes in vec(any::<u8>(), 0..400)) {
-        let shown = Shown(&bytes).to_string();
+        let shown = QuotedBytes(&bytes).to_string();
         prop_assert!(!shown.chars().any(char::is_control));
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::intern::Names;
+use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
-    FieldReader, OutboxMessage, Poison, PoisonReason, REPLACE_ROW, Shown, column_bytes, table_name,
+    FieldReader, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes, table_name,
 };
 use crate::pgoutput::Row;
 
@@ -48,7 +48,7 @@ pub(super) fn bound<'a>(bindings: &'a HashMap<u32, RelationRouting>, row: &Row) 
 pub(super) fn topic_name(
     binding: &RelationRouting,
     template: &Template,
-    topics: &mut Names,
+    topics: &mut InternedNames,
     scratch: &mut Vec<u8>,
     message: &OutboxMessage,
     row: &Row,
@@ -91,7 +91,8 @@ pub(super) fn topic_name(
         Err(why) => {
             let setting =
                 if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
-            let sentence = format!("Kafka allows no topic {}: {why}; {REPLACE_ROW}, or change {setting}", Shown(name));
+            let sentence =
+                format!("Kafka allows no topic {}: {why}; {REPLACE_ROW}, or change {setting}", QuotedBytes(name));
             Err(Poison::new(PoisonReason::BadTopic, sentence))
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use serde::de::IgnoredAny;
 
-use super::intern::Names;
+use super::intern::InternedNames;
 use super::template::Template;
 use super::{Header, headers, topic};
 use crate::message::outbox::Poison;
@@ -41,7 +41,7 @@ fn nearly_json() -> impl Strategy<Value = String> {
 }
 
 fn append(json: &str) -> Result<Vec<Header>, Poison> {
-    let (mut names, mut written) = (Names::default(), Vec::new());
+    let (mut names, mut written) = (InternedNames::default(), Vec::new());
     let reserved: [Arc<str>; 2] = ["id".into(), "token".into()];
     let column = headers::HeadersColumn { name: "headers", is_base64: false };
     headers::append(&json.to_owned().into(), column, &reserved, &mut names, &mut written).map(|()| written)

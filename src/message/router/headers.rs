@@ -9,9 +9,9 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use super::Header;
-use super::intern::Names;
+use super::intern::InternedNames;
 use crate::message::outbox::json::{for_each_member, value_bytes};
-use crate::message::outbox::{Poison, PoisonReason, REPLACE_ROW, Shown, base64};
+use crate::message::outbox::{Poison, PoisonReason, QuotedBytes, REPLACE_ROW, base64};
 
 #[derive(Clone, Copy)]
 pub(super) struct HeadersColumn<'a> {
@@ -25,7 +25,7 @@ pub(super) fn append(
     json: &Bytes,
     column: HeadersColumn<'_>,
     reserved: &[Arc<str>],
-    names: &mut Names,
+    names: &mut InternedNames,
     headers: &mut Vec<Header>,
 ) -> Result<(), Poison> {
     // What most rows have, without a parser. An empty PHP array is written [].
@@ -90,7 +90,7 @@ fn header_value(
     value: &RawValue,
 ) -> Result<Option<Bytes>, Poison> {
     let poison = |reason, problem: &str| {
-        let (column, name) = (column.name, Shown(name.as_bytes()));
+        let (column, name) = (column.name, QuotedBytes(name.as_bytes()));
         Poison::new(reason, format!("column \"{column}\" has a member {name}, {problem}"))
     };
     let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
@@ -106,7 +106,7 @@ fn header_value(
     // Half of a surrogate pair (\ud800) is valid JSON, but has no encoding.
     match value_bytes(json, value, false).map_err(|error| bad(&format!("whose text is not UTF-8 ({error})")))? {
         Some(text) if column.is_base64 => {
-            base64(&text).map(Some).ok_or_else(|| bad(&format!("whose value is not base64: {}", Shown(&text))))
+            base64(&text).map(Some).ok_or_else(|| bad(&format!("whose value is not base64: {}", QuotedBytes(&text))))
         }
         value => Ok(value),
     }

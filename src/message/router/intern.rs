@@ -11,13 +11,13 @@ const KEPT_BYTES: usize = 256;
 
 /// Names that came before.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct InternedNames {
     kept: HashSet<Arc<str>>,
     /// The last one: rows of one kind come in runs.
     last: Option<Arc<str>>,
 }
 
-impl Names {
+impl InternedNames {
     /// The shared copy, if this name came before.
     pub fn known(&mut self, name: &str) -> Option<Arc<str>> {
         match &self.last {
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_name_that_came_before_is_not_copied_again() {
-        let mut names = Names::default();
+        let mut names = InternedNames::default();
         let first = names.intern("orders");
         names.intern("payments");
         assert!(Arc::ptr_eq(&first, &names.intern("orders")));
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn the_kept_names_are_bounded() {
-        let mut names = Names::default();
+        let mut names = InternedNames::default();
         for number in 0..10 * KEPT {
             assert_eq!(&*names.intern(&number.to_string()), number.to_string());
             assert!(names.kept.len() <= KEPT);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::intern::Names;
+use super::intern::InternedNames;
 use super::{Header, RelationRouting, RowSource, event_time, headers};
 use crate::config::Headers;
 use crate::message::outbox::{OutboxMessage, Poison, PoisonReason};
@@ -62,7 +62,7 @@ impl OwnHeaders {
     pub(super) fn write(
         &self,
         binding: &RelationRouting,
-        names: &mut Names,
+        names: &mut InternedNames,
         message: &OutboxMessage,
         row: &Row,
         read: RowSource,

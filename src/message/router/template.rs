@@ -9,11 +9,11 @@ use super::topic;
 #[derive(Clone, Debug)]
 pub struct Template {
     text: String,
-    parts: Vec<Part>,
+    parts: Vec<TemplatePart>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum TemplatePart {
     Literal(String),
     /// A field's or a column's name.
     Column(String),
@@ -64,7 +64,7 @@ impl Template {
                 '}' => return Err(wrong(position, TemplateProblem::Unopened)),
                 '{' => {
                     if !literal.is_empty() {
-                        parts.push(Part::Literal(std::mem::take(&mut literal)));
+                        parts.push(TemplatePart::Literal(std::mem::take(&mut literal)));
                     }
                     let mut name = String::new();
                     loop {
@@ -78,22 +78,22 @@ impl Template {
                     if name.is_empty() {
                         return Err(wrong(position, TemplateProblem::NoName));
                     }
-                    parts.push(Part::Column(name));
+                    parts.push(TemplatePart::Column(name));
                 }
                 char if char.is_ascii() && topic::first_bad_byte(&[char as u8]).is_none() => literal.push(char),
                 char => return Err(wrong(position, TemplateProblem::IllegalCharacter(char))),
             }
         }
         if !literal.is_empty() {
-            parts.push(Part::Literal(literal));
+            parts.push(TemplatePart::Literal(literal));
         }
         match parts.as_slice() {
             [] => return Err(wrong(1, TemplateProblem::Empty)),
             // The same for all rows: then it can be told at once that it is no name.
-            [Part::Literal(name)] => {
+            [TemplatePart::Literal(name)] => {
                 topic::check(name.as_bytes()).map_err(|why| wrong(1, TemplateProblem::IllegalName(why)))?;
             }
-            [Part::Literal(beginning), ..] if beginning.starts_with("__") => {
+            [TemplatePart::Literal(beginning), ..] if beginning.starts_with("__") => {
                 return Err(wrong(1, TemplateProblem::IllegalName(topic::BadTopicName::Internal)));
             }
             _ => {}
@@ -101,7 +101,7 @@ impl Template {
         Ok(Template { text: text.to_owned(), parts })
     }
 
-    pub fn parts(&self) -> &[Part] {
+    pub fn parts(&self) -> &[TemplatePart] {
         &self.parts
     }
 }

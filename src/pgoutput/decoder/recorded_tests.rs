@@ -1,6 +1,6 @@
 //! What real servers sent: `tests/fixtures/pgoutput/pgNN.txt`, recorded with `record.sql` there. All of them must come
 //! out as `expected.txt`, save for the empty transactions of 14. With `WALPOST_BLESS_FIXTURES` set, `expected.txt` is
-//! written anew from what 17 sent; read the difference before you commit it.
+//! written again from what 17 sent; read the difference before you commit it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -85,12 +85,12 @@ fn what_an_outbox_does_not_relay_is_counted_not_dropped() {
     let mut decoder = inside();
     let cells = ["1".into(), Cell::UnchangedToast];
     for (bytes, expected) in [
-        (encode::update(5, None, &cells), Ignored::Update),
-        (encode::update(999, None, &cells), Ignored::Update),
-        (encode::delete(5, b'O', &cells), Ignored::Delete),
-        (encode::truncate(&[5, 6], 3), Ignored::Truncate),
-        (encode::logical(true, 1, "outbox", b"{}"), Ignored::Message),
-        (encode::stream_abort(1, 2), Ignored::StreamAbort),
+        (encode::update(5, None, &cells), IgnoredChange::Update),
+        (encode::update(999, None, &cells), IgnoredChange::Update),
+        (encode::delete(5, b'O', &cells), IgnoredChange::Delete),
+        (encode::truncate(&[5, 6], 3), IgnoredChange::Truncate),
+        (encode::logical(true, 1, "outbox", b"{}"), IgnoredChange::Message),
+        (encode::stream_abort(1, 2), IgnoredChange::StreamAbort),
     ] {
         match feed(&mut decoder, bytes) {
             Ok(Some(SourceEvent::Ignored(ignored))) => assert_eq!(ignored, expected),

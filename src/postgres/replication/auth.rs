@@ -8,7 +8,7 @@ use postgres_protocol::message::frontend;
 
 use crate::postgres::address::ChannelBinding;
 use crate::postgres::dial::LoginContext;
-use crate::postgres::error::{AuthError, Failure, ServerError};
+use crate::postgres::error::{AuthError, ConnectionFailure, ServerError};
 use crate::postgres::replication::connection::MessageSocket;
 use crate::postgres::replication::protocol::{Message, ProtocolError, take_text};
 use crate::postgres::session_options;
@@ -20,7 +20,7 @@ pub(crate) async fn log_in(
     wire: &mut MessageSocket,
     entry: &LoginContext<'_>,
     application_name: &str,
-) -> Result<(), Failure> {
+) -> Result<(), ConnectionFailure> {
     let options = session_options(entry.address);
     let parameters = [
         ("user", entry.address.user.as_str()),
@@ -44,7 +44,7 @@ pub(crate) async fn log_in(
     }
 }
 
-async fn authenticate(wire: &mut MessageSocket, entry: &LoginContext<'_>) -> Result<(), Failure> {
+async fn authenticate(wire: &mut MessageSocket, entry: &LoginContext<'_>) -> Result<(), ConnectionFailure> {
     let must_bind = entry.address.channel_binding == ChannelBinding::Require;
     let unbound = || match must_bind {
         true => Err(AuthError::ChannelBinding("the server asks for no SCRAM authentication")),
@@ -79,7 +79,7 @@ async fn authenticate(wire: &mut MessageSocket, entry: &LoginContext<'_>) -> Res
     }
 }
 
-async fn scram(wire: &mut MessageSocket, mechanism: &str, mut scram: ScramSha256) -> Result<(), Failure> {
+async fn scram(wire: &mut MessageSocket, mechanism: &str, mut scram: ScramSha256) -> Result<(), ConnectionFailure> {
     let failed = |error: std::io::Error| match error.to_string() {
         text if text.contains("iteration count") => AuthError::ScramIterations,
         text => AuthError::Scram(text),
@@ -132,7 +132,7 @@ enum AuthRequest {
     Final(bytes::Bytes),
 }
 
-async fn request(wire: &mut MessageSocket) -> Result<AuthRequest, Failure> {
+async fn request(wire: &mut MessageSocket) -> Result<AuthRequest, ConnectionFailure> {
     loop {
         let message = wire.message(DURING).await?;
         match message.tag {
@@ -144,7 +144,7 @@ async fn request(wire: &mut MessageSocket) -> Result<AuthRequest, Failure> {
     }
 }
 
-fn parse_request(mut body: bytes::Bytes) -> Result<AuthRequest, Failure> {
+fn parse_request(mut body: bytes::Bytes) -> Result<AuthRequest, ConnectionFailure> {
     let short = |_| ProtocolError::Truncated("authentication");
     let unsupported = |name: &str| AuthError::Unsupported(name.to_owned()).into();
     match body.try_get_i32().map_err(short)? {
@@ -168,14 +168,14 @@ fn parse_request(mut body: bytes::Bytes) -> Result<AuthRequest, Failure> {
     }
 }
 
-fn out_of_order() -> Failure {
+fn out_of_order() -> ConnectionFailure {
     ProtocolError::Other("the server's authentication messages come out of order".to_owned()).into()
 }
 
 /// An error of the server as such; anything else as a break of the protocol.
-pub(crate) fn unexpected(message: Message, during: &'static str) -> Failure {
+pub(crate) fn unexpected(message: Message, during: &'static str) -> ConnectionFailure {
     match message.tag {
-        b'E' => Failure::server(ServerError::parse(&message.body)),
+        b'E' => ConnectionFailure::server(ServerError::parse(&message.body)),
         tag => ProtocolError::Unexpected { tag, during }.into(),
     }
 }

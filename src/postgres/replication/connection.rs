@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::postgres::connect_error::ConnectError;
 use crate::postgres::dial::{self, Login, LoginContext};
-use crate::postgres::error::{Failure, ServerError};
+use crate::postgres::error::{ConnectionFailure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
     self, MESSAGE_BYTES_MAX, Message, ProtocolError, message_bytes, take_message, take_text,
@@ -70,7 +70,7 @@ impl Connection {
     pub async fn identify_system(&mut self) -> Result<SystemIdentity, ConnectError> {
         const COMMAND: &str = "IDENTIFY_SYSTEM";
         let outcome = tokio::time::timeout(COMMAND_WITHIN, self.wire.query(COMMAND)).await;
-        let outcome = outcome.unwrap_or(Err(Failure::Timeout(COMMAND_WITHIN.as_secs()))).and_then(identity);
+        let outcome = outcome.unwrap_or(Err(ConnectionFailure::Timeout(COMMAND_WITHIN.as_secs()))).and_then(identity);
         outcome.map_err(|failure| self.identity.failed(COMMAND, no_walsender(failure)))
     }
 
@@ -81,17 +81,17 @@ impl Connection {
     }
 
     /// Sends SQL whose rows are then taken with [`Connection::data_row`], all of them. Not to be cancelled.
-    pub(crate) async fn send_query(&mut self, sql: &str) -> Result<(), Failure> {
+    pub(crate) async fn send_query(&mut self, sql: &str) -> Result<(), ConnectionFailure> {
         self.wire.send("sending a query", |out| frontend::query(sql, out)).await
     }
 
     /// The body of the next DataRow, of whatever size Postgres allows; None at the end of the query. Cancel-safe.
-    pub(crate) async fn data_row(&mut self) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn data_row(&mut self) -> Result<Option<Bytes>, ConnectionFailure> {
         self.wire.data_row(MESSAGE_BYTES_MAX, "reading the rows of a query").await
     }
 
     /// The error of something that was done over this connection.
-    pub(crate) fn failed(&self, operation: &str, failure: Failure) -> ConnectError {
+    pub(crate) fn failed(&self, operation: &str, failure: ConnectionFailure) -> ConnectError {
         self.identity.failed(operation, failure)
     }
 
@@ -143,7 +143,7 @@ impl Connection {
             }
         })
         .await;
-        match outcome.unwrap_or(Err(Failure::Timeout(COMMAND_WITHIN.as_secs()))) {
+        match outcome.unwrap_or(Err(ConnectionFailure::Timeout(COMMAND_WITHIN.as_secs()))) {
             Ok(()) => Ok(Stream::new(self.wire.socket, self.wire.buffer)),
             Err(failure) => {
                 let operation = format!("START_REPLICATION on slot {slot:?}");
@@ -155,9 +155,9 @@ impl Connection {
 
 /// A server that does not know the replication commands is no walsender: the startup parameter did not get through to
 /// Postgres.
-fn no_walsender(failure: Failure) -> Failure {
+fn no_walsender(failure: ConnectionFailure) -> ConnectionFailure {
     match failure {
-        Failure::Server(error) if error.sqlstate == "42601" => Failure::Pooler(error),
+        ConnectionFailure::Server(error) if error.sqlstate == "42601" => ConnectionFailure::Pooler(error),
         failure => failure,
     }
 }
@@ -169,7 +169,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl ConnectionInfo {
-    fn failed(&self, operation: &str, failure: Failure) -> ConnectError {
+    fn failed(&self, operation: &str, failure: ConnectionFailure) -> ConnectError {
         ConnectError::Command {
             operation: operation.to_owned(),
             server: self.target.clone(),
@@ -180,7 +180,7 @@ impl ConnectionInfo {
     }
 }
 
-fn identity(rows: Vec<Vec<Option<String>>>) -> Result<SystemIdentity, Failure> {
+fn identity(rows: Vec<Vec<Option<String>>>) -> Result<SystemIdentity, ConnectionFailure> {
     let mut columns = rows.into_iter().next().unwrap_or_default().into_iter();
     let mut next = || columns.next().flatten();
     let parsed = (|| {
@@ -201,7 +201,7 @@ struct ReplicationLogin<'a> {
 impl Login for ReplicationLogin<'_> {
     type Session = Connection;
 
-    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Connection, Failure> {
+    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Connection, ConnectionFailure> {
         let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
         log_in(&mut wire, entry, self.application_name).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;
@@ -225,7 +225,7 @@ impl Login for ReplicationLogin<'_> {
 pub(crate) struct MessageSocket {
     pub(super) socket: Socket,
     /// The error of the query whose rows are being read; returned at its end.
-    failure: Option<Failure>,
+    failure: Option<ConnectionFailure>,
     buffer: BytesMut,
     parameters: HashMap<String, String>,
 }
@@ -235,29 +235,33 @@ impl MessageSocket {
         &mut self,
         during: &'static str,
         write: impl FnOnce(&mut BytesMut) -> io::Result<()>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ConnectionFailure> {
         let mut out = BytesMut::new();
         write(&mut out).map_err(|error| ProtocolError::Other(error.to_string()))?;
-        self.socket.write_all(&out).await.map_err(|error| Failure::io(during, error))?;
-        self.socket.flush().await.map_err(|error| Failure::io(during, error))
+        self.socket.write_all(&out).await.map_err(|error| ConnectionFailure::io(during, error))?;
+        self.socket.flush().await.map_err(|error| ConnectionFailure::io(during, error))
     }
 
     /// The next message that is an answer to something. An error of the server is returned as a message: some callers
     /// have to read on after it.
-    pub(crate) async fn message(&mut self, during: &'static str) -> Result<Message, Failure> {
+    pub(crate) async fn message(&mut self, during: &'static str) -> Result<Message, ConnectionFailure> {
         self.message_up_to(ANSWER_BYTES_MAX, during).await
     }
 
     /// The same, with another bound on its size. Cancel-safe: what was read is kept.
-    async fn message_up_to(&mut self, bytes_max: usize, during: &'static str) -> Result<Message, Failure> {
+    async fn message_up_to(&mut self, bytes_max: usize, during: &'static str) -> Result<Message, ConnectionFailure> {
         loop {
             while message_bytes(&self.buffer, bytes_max)?.is_none_or(|total| self.buffer.len() < total) {
                 if self.buffer.capacity() - self.buffer.len() < ROOM_BYTES_MIN {
                     self.buffer.reserve(CHUNK_BYTES);
                 }
-                let count = self.socket.read_buf(&mut self.buffer).await.map_err(|error| Failure::io(during, error))?;
+                let count = self
+                    .socket
+                    .read_buf(&mut self.buffer)
+                    .await
+                    .map_err(|error| ConnectionFailure::io(during, error))?;
                 if count == 0 {
-                    return Err(Failure::Closed(during));
+                    return Err(ConnectionFailure::Closed(during));
                 }
             }
             match take_message(&mut self.buffer, bytes_max)? {
@@ -279,7 +283,7 @@ impl MessageSocket {
         Ok(())
     }
 
-    async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, Failure> {
+    async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, ConnectionFailure> {
         const DURING: &str = "waiting for the answer to a command";
         self.send(DURING, |out| frontend::query(sql, out)).await?;
         let mut rows = Vec::new();
@@ -289,7 +293,7 @@ impl MessageSocket {
         Ok(rows)
     }
 
-    async fn data_row(&mut self, bytes_max: usize, during: &'static str) -> Result<Option<Bytes>, Failure> {
+    async fn data_row(&mut self, bytes_max: usize, during: &'static str) -> Result<Option<Bytes>, ConnectionFailure> {
         loop {
             let message = self.message_up_to(bytes_max, during).await?;
             match message.tag {
@@ -298,9 +302,9 @@ impl MessageSocket {
                 b'E' => {
                     let error = ServerError::parse(&message.body);
                     if matches!(error.severity.as_str(), "FATAL" | "PANIC") {
-                        return Err(Failure::server(error));
+                        return Err(ConnectionFailure::server(error));
                     }
-                    self.failure = Some(Failure::server(error));
+                    self.failure = Some(ConnectionFailure::server(error));
                 }
                 b'Z' => return self.failure.take().map_or(Ok(None), Err),
                 _ => return Err(unexpected(message, "among the rows of a query")),

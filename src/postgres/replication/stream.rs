@@ -37,18 +37,18 @@ const FINISH_WITHIN: Duration = Duration::from_secs(5);
 const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
 /// What a stream runs over.
-pub trait Wire: AsyncRead + AsyncWrite + Unpin {
+pub trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Asks not to be woken before so many bytes have come. What is read is the same with and without it.
     fn wake_from(&self, _bytes: usize) {}
 }
 
-impl Wire for crate::postgres::socket::Socket {
+impl Transport for crate::postgres::socket::Socket {
     fn wake_from(&self, bytes: usize) {
         self.set_low_water_mark(bytes);
     }
 }
 
-impl Wire for tokio::io::DuplexStream {}
+impl Transport for tokio::io::DuplexStream {}
 
 /// The stream of one slot. `S` is the socket.
 pub struct Stream<S = crate::postgres::socket::Socket> {
@@ -62,7 +62,7 @@ pub struct Stream<S = crate::postgres::socket::Socket> {
     finish_within: Duration,
 }
 
-impl<S: Wire> Stream<S> {
+impl<S: Transport> Stream<S> {
     /// `buffer` holds what was read behind the answer to START_REPLICATION.
     pub fn new(socket: S, buffer: BytesMut) -> Self {
         let mut stream = Stream {

@@ -4,17 +4,17 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Observer, Publisher, RowSource};
+use super::{PublishObserver, Publisher, RowSource};
 use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::kafka::{Ticket, Waiting};
+use crate::kafka::{Ticket, WaitReason};
 use crate::message::outbox::{Mapping, OutboxMessage, Poison, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
-use crate::store::parking::{ParkedLimits, ParkedState, Position};
+use crate::store::parking::{ParkedLimits, ParkedState, StreamPosition};
 
 /// Why a row cannot become a record.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ impl PoisonRow {
     }
 }
 
-impl<O: Observer> Publisher<'_, O> {
+impl<O: PublishObserver> Publisher<'_, O> {
     /// `on_poison`, as far as it can be followed.
     pub fn policy(&self) -> OnPoison {
         match self.config.on_poison {
@@ -50,7 +50,7 @@ impl<O: Observer> Publisher<'_, O> {
         &mut self,
         row: &Row,
         mapping: &Mapping,
-        position: Position,
+        position: StreamPosition,
         bad: &PoisonRow,
         now: Instant,
     ) {
@@ -68,8 +68,8 @@ impl<O: Observer> Publisher<'_, O> {
             (OnPoison::DeadLetter, source) => {
                 tracing::error!(reason, token, "sent a row that cannot be published to the dead-letter topic: {description}: {poison}");
                 let record = match source {
-                    RowSource::Stream { epoch } => self.router.as_it_is(row, message.as_ref(), position.token(epoch)),
-                    RowSource::Table(origin) => self.router.as_it_is_in_the_table(row, message.as_ref(), origin),
+                    RowSource::Stream { epoch } => self.router.fallback_record(row, message.as_ref(), position.token(epoch)),
+                    RowSource::Table(origin) => self.router.fallback_record_from_table(row, message.as_ref(), origin),
                 };
                 let ticket = self.ticket(row, position);
                 self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
@@ -158,7 +158,7 @@ impl<O: Observer> Publisher<'_, O> {
         if policy == OnRouteError::Wait || self.stopped.is_some() {
             return;
         }
-        let Some(Waiting::Topic(blocked)) = self.sink.waiting() else { return };
+        let Some(WaitReason::Topic(blocked)) = self.sink.waiting() else { return };
         // Only a refusal counts: unreachable brokers are not the topic's fault.
         if blocked.refused_since.is_none_or(|since| since.elapsed() < TOPIC_PATIENCE) {
             return;

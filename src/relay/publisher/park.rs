@@ -5,19 +5,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Observer, Publisher};
+use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
 use crate::store::parking::reference::{row_of_table_to_json, row_to_json};
-use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState, Position, kept_bytes};
+use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes};
 use crate::units::Lsn;
 
 /// The parking reason under `on_route_error = "park"`. The others are in `PoisonReason` and `kafka::refusal`.
 const ROUTE: &str = "route";
 
-impl<O: Observer> Publisher<'_, O> {
+impl<O: PublishObserver> Publisher<'_, O> {
     fn park(&mut self, ticket: Ticket, message: ParkedMessage) {
         if let ParkedState::Parked { reason, error } = &message.state {
             tracing::error!(
@@ -42,14 +42,14 @@ impl<O: Observer> Publisher<'_, O> {
     }
 
     /// A ticket for a row that bypasses the sink. None if there is no room to park it.
-    fn reserve(&mut self, row: &Row, position: Position, bytes: u64) -> Option<Ticket> {
+    fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
         let ticket = self.parking.has_room(self.config.parked, 1, bytes).then(|| self.ticket(row, position))?;
         self.sink.pass(ticket);
         Some(ticket)
     }
 
     /// A new record whose key is held.
-    pub(super) fn park_behind(&mut self, row: &Row, position: Position, record: Record) {
+    pub(super) fn park_behind(&mut self, row: &Row, position: StreamPosition, record: Record) {
         match self.reserve(row, position, kept_bytes(record.value.as_ref())) {
             Some(ticket) => self.park_record(ticket, record, ParkedState::Waiting),
             None => self.stop_full(&record.describe()),
@@ -60,7 +60,7 @@ impl<O: Observer> Publisher<'_, O> {
     pub(super) fn park_row(
         &mut self,
         row: &Row,
-        position: Position,
+        position: StreamPosition,
         message_id: Option<&[u8]>,
         (topic, key): (Option<Arc<str>>, Option<Bytes>),
         state: ParkedState,
@@ -77,7 +77,13 @@ impl<O: Observer> Publisher<'_, O> {
     }
 
     /// Parks a row in the queue of its whole table.
-    pub fn park_with_table(&mut self, row: &Row, position: Position, message_id: Option<&[u8]>, state: ParkedState) {
+    pub fn park_with_table(
+        &mut self,
+        row: &Row,
+        position: StreamPosition,
+        message_id: Option<&[u8]>,
+        state: ParkedState,
+    ) {
         let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
         let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
         self.park_row(row, position, message_id, (Some(topic), Some(key)), state, &description);
@@ -112,7 +118,7 @@ impl<O: Observer> Publisher<'_, O> {
         let (tickets, true) = self.unsent_that_fit(|_, record| &*record.topic == topic) else { return false };
         for ticket in tickets {
             let Some(record) = self.take_back(ticket) else { continue };
-            let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), Position::LAST);
+            let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
             let state = if is_held { ParkedState::Waiting } else { ParkedState::because(ROUTE, problem) };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);

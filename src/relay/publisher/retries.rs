@@ -7,16 +7,16 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Observer, Publisher};
+use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
-use crate::message::outbox::{Poison, PoisonReason, Shown};
-use crate::message::router::{Header, Record, Routed};
+use crate::message::outbox::{Poison, PoisonReason, QuotedBytes};
+use crate::message::router::{Header, Record, RouteResult};
 use crate::relay::ack::ROW_OVERHEAD;
-use crate::relay::control::Request;
+use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use crate::store::parking::{OrderingScope, again};
+use crate::store::parking::{OrderingScope, reroute};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The value of the header `origin`.
@@ -24,7 +24,7 @@ const ORIGIN: &[u8] = b"parked";
 
 /// One round of parked messages that are published again.
 #[derive(Default)]
-pub struct Retries {
+pub struct ParkedRetries {
     phase: RetryPhase,
     poll_at: Option<Instant>,
     /// By id and queue, in order.
@@ -44,7 +44,7 @@ enum RetryPhase {
     WritingOutcome,
 }
 
-impl Retries {
+impl ParkedRetries {
     pub(super) fn is_busy(&self) -> bool {
         matches!(self.phase, RetryPhase::Publishing | RetryPhase::WritingOutcome)
     }
@@ -57,7 +57,7 @@ impl Retries {
     }
 }
 
-impl<O: Observer> Publisher<'_, O> {
+impl<O: PublishObserver> Publisher<'_, O> {
     /// Retries go before new transactions if the previous session ran out of room, which would happen again, and while the
     /// table is more than half full.
     pub fn retries_come_first(&self) -> bool {
@@ -67,7 +67,7 @@ impl<O: Observer> Publisher<'_, O> {
     }
 
     /// Advances the round. Returns what the control connection must do for it.
-    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<Request> {
+    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<ControlRequest> {
         if self.stopped.is_some() {
             // The sink would hold them behind the row that stopped the relay, indefinitely.
             self.withdraw_retries(|_| true);
@@ -80,11 +80,11 @@ impl<O: Observer> Publisher<'_, O> {
         let may_poll = !self.parking.queues.is_empty() && !gate.is_draining() && gate.quiet_until.is_none();
         if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
             retries.phase = RetryPhase::Polling;
-            return Some(Request::FindResolved);
+            return Some(ControlRequest::FindResolved);
         }
         if retries.phase == RetryPhase::Publishing && retries.waiting.is_empty() && retries.in_flight.is_empty() {
             retries.phase = RetryPhase::WritingOutcome;
-            return Some(Request::Settle(std::mem::take(&mut retries.outcome)));
+            return Some(ControlRequest::Settle(std::mem::take(&mut retries.outcome)));
         }
         while gate.next_row.is_none() && self.can_send() {
             let (id, queue, record) = self.retries.waiting.pop_front()?;
@@ -101,7 +101,7 @@ impl<O: Observer> Publisher<'_, O> {
         {
             // If that message is part of this round, the row just waits for the next one.
             if !self.retries.outcome.scopes.contains(&own) {
-                let (topic, key) = (&own.topic, Shown(&own.key));
+                let (topic, key) = (&own.topic, QuotedBytes(&own.key));
                 let error =
                     format!("a message of topic {topic:?} and key {key} is parked: publish or discard that one first");
                 self.retries.outcome.failed.push((id, PoisonReason::BadTable.as_str().to_owned(), error));
@@ -162,11 +162,11 @@ impl<O: Observer> Publisher<'_, O> {
         let with_table = parked.scope().is_some_and(|scope| scope.is_table());
         let mut record = match (&parked.row, parked.topic, parked.value) {
             (Some(columns), _, None) if parked.headers.is_empty() => {
-                let (row, mapping) = again::read(columns, self.config, self.router, |was| tables.called(was))?;
+                let (row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
                 match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
-                    Routed::Publish(record) => record,
-                    Routed::Skip(_) if with_table => return Ok(None),
-                    Routed::Skip(_) => {
+                    RouteResult::Publish(record) => record,
+                    RouteResult::Skip(_) if with_table => return Ok(None),
+                    RouteResult::Skip(_) => {
                         let why =
                             "the settings leave such rows out now: discard the parked one (walpost parked discard)";
                         return Err(Poison::new(PoisonReason::BadHeaders, why));

@@ -2,22 +2,22 @@
 
 use super::*;
 use crate::config::OnPoison;
-use crate::kafka::stand_in::StandIn;
+use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{Poison, PoisonReason};
-use crate::relay::table_publisher::Tally;
-use crate::store::parking::Queues;
+use crate::relay::table_publisher::RowCounts;
+use crate::store::parking::ParkedQueues;
 
-type TestPublisher<'a> = Publisher<'a, &'a mut Tally>;
+type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
 fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>)) {
-    let broker = StandIn::start().unwrap();
+    let broker = MockBroker::start().unwrap();
     let mut config = Config { read_back: false, ..Config::default() };
     config.kafka.brokers = Some(broker.brokers());
     configure(&mut config);
     for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(Origin::Replay)] {
         let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
-        let (mut router, mut tally) = (Router::new(&config).unwrap(), Tally::default());
-        let parking = Parking::new(Some(Queues::default()));
+        let (mut router, mut tally) = (Router::new(&config).unwrap(), RowCounts::default());
+        let parking = Parking::new(Some(ParkedQueues::default()));
         let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
@@ -31,8 +31,8 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
         let columns = [("message_id", "1"), ("aggregate_type", "order"), ("aggregate_id", &key), ("payload", "{}")];
         let json = serde_json::json!(columns.map(|(name, text)| (name, 25, text))).to_string();
         let (row, mapping) =
-            crate::store::parking::again::read(&json, publisher.config, publisher.router, |_| None).unwrap();
-        let (message, position) = (mapping.message(&row).unwrap(), Position { commit_lsn: Lsn(9), ordinal });
+            crate::store::parking::reroute::read(&json, publisher.config, publisher.router, |_| None).unwrap();
+        let (message, position) = (mapping.message(&row).unwrap(), StreamPosition { commit_lsn: Lsn(9), ordinal });
         let routed = match letter.is_lowercase() {
             true => Ok(publisher.router.route(&message, &row, position.token(1)).unwrap()),
             false => Err(PoisonRow::unroutable(&message, Poison::new(PoisonReason::BadHeaders, "bad"))),

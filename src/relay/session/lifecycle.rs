@@ -10,10 +10,10 @@ use crate::postgres::StreamError;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
-use crate::relay::control::Control;
+use crate::relay::control::ControlConnection;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
-use crate::store::parking::Queues;
+use crate::store::parking::ParkedQueues;
 use crate::units::Lsn;
 
 /// What a session borrows from the relay, which outlives it.
@@ -31,7 +31,7 @@ pub struct SessionContext<'a> {
 /// Where a session begins.
 pub struct SessionStart<S = Socket> {
     pub stream: Stream<S>,
-    pub control: Control,
+    pub control: ControlConnection,
     pub epoch: u64,
     pub confirmed: Lsn,
     pub remembered: DeliveredRows,
@@ -45,7 +45,7 @@ pub struct SessionStart<S = Socket> {
     pub closes_at: Option<Lsn>,
     pub tables: KnownTables,
     /// What is parked. None if there is no table to park in.
-    pub queues: Option<Queues>,
+    pub queues: Option<ParkedQueues>,
     /// Retry parked messages before reading anything: the previous session ran out of room.
     pub parked_first: bool,
 }
@@ -54,7 +54,7 @@ pub struct SessionStart<S = Socket> {
 #[derive(Debug)]
 pub enum SessionEnd {
     /// Told to stop, or caught up.
-    Drained(Drained),
+    Drained(DrainResult),
     Failed(SessionError),
     /// The server is shutting down and must not wait for us.
     ServerStopping(String),
@@ -70,7 +70,7 @@ pub enum SessionEnd {
 
 /// How far a graceful stop got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Drained {
+pub struct DrainResult {
     /// Rows that Kafka did not confirm in time.
     pub undelivered: usize,
     /// Everything that was read is confirmed to Postgres: nothing will repeat.

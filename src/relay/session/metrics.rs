@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use crate::config::Config;
 use crate::kafka::{KafkaSink, Ticket, TopicId};
 use crate::message::router::Record;
-use crate::relay::publisher::{DeliveredRecord, Observer};
+use crate::relay::publisher::{DeliveredRecord, PublishObserver};
 use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, Traces};
 
 /// Keeps the buffer of deliveries within the CPU cache.
@@ -60,7 +60,7 @@ impl<'a> StreamMetrics<'a> {
     }
 }
 
-impl Observer for StreamMetrics<'_> {
+impl PublishObserver for StreamMetrics<'_> {
     fn sent(&mut self, ticket: Ticket, record: &Record) {
         let Some(traces) = &self.traces else { return };
         let text = |name| record.header(name).and_then(|value| str::from_utf8(value).ok());

@@ -11,7 +11,7 @@ use crate::kafka::Ticket;
 use crate::relay::condition::{self, OldestRecord, SessionFacts};
 use crate::relay::read_gate::ReadGate;
 use crate::relay::server_watch::ServerWatch;
-use crate::status::{EndStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
+use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
 
 const RETAINED_WAL_WARNING_EVERY: Duration = Duration::from_secs(60);
 
@@ -59,7 +59,7 @@ impl StateReporter {
             server: server.stall(now),
             unreadable: self.unreadable.as_ref(),
         });
-        to.connected(Target::Kafka, EndStatus { connected: Some(connected), error: error.map(str::to_owned) });
+        to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(str::to_owned) });
         if let Some(skew) = server.clock.skew_seconds(now) {
             to.metrics.clock_skew.set(skew);
         }

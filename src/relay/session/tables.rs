@@ -14,10 +14,10 @@ use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{MARK, Mapping, MappingError, PoisonReason, is_ahead, row_id, row_json};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
-use crate::pgoutput::{Ignored, Relation, Row, Value};
-use crate::relay::publisher::{Observer as _, PoisonRow};
+use crate::pgoutput::{IgnoredChange, Relation, Row, Value};
+use crate::relay::publisher::{PoisonRow, PublishObserver as _};
 use crate::store::parking::reference::ValueLocator;
-use crate::store::parking::{OrderingScope, ParkedState, Position};
+use crate::store::parking::{OrderingScope, ParkedState, StreamPosition};
 
 /// Rows may alternate between this many relations at no cost.
 const MAPPED_MAX: usize = 65;
@@ -89,7 +89,13 @@ impl RowMapper {
         RowMapper { known, epoch, mapped: Vec::new(), early_warned_at: None }
     }
 
-    pub(super) fn publish(&mut self, row: &Row, position: Position, publisher: &mut StreamPublisher, now: Instant) {
+    pub(super) fn publish(
+        &mut self,
+        row: &Row,
+        position: StreamPosition,
+        publisher: &mut StreamPublisher,
+        now: Instant,
+    ) {
         let (config, metrics) = (publisher.config, publisher.observer.metrics);
         let renamed = if config.further.is_empty() { None } else { self.renamed(row) };
         let row = renamed.as_ref().unwrap_or(row);
@@ -107,7 +113,7 @@ impl RowMapper {
         let Some(MappedTable { mapping, mark, .. }) = self.mapped.last() else { return };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
             // An UPDATE moved it here. It was published when it was inserted.
-            return metrics.ignored(Ignored::Update.as_str());
+            return metrics.ignored(IgnoredChange::Update.as_str());
         }
         let routed = match mapping.message(row) {
             Ok(ref message) => {
@@ -147,7 +153,7 @@ impl RowMapper {
         Some(Row { relation: mapped.cloned().unwrap_or_else(|| Arc::new(relation)), ..row.clone() })
     }
 
-    fn on_bad_table(&self, row: &Row, position: Position, problem: Diagnosis, publisher: &mut StreamPublisher) {
+    fn on_bad_table(&self, row: &Row, position: StreamPosition, problem: Diagnosis, publisher: &mut StreamPublisher) {
         let reason = PoisonReason::BadTable.as_str();
         match (self.known.contains(&row.relation), publisher.policy()) {
             (true, OnPoison::Park) if !publisher.config.further.is_empty() => {
@@ -167,7 +173,7 @@ impl RowMapper {
     fn switch_to(
         &mut self,
         to: &Arc<Relation>,
-        at: Position,
+        at: StreamPosition,
         publisher: &mut StreamPublisher,
     ) -> Result<(), Diagnosis> {
         if let Some(index) = self.mapped.iter().position(|table| Arc::ptr_eq(&table.relation, to)) {
@@ -190,7 +196,7 @@ impl RowMapper {
     fn map(
         &self,
         relation: &Arc<Relation>,
-        position: Position,
+        position: StreamPosition,
         publisher: &mut StreamPublisher,
     ) -> Result<MappedTable, Diagnosis> {
         let name = format!("{}.{}", relation.schema, relation.name);

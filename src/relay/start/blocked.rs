@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::catalog::history::Verdict;
+use crate::catalog::history::ResumeVerdict;
 use crate::catalog::synchronous;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::postgres::error::may_pass;
@@ -10,7 +10,7 @@ use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError};
 use crate::relay::condition::COMMITS_WAIT;
 use crate::relay::control;
 use crate::status::State;
-use crate::store::division::Division;
+use crate::store::shard_layout::ShardLayout;
 use crate::units::Lsn;
 
 pub(super) const RETRIES: &str = "nothing: walpost retries automatically";
@@ -29,21 +29,23 @@ pub enum StartBlocked {
     /// A retry may succeed.
     Transient(ErrorKind, Diagnosis),
     /// The outbox is sharded, and the slot belongs to none of its shards.
-    Divided(Division),
+    Divided(ShardLayout),
     /// New shards have taken over: all rows of the slot are in Kafka, and it is dropped.
     Closed,
 }
 
 /// From where to ask the server to stream, if at all.
-pub(super) fn start_position(verdict: &Verdict) -> Result<Lsn, StartBlocked> {
+pub(super) fn start_position(verdict: &ResumeVerdict) -> Result<Lsn, StartBlocked> {
     let (state, diagnosis) = match verdict.clone() {
-        Verdict::Resume { start_lsn } => return Ok(start_lsn),
-        Verdict::NewEpoch { .. } | Verdict::FirstUse { .. } => return Ok(Lsn::INVALID),
-        Verdict::NotSetUp(problem) | Verdict::Refused(problem) => return Err(StartBlocked::Misconfigured(problem)),
-        Verdict::Lost(diagnosis) => (State::Lost, diagnosis),
-        Verdict::Recovering(diagnosis) => (State::Recovering, diagnosis),
-        Verdict::Gap { diagnosis, .. } => (State::Gap, diagnosis),
-        Verdict::PublicationChanged(diagnosis) => (State::PublicationChanged, diagnosis),
+        ResumeVerdict::Resume { start_lsn } => return Ok(start_lsn),
+        ResumeVerdict::NewEpoch { .. } | ResumeVerdict::FirstUse { .. } => return Ok(Lsn::INVALID),
+        ResumeVerdict::NotSetUp(problem) | ResumeVerdict::Refused(problem) => {
+            return Err(StartBlocked::Misconfigured(problem));
+        }
+        ResumeVerdict::Lost(diagnosis) => (State::Lost, diagnosis),
+        ResumeVerdict::Recovering(diagnosis) => (State::Recovering, diagnosis),
+        ResumeVerdict::Gap { diagnosis, .. } => (State::Gap, diagnosis),
+        ResumeVerdict::PublicationChanged(diagnosis) => (State::PublicationChanged, diagnosis),
     };
     Err(StartBlocked::DecisionRequired(state, diagnosis))
 }

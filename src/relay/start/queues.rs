@@ -1,13 +1,13 @@
 //! Loads the parked messages when a session begins.
 
-use super::{Starter, Warning};
+use super::{SessionStarter, Warning};
 use crate::message::router::Router;
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::relay::session::KnownTables;
 use crate::store::parked::{self, ParkedStore};
-use crate::store::parking::{Queues, again};
+use crate::store::parking::{ParkedQueues, reroute};
 
-impl Starter {
+impl SessionStarter {
     /// None: `walpost.parked_messages` is missing or forbidden.
     pub(super) async fn parked_queues(
         &mut self,
@@ -15,10 +15,10 @@ impl Starter {
         schema_version: Option<i32>,
         tables: &KnownTables,
         store: &ParkedStore,
-    ) -> Result<Option<Queues>, QueryError> {
+    ) -> Result<Option<ParkedQueues>, QueryError> {
         let load = async {
             if let Ok(mut router) = Router::new(&self.config) {
-                let unit = |row: &str| again::unit(row, &self.config, &mut router, |was| tables.called(was));
+                let unit = |row: &str| reroute::unit(row, &self.config, &mut router, |was| tables.called(was));
                 store.place(control, &mut self.placed, unit).await?;
             }
             store.load(control).await

@@ -5,7 +5,7 @@ use crate::catalog::slot;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
-use crate::store::division::{self, Division, Duty, ShardState};
+use crate::store::shard_layout::{self, ShardLayout, ShardState, ShardTask};
 use crate::store::{checkpoint, parked, shards};
 use crate::units::{Lsn, counted};
 
@@ -13,21 +13,21 @@ use crate::units::{Lsn, counted};
 pub(super) async fn closes_at(
     client: &Client,
     config: &Config,
-    division: &Division,
+    division: &ShardLayout,
 ) -> Result<Option<Lsn>, StartBlocked> {
     let slot = config.postgres.slot.as_str();
     let count = division.in_state(ShardState::Open).count().max(1) as u64;
     let end = match (division.duty(slot), config.shard) {
-        (Duty::Stream | Duty::Gone, Some(shard)) if u64::from(shard) >= count => {
+        (ShardTask::Stream | ShardTask::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, counted from 0, and this relay is for shard {shard}: it waits until that shard exists",
                 counted(count, "shard")
             );
             return Err(StartBlocked::Standby { reason });
         }
-        (Duty::Stream, _) => None,
-        (Duty::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
-        (Duty::Wait { former }, _) => {
+        (ShardTask::Stream, _) => None,
+        (ShardTask::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
+        (ShardTask::Wait { former }, _) => {
             return Err(StartBlocked::Waits(Diagnosis::new(
                 format!(
                     "the outbox was resharded, and rows that the slots {} have to send come first",
@@ -37,7 +37,7 @@ pub(super) async fn closes_at(
                  `walpost parked list` say what holds them up",
             )));
         }
-        (Duty::Close, _) => match division::closes_at(client, slot).await? {
+        (ShardTask::Close, _) => match shard_layout::closes_at(client, slot).await? {
             Some(end) if !close_if_drained(client, slot, end).await? => Some(end),
             // None: another relay has just closed it.
             _ => return Err(StartBlocked::Closed),
@@ -67,7 +67,7 @@ async fn close_if_drained(client: &Client, slot: &str, end: Lsn) -> Result<bool,
         slot::drop(client, slot).await?;
     }
     checkpoint::end(client, slot).await?;
-    division::closed(client, slot).await?;
+    shard_layout::closed(client, slot).await?;
     tracing::info!("slot {slot:?}: all its rows are in Kafka; it is dropped, and the new shards take over");
     Ok(true)
 }

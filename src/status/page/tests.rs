@@ -1,5 +1,5 @@
 use super::*;
-use crate::status::{EndStatus, ShardStatus, State, TopicStatus};
+use crate::status::{ConnectionStatus, ShardStatus, State, TopicStatus};
 
 #[test]
 fn shows_state_reason_remedy_and_numbers() {
@@ -32,13 +32,13 @@ fn a_text_is_shown_and_not_run() {
     let mut status = Status::of(State::Starting);
     (status.reason, status.remedy) = (Some(evil.into()), Some(evil.into()));
     status.slot.name = Some(evil.into());
-    status.kafka = EndStatus::failed(evil);
+    status.kafka = ConnectionStatus::failed(evil);
     let mut shard = ShardStatus::of(status.clone());
     shard.state = State::Lost;
     status.shards = vec![shard];
     let topic = TopicStatus { name: evil.into(), ..TopicStatus::default() };
     let event = EventStatus { at: evil.into(), level: evil.into(), text: evil.into(), ..EventStatus::default() };
-    status.recent = Some(Recent { topics: vec![topic], events: vec![event], ..Recent::default() });
+    status.recent = Some(RecentActivity { topics: vec![topic], events: vec![event], ..RecentActivity::default() });
     let page = render(&status);
     assert!(!page.contains("<img") && !page.contains("onerror=\""), "{page}");
     assert!(

@@ -8,11 +8,11 @@ use tokio_postgres::Client;
 
 use super::ResolvedMessage;
 use crate::names::quote_ident;
-use crate::pgoutput::KeptText;
+use crate::pgoutput::StoredText;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
 use crate::sql::fill;
-use crate::store::parking::reference::{self, Reference};
+use crate::store::parking::reference::{self, ValueReference};
 
 /// Below the time that a statement of the control connection may take: a value that does not come is the message's fault.
 const READ_WITHIN: Duration = Duration::from_secs(8);
@@ -50,7 +50,7 @@ pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> 
         let Some(reference) = reference::from_json(text) else { continue };
         match read(client, &reference).await? {
             Ok(value) if reference.type_oid == BYTEA_OID => *text = format!("\\x{}", hex::encode(value)).into(),
-            Ok(value) => *text = serde_json::json!(KeptText::of(Some(&value))),
+            Ok(value) => *text = serde_json::json!(StoredText::of(Some(&value))),
             Err(why) => {
                 message.missing = Some(why);
                 return Ok(());
@@ -83,8 +83,8 @@ fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>
 }
 
 /// The outer error is one of the connection, or of the server as a whole; the inner one of this value alone.
-async fn read(client: &Client, reference: &Reference) -> Result<Result<Bytes, String>, QueryError> {
-    let Reference { schema, table, column, type_oid, id_column, id_type_oid, id, bytes } = reference;
+async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Bytes, String>, QueryError> {
+    let ValueReference { schema, table, column, type_oid, id_column, id_type_oid, id, bytes } = reference;
     let named = format!("{schema}.{table} with {id_column} = {id}");
     let oid = i64::from(*id_type_oid);
     let outbox = query::read(client, "the value of a parked message");

@@ -14,7 +14,7 @@ pub const KEPT_BYTES_MAX: usize = 32 << 20;
 
 /// Where a value is found again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reference {
+pub struct ValueReference {
     pub schema: String,
     pub table: String,
     pub column: String,
@@ -57,17 +57,17 @@ impl ValueLocator {
     }
 
     /// Of the payload of the row with this id.
-    pub fn payload(&self, id: &str, bytes: usize) -> Option<Reference> {
+    pub fn payload(&self, id: &str, bytes: usize) -> Option<ValueReference> {
         self.column(self.payload?, id, bytes)
     }
 
-    fn column(&self, index: usize, id: &str, bytes: usize) -> Option<Reference> {
+    fn column(&self, index: usize, id: &str, bytes: usize) -> Option<ValueReference> {
         let (column, of_id) = (self.relation.columns.get(index)?, self.relation.columns.get(self.id)?);
         if self.or_another && (of_id.type_oid != UUID_OID || id.len() != UUID_CHARACTERS) {
             // Taken for the other column's it could be the id of another row.
             return None;
         }
-        Some(Reference {
+        Some(ValueReference {
             schema: self.relation.schema.clone(),
             table: self.relation.name.clone(),
             column: column.name.clone(),
@@ -89,19 +89,19 @@ pub fn row_of_table_to_json(row: &Row, lookup: Option<&ValueLocator>, id: Option
 
 /// A row as it is parked: its columns, the large ones by reference where `lookup` and `id` tell one.
 pub fn row_to_json(row: &Row, lookup: Option<&ValueLocator>, id: Option<&str>) -> String {
-    row.to_json_but(|index, text| {
+    row.to_json_replacing(|index, text| {
         let reference = lookup.filter(|_| text.len() > KEPT_BYTES_MAX)?.column(index, id?, text.len())?;
         Some(to_json(&reference))
     })
 }
 
 /// `{"in_table": {...}}`.
-pub fn to_json(reference: &Reference) -> serde_json::Value {
+pub fn to_json(reference: &ValueReference) -> serde_json::Value {
     serde_json::json!({ "in_table": reference })
 }
 
 /// The reverse of [`to_json`]; None for anything else.
-pub fn from_json(json: &serde_json::Value) -> Option<Reference> {
+pub fn from_json(json: &serde_json::Value) -> Option<ValueReference> {
     serde_json::from_value(json.get("in_table")?.clone()).ok()
 }
 

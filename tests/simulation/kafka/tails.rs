@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::tail::{Tail, TailError, TailRequest, TailResponse, Truncation};
+use walpost::kafka::tail::{PartitionTail, TailError, TailRequest, TailResponse, TailTruncation};
 use walpost::units::Lsn;
 
 use super::Event;
@@ -81,9 +81,9 @@ impl State {
         }
     }
 
-    fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> Tail {
+    fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> PartitionTail {
         let (log, dice) = (&self.log, &mut self.dice);
-        let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else { return Tail::default() };
+        let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else { return PartitionTail::default() };
         let streamed = partition.records.iter().filter(|(_, streamed)| *streamed).map(|(row, _)| *row);
         let mut rows: Vec<RowId> = streamed.filter(|row| log.rows[*row].commit_lsn >= from).collect();
         if cut {
@@ -99,7 +99,7 @@ impl State {
             self.relays[process].window.elsewhere(*row);
         }
         let ids: Vec<(String, Lsn)> = rows.iter().map(|row| (row.to_string(), log.rows[*row].commit_lsn)).collect();
-        Tail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(Truncation::Records))
+        PartitionTail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(TailTruncation::Records))
     }
 
     /// The first row that is fed to a partition must not be one that was read there.

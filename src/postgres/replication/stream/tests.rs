@@ -28,7 +28,7 @@ fn row(position: u64, data: &[u8]) -> Vec<u8> {
     message(b'd', &body)
 }
 
-async fn frame<S: Wire>(stream: &mut Stream<S>) -> Result<Frame, StreamError> {
+async fn frame<S: Transport>(stream: &mut Stream<S>) -> Result<Frame, StreamError> {
     loop {
         if let Some(frame) = stream.next()? {
             return Ok(frame);
@@ -202,7 +202,7 @@ impl AsyncRead for Closing {
     }
 }
 
-impl Wire for Closing {}
+impl Transport for Closing {}
 
 impl AsyncWrite for Closing {
     fn poll_write(self: std::pin::Pin<&mut Self>, _: &mut std::task::Context<'_>, _: &[u8]) -> Poll<io::Result<usize>> {

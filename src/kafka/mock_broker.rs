@@ -6,18 +6,18 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
 /// One broker in this process, on a port of the loopback. Ends when it is dropped, and its records with it.
-pub struct StandIn {
+pub struct MockBroker {
     cluster: MockCluster<'static, DefaultProducerContext>,
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("could not start the mock broker")]
-pub struct StandInError(#[from] KafkaError);
+pub struct MockBrokerError(#[from] KafkaError);
 
-impl StandIn {
+impl MockBroker {
     /// Topics are created on first use, as with a broker's default settings.
-    pub fn start() -> Result<StandIn, StandInError> {
-        Ok(StandIn { cluster: MockCluster::new(1)? })
+    pub fn start() -> Result<MockBroker, MockBrokerError> {
+        Ok(MockBroker { cluster: MockCluster::new(1)? })
     }
 
     /// The bootstrap address.
@@ -27,8 +27,8 @@ impl StandIn {
 
     /// A broker that accepts no connections.
     #[cfg(test)]
-    pub fn unreachable() -> StandIn {
-        let broker = StandIn::start().expect("a mock cluster");
+    pub fn unreachable() -> MockBroker {
+        let broker = MockBroker::start().expect("a mock cluster");
         broker.cluster.broker_down(1).expect("its only broker");
         broker
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::catalog::Identity;
-use crate::catalog::history::{self, SlotHistory, StreamProgress, Verdict};
+use crate::catalog::DatabaseIdentity;
+use crate::catalog::history::{self, ResumeVerdict, SlotHistory, StreamProgress};
 use crate::relay::ack::DeliveredRows;
 use crate::relay::session::SessionResult;
-use crate::store::checkpoint::{Checkpoint, State as RecordState};
+use crate::store::checkpoint::{Checkpoint, CheckpointState as RecordState};
 use crate::units::Lsn;
 
 /// Requests of an earlier holder that died may still reach the brokers for so long.
@@ -34,7 +34,7 @@ pub struct ResumeState {
 
 /// What was found and judged when the slot was taken, before signing on to the checkpoint.
 pub struct AcquiredSlot<'a> {
-    pub identity: &'a Identity,
+    pub identity: &'a DatabaseIdentity,
     /// None: there is none, or nowhere to keep one.
     pub record: Option<&'a Checkpoint>,
     /// There is somewhere to keep the checkpoint.
@@ -65,7 +65,7 @@ impl ResumeState {
     ///
     /// What it remembers counts in its own epoch alone: a relay or command that began another one had newer facts. And
     /// what was seen once stays so: a server that has lost some of its log looks whole again when that has grown.
-    pub fn judge(&mut self, seen: SlotHistory<'_>) -> Verdict {
+    pub fn judge(&mut self, seen: SlotHistory<'_>) -> ResumeVerdict {
         let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
         let older = epoch < self.epoch;
         if epoch != self.epoch {
@@ -73,15 +73,15 @@ impl ResumeState {
         }
         let verdict = history::judge(&SlotHistory { memory: self.memory.as_ref(), ..seen });
         match verdict {
-            Verdict::NewEpoch { .. } => self.changed_in = epoch,
-            Verdict::Resume { .. } if older => {
+            ResumeVerdict::NewEpoch { .. } => self.changed_in = epoch,
+            ResumeVerdict::Resume { .. } if older => {
                 let why = "the checkpoint is from an earlier epoch: the server is on an older copy of its disk";
-                return Verdict::NewEpoch { why: why.to_owned() };
+                return ResumeVerdict::NewEpoch { why: why.to_owned() };
             }
-            Verdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
+            ResumeVerdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
                 let why =
                     "the server was seen to have lost WAL, or to be another one, since the epoch began".to_owned();
-                return Verdict::NewEpoch { why };
+                return ResumeVerdict::NewEpoch { why };
             }
             _ => {}
         }
@@ -166,8 +166,8 @@ mod tests {
     use super::*;
     use crate::catalog::slot::{SlotFacts, WalStatus};
 
-    fn identity(flush_lsn: u64) -> Identity {
-        Identity {
+    fn identity(flush_lsn: u64) -> DatabaseIdentity {
+        DatabaseIdentity {
             system_identifier: "7300000000000000001".into(),
             timeline: Some(1),
             flush_lsn: Lsn(flush_lsn),
@@ -213,7 +213,7 @@ mod tests {
         }
     }
 
-    fn judge(carried: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> Verdict {
+    fn judge(carried: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> ResumeVerdict {
         carried.judge(SlotHistory {
             relay: "orders",
             slot_name: "walpost",
@@ -251,30 +251,30 @@ mod tests {
     #[test]
     fn what_was_confirmed_and_could_not_be_recorded_is_remembered() {
         let verdict = judge(&mut streamed(), 0x1000, 0x500, &record(7, 0x100));
-        assert_eq!(verdict, Verdict::Resume { start_lsn: Lsn(0x500) });
+        assert_eq!(verdict, ResumeVerdict::Resume { start_lsn: Lsn(0x500) });
     }
 
     #[test]
     fn a_position_of_another_epoch_is_forgotten() {
         // Another relay has begun an epoch on a server that lost its log and has written on since.
         let verdict = judge(&mut streamed(), 0x2000, 0x200, &record(8, 0x300));
-        assert_eq!(verdict, Verdict::Resume { start_lsn: Lsn(0x300) });
+        assert_eq!(verdict, ResumeVerdict::Resume { start_lsn: Lsn(0x300) });
         let moved = judge(&mut streamed(), 0x2000, 0x400, &record(8, 0x300));
-        assert!(matches!(moved, Verdict::Gap { .. }), "it does not hide that the slot was moved: {moved:?}");
+        assert!(matches!(moved, ResumeVerdict::Gap { .. }), "it does not hide that the slot was moved: {moved:?}");
     }
 
     #[test]
     fn a_record_of_an_older_epoch_is_an_older_copy_of_the_disk() {
-        assert!(matches!(judge(&mut streamed(), 0x2000, 0x200, &record(6, 0x300)), Verdict::NewEpoch { .. }));
+        assert!(matches!(judge(&mut streamed(), 0x2000, 0x200, &record(6, 0x300)), ResumeVerdict::NewEpoch { .. }));
     }
 
     #[test]
     fn a_server_that_was_seen_to_have_lost_log_stays_so_when_its_log_has_grown_again() {
         let mut carried = streamed();
-        assert!(matches!(judge(&mut carried, 0x600, 0x500, &record(7, 0x500)), Verdict::NewEpoch { .. }));
+        assert!(matches!(judge(&mut carried, 0x600, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
         // The slot was taken by somebody else, or the connection failed; meanwhile others have written.
-        assert!(matches!(judge(&mut carried, 0x2000, 0x500, &record(7, 0x500)), Verdict::NewEpoch { .. }));
+        assert!(matches!(judge(&mut carried, 0x2000, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
         let begun = judge(&mut carried, 0x2000, 0x500, &record(8, 0x500));
-        assert_eq!(begun, Verdict::Resume { start_lsn: Lsn(0x500) }, "in the new epoch it is whole");
+        assert_eq!(begun, ResumeVerdict::Resume { start_lsn: Lsn(0x500) }, "in the new epoch it is whole");
     }
 }

@@ -11,15 +11,15 @@ const DIGITS: u8 = 3;
 
 /// Latencies in microseconds. Takes some 200 kB, however many there are.
 #[derive(Clone, Debug)]
-pub struct FineLatencies(Histogram<u64>);
+pub struct LatencyHistogram(Histogram<u64>);
 
-impl Default for FineLatencies {
+impl Default for LatencyHistogram {
     fn default() -> Self {
-        FineLatencies(Histogram::new_with_max(LONGEST, DIGITS).expect("the bounds are good"))
+        LatencyHistogram(Histogram::new_with_max(LONGEST, DIGITS).expect("the bounds are good"))
     }
 }
 
-impl FineLatencies {
+impl LatencyHistogram {
     /// `count` latencies of so long.
     pub fn add(&mut self, latency: Duration, count: u64) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(LONGEST);
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_exact_to_a_thousandth() {
-        let mut latencies = FineLatencies::default();
+        let mut latencies = LatencyHistogram::default();
         for millis in 1..=1_000 {
             latencies.add(Duration::from_millis(millis), 10);
         }
@@ -57,6 +57,6 @@ mod tests {
         }
         latencies.add(Duration::MAX, 1);
         assert!(latencies.max() >= Duration::from_secs(3_590));
-        assert_eq!(FineLatencies::default().quantile(0.5), Duration::ZERO);
+        assert_eq!(LatencyHistogram::default().quantile(0.5), Duration::ZERO);
     }
 }

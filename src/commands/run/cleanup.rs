@@ -12,9 +12,9 @@ use crate::diagnosis::ErrorText as _;
 use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
-use crate::table::cleanup::{self, Cleaner, CleanupMode, Pass};
+use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupScan};
 use crate::table::days;
-use crate::table::published::{Outbox, Published, PublishedUnknown};
+use crate::table::published::{Outbox, PublishedRows, PublishedUnknown};
 
 /// Shows up in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost sweeper";
@@ -137,7 +137,7 @@ impl CleanupWorker {
         if !days::is_by_day(session, &table).await? {
             return Ok(PRUNE_EVERY);
         }
-        match days::make_ahead(session, &table).await.map_err(|error| error.text()) {
+        match days::create_ahead(session, &table).await.map_err(|error| error.text()) {
             Ok(created) if created.is_empty() => {}
             Ok(created) => tracing::info!("partitions created for the next days: {}", created.join(", ")),
             Err(error) => {
@@ -168,14 +168,14 @@ impl CleanupWorker {
         &self,
         session: &Session,
         job: &mut CleanupJob,
-        published: Published,
+        published: PublishedRows,
         by_day: Option<&Outbox>,
     ) -> CommandResult {
         let (metrics, table, mode) = (&self.status.swept, &self.config.postgres.table, job.cleaner.mode);
         let prunes = !matches!(mode, CleanupMode::Mark | CleanupMode::DELETE_ALL);
         let started = Instant::now();
         let is_full = job.full_scan_at <= started;
-        let mut pass = Pass::after(if is_full { i64::MIN } else { job.from });
+        let mut pass = CleanupScan::after(if is_full { i64::MIN } else { job.from });
         if let (true, CleanupMode::Delete { older_than }, Some(outbox)) = (prunes, mode, by_day) {
             let old = days::old(session, &outbox.table, older_than).await?;
             let dropped = days::drop_published(session, &job.cleaner, published, old).await?.dropped;

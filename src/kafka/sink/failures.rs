@@ -8,7 +8,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
 use super::pending::PendingRecords;
-use super::{KafkaSink, Mode, backoff};
+use super::{KafkaSink, SinkMode, backoff};
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::{MetadataRequest, ProbeResult};
 use crate::kafka::refusal::{Refusal, TOO_LARGE, TopicProblem, classify};
@@ -28,7 +28,7 @@ impl KafkaSink {
         let Some(entry) = self.pending.on_report(report.ticket, report.generation) else { return };
         report.record.partition_hash = entry.partition_hash;
         if self.producers.on_oversize_report(report.ticket, report.generation)
-            && matches!(self.mode, Mode::Producing { .. })
+            && matches!(self.mode, SinkMode::Producing { .. })
             && let Refusal::Poison(reason) = classify(report.code, true, report.detail.as_deref())
         {
             // Nothing else is in flight, and its producer survives: no drain is needed.
@@ -52,21 +52,21 @@ impl KafkaSink {
     pub(super) fn queue_failure(&mut self, report: FailedReport, now: Instant) {
         self.brokers.silent_since = now;
         match &mut self.mode {
-            Mode::Producing { .. } => {
+            SinkMode::Producing { .. } => {
                 let detail = report.detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
                 let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
                 self.drain(classify(report.code, true, None).label(), text, true, now);
             }
             // A failure during a planned restart: without a purge, the records behind it may never return.
-            Mode::Draining { purge_at, .. } => _ = purge_at.get_or_insert(now),
-            Mode::Released | Mode::Broken(_) => {}
+            SinkMode::Draining { purge_at, .. } => _ = purge_at.get_or_insert(now),
+            SinkMode::Released | SinkMode::Broken(_) => {}
         }
         self.pending.failed.push(Box::new(report));
     }
 
     /// Stops producing until nothing is in flight. With `purge`, queued records return instead of being sent.
     pub(super) fn drain(&mut self, reason: &'static str, text: String, purge: bool, now: Instant) {
-        if !matches!(self.mode, Mode::Producing { .. }) {
+        if !matches!(self.mode, SinkMode::Producing { .. }) {
             return;
         }
         if purge {
@@ -77,18 +77,18 @@ impl KafkaSink {
         self.rebuilds.push(reason);
         // Returned records must go before those in the topic queues.
         self.pending.held.move_all_to_main();
-        self.mode = Mode::Draining { text, since: now, purge_at: purge.then_some(now) };
+        self.mode = SinkMode::Draining { text, since: now, purge_at: purge.then_some(now) };
     }
 
     /// `dropped`: the generations whose producers have just closed.
     pub(super) fn advance_mode(&mut self, now: Instant, dropped: &[u32], deliveries: &mut Vec<Delivery>) {
         match &mut self.mode {
-            Mode::Draining { .. } if self.pending.is_idle() => self.finish_drain(now, deliveries),
-            Mode::Draining { .. } if dropped.contains(&self.producers.generation) => {
+            SinkMode::Draining { .. } if self.pending.is_idle() => self.finish_drain(now, deliveries),
+            SinkMode::Draining { .. } if dropped.contains(&self.producers.generation) => {
                 let count = counted(self.pending.in_flight().count() as u64, "record");
-                self.mode = Mode::Broken(format!("a producer closed without a delivery report for {count}"));
+                self.mode = SinkMode::Broken(format!("a producer closed without a delivery report for {count}"));
             }
-            Mode::Draining { since, purge_at, .. } => {
+            SinkMode::Draining { since, purge_at, .. } => {
                 if self.producers.is_open() && purge_at.is_some_and(|at| now >= at) {
                     self.producers.purge_queues();
                     *purge_at = Some(now + PURGE_EVERY);
@@ -97,13 +97,13 @@ impl KafkaSink {
                     self.producers.close();
                 }
             }
-            Mode::Producing { not_before } => {
+            SinkMode::Producing { not_before } => {
                 not_before.take_if(|at| now >= *at);
                 if !self.producers.is_open() && not_before.is_none() {
                     self.restart_producer(now);
                 }
             }
-            Mode::Released | Mode::Broken(_) => {}
+            SinkMode::Released | SinkMode::Broken(_) => {}
         }
     }
 
@@ -115,7 +115,7 @@ impl KafkaSink {
         failed.sort_by_key(|report| report.ticket);
         if let Some(report) = failed.iter().find(|it| it.without_offset && self.pending.was_overtaken(it.ticket)) {
             // A retry would make it the newest record of its key. Publishing all of them again leaves the right one last.
-            self.mode = Mode::Broken(format!(
+            self.mode = SinkMode::Broken(format!(
                 "later records of its partition were stored, and a record for the topic {:?} was not",
                 report.record.topic
             ));
@@ -160,7 +160,7 @@ impl KafkaSink {
             self.topics.block(&name, problem, now);
         }
         self.topics.apply_partition_counts();
-        self.mode = Mode::Producing { not_before: None };
+        self.mode = SinkMode::Producing { not_before: None };
         if transient {
             self.back_off(now);
         }
@@ -183,7 +183,7 @@ impl KafkaSink {
     }
 
     fn back_off(&mut self, now: Instant) {
-        self.mode = Mode::Producing { not_before: Some(now + backoff(RETRY_BACKOFF, self.attempts)) };
+        self.mode = SinkMode::Producing { not_before: Some(now + backoff(RETRY_BACKOFF, self.attempts)) };
         self.attempts = self.attempts.saturating_add(1);
     }
 
@@ -191,7 +191,7 @@ impl KafkaSink {
     /// be confirmed, and are added to `deliveries`. Afterwards the sink is empty, has a new producer, and tickets start over.
     pub async fn release(&mut self, deliveries: &mut Vec<Delivery>) {
         let until = Instant::now() + RELEASE_TIMEOUT;
-        self.mode = Mode::Released;
+        self.mode = SinkMode::Released;
         while !self.pending.is_idle() && Instant::now() < until && self.producers.is_open() {
             self.producers.purge_queues();
             let _ = tokio::time::timeout(PURGE_EVERY, self.mailbox.woken()).await;
@@ -200,7 +200,7 @@ impl KafkaSink {
         if injected_bug!(CountsWhatIsLetGo) {
             deliveries.extend(self.pending.in_flight().map(|(ticket, entry)| entry.delivery(ticket, until)));
         }
-        self.mode = Mode::Producing { not_before: None };
+        self.mode = SinkMode::Producing { not_before: None };
         self.pending = PendingRecords::default();
         self.attempts = 0;
         self.producers.set_isolation(false);
@@ -209,7 +209,7 @@ impl KafkaSink {
     }
 
     pub(super) fn probe_if_overdue(&mut self, now: Instant) {
-        if matches!(self.mode, Mode::Producing { .. })
+        if matches!(self.mode, SinkMode::Producing { .. })
             && let Some((_, oldest)) = self.pending.in_flight().next()
             && self.brokers.start_probe(oldest.sent_at, now)
         {
