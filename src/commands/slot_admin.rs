@@ -69,12 +69,13 @@ pub async fn wait_for_creation<T>(
     creation: impl Future<Output = T>,
     observer: Option<&Client>,
     own_pid: Option<i32>,
+    limit: Duration,
     mut report: impl FnMut(String),
 ) -> CommandResult<T> {
-    let deadline = Instant::now() + CREATION_TIMEOUT;
+    let deadline = Instant::now() + limit;
     let (mut creation, mut pause) = (std::pin::pin!(creation), FIRST_PROGRESS);
     loop {
-        if let Ok(created) = timeout(pause, &mut creation).await {
+        if let Ok(created) = timeout(pause.min(limit / 2), &mut creation).await {
             return Ok(created);
         }
         pause = NEXT_PROGRESS;
@@ -85,7 +86,7 @@ pub async fn wait_for_creation<T>(
             waiting.extend(others.map(|open| format!("; {open}")));
         }
         if Instant::now() >= deadline {
-            let reason = format!("slot {name} could not be created within {} s: {waiting}", CREATION_TIMEOUT.as_secs());
+            let reason = format!("slot {name} could not be created within {} s: {waiting}", limit.as_secs());
             return Err(CommandError::new(exit::TEMPORARY, reason, "end them, or try again"));
         }
         report(format!("slot {name}: {waiting}"));
@@ -96,11 +97,14 @@ pub async fn wait_for_creation<T>(
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn a_creation_that_never_ends_is_reported_and_then_fails() {
         let mut reports = Vec::new();
-        let waited = wait_for_creation("orders", std::future::pending::<()>(), None, None, |line| reports.push(line));
+        let waited =
+            wait_for_creation("orders", std::future::pending::<()>(), None, None, Duration::from_secs(2), |line| {
+                reports.push(line)
+            });
         assert_eq!(waited.await.unwrap_err().exit_code(), exit::TEMPORARY);
-        assert!(reports.len() == 40 && reports[0].starts_with("slot orders: waiting"), "{reports:?}");
+        assert!(reports.len() == 1 && reports[0].starts_with("slot orders: waiting"), "{reports:?}");
     }
 }

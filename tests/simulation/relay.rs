@@ -145,7 +145,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
 
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-fn settings(plan: &crate::plan::RecoveryPlan, on_poison: OnPoison) -> Config {
+fn settings(plan: &crate::plan::Plan, on_poison: OnPoison) -> Config {
     let mut config = Config { name: NAME.to_owned(), ..Config::default() };
     config.window.messages = plan.window_messages;
     config.window.bytes = plan.window_bytes;

@@ -17,7 +17,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::plan::RecoveryPlan;
 use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
-use crate::commands::slot_admin::{FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation};
+use crate::commands::slot_admin::{
+    CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
+};
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
@@ -137,7 +139,8 @@ impl Recovery<'_> {
         }
         reader.begin().await.map_err(replication_failed)?;
         let (pid, report) = (reader.pid(), |line: String| tracing::info!("{line}"));
-        let created = wait_for_creation(name, reader.create_slot(name), Some(control), pid, report).await?;
+        let created =
+            wait_for_creation(name, reader.create_slot(name), Some(control), pid, CREATION_TIMEOUT, report).await?;
         let lsn = created.map_err(replication_failed)?;
         tracing::info!(
             "slot {name} is created: rows that committed before {lsn} come from the table, later ones will stream"

@@ -43,7 +43,8 @@ impl Setup<'_> {
         };
         let observer = connector.sql(APPLICATION_NAME).await.ok();
         let report = |line| drop(writeln!(out, "{line}"));
-        let (lsn, backlog) = wait_for_creation(name, creation, observer.as_deref(), None, report).await??;
+        let (lsn, backlog) =
+            wait_for_creation(name, creation, observer.as_deref(), None, CREATION_TIMEOUT, report).await??;
         writeln!(
             out,
             "slot {name}: created; it streams what commits from {lsn} on. Rows that are in {table} already are not published"
