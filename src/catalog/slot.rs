@@ -42,6 +42,8 @@ pub struct SlotFacts {
     pub holder: Option<SlotHolder>,
     /// Bytes that decoding has written to disk because transactions were larger than its memory.
     pub spill_bytes: Option<i64>,
+    /// According to the server's statistics, which a crash resets.
+    pub has_streamed: bool,
     /// There are divided outboxes in this database; this slot may be that of a shard.
     pub divisions: bool,
 }

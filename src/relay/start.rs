@@ -252,11 +252,12 @@ impl SessionStarter {
     /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
     async fn complete_checkpoint(&mut self, client: &Session, inspection: &mut Inspection) -> Result<(), QueryError> {
         let slot = &self.config.postgres.slot;
-        // Streaming without a checkpoint that exists would leave it behind, which later looks like a gap.
-        inspection
-            .checkpoint_error
-            .take_if(|error| !matches!(error, QueryError::NotSetUp { .. }))
-            .map_or(Ok(()), Err)?;
+        let is_blocked = match inspection.checkpoint_error {
+            Some(QueryError::NotSetUp { .. }) => false,
+            Some(QueryError::NotPermitted { .. }) => !inspection.may_stream_without_grants(),
+            _ => true,
+        };
+        inspection.checkpoint_error.take_if(|_| is_blocked).map_or(Ok(()), Err)?;
         match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
             (None, None) => inspection.infer_checkpoint(client, &self.config, false).await?,
             (None, Some(checkpoint)) => {

@@ -73,6 +73,16 @@ fn a_relay_that_may_not_read_its_checkpoint_waits_for_the_grant() {
     case.insert([2]);
     as_relay("run --until-caught-up").succeeds(seconds(60));
     case.wait_arrived(&[1, 2]);
+
+    // A slot that is in use keeps streaming, and doctor's remedy brings the checkpoint back.
+    case.sql.execute("revoke usage on schema walpost from relay");
+    case.insert([3]);
+    assert!(as_relay("run --until-caught-up").succeeds(seconds(60)).stderr.contains("gap detection is off"));
+    assert!(check(as_relay("doctor"), "rights.checkpoint").starts_with("warn"));
+    case.scene.walpost("setup --grants relay --accept-gap").succeeds(seconds(30));
+    case.insert([4]);
+    assert!(!as_relay("run --until-caught-up").succeeds(seconds(60)).stderr.contains("gap detection is off"));
+    case.wait_arrived(&[1, 2, 3, 4]);
 }
 
 #[test]
