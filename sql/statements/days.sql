@@ -32,6 +32,7 @@ SELECT EXISTS (
     WHERE (is_earlier)
        OR (is_candidate) IS NOT TRUE
        OR age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
+       OR row_message_id IS NULL
        OR rtrim(row_message_id) IN (SELECT rtrim(message_id) FROM walpost.parked_messages))
 
 -- name: is_by_day

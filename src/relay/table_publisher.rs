@@ -320,16 +320,23 @@ impl<'a> TablePublisher<'a> {
             let id = layout.id_column.and_then(|column| row.text(column));
             String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
         };
-        let unreadable = |poison| PoisonRow::unreadable(format!("id {}", id_or(b"unknown")), None, poison);
-        let message = match layout.mapping.message(row) {
-            Ok(message) => message,
-            Err(poison) => return PreparedRow::Routed(Err(unreadable(poison))),
-        };
+        let message = layout.mapping.message(row);
+        // Clean-up and later recoveries recognise a parked row by this id, also if the rest of it is unreadable.
+        let id = message
+            .as_ref()
+            .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // It is published from the parked table when its turn comes.
-        if str::from_utf8(&message.message_id).is_ok_and(|id| self.parked_ids.contains(id)) {
+        if str::from_utf8(&id).is_ok_and(|id| self.parked_ids.contains(id)) {
             tally.parked += 1;
             return PreparedRow::LeftOut;
         }
+        let unreadable = |poison| {
+            PoisonRow::unreadable(format!("id {}", id_or(b"unknown")), Some(id).filter(|id| !id.is_empty()), poison)
+        };
+        let message = match message {
+            Ok(message) => message,
+            Err(poison) => return PreparedRow::Routed(Err(unreadable(poison))),
+        };
         if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
             return PreparedRow::WaitsWithTable { message_id: message.message_id };
         }

@@ -194,3 +194,18 @@ fn rows_are_parked_in_reading_order_through_a_small_window() {
     let events: Vec<String> = kafka.read(&[&topic]).iter().filter_map(|record| record.header("eventType")).collect();
     assert_eq!(events, (1..=30).filter(|n| *n != 2).map(|n| n.to_string()).collect::<Vec<_>>());
 }
+
+/// Clean-up spares a parked row by its id.
+#[test]
+fn a_row_that_cannot_be_read_is_parked_once_and_under_its_id() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let case = Case::new(&postgres, kafka);
+    case.insert([1]);
+    for _ in 0..2 {
+        drop_slot(&case.scene);
+        let recover = case.scene.walpost("recover --all-rows --yes");
+        recover.env("WALPOST_COLUMNS_PAYLOAD", "payload|base64").succeeds(seconds(60));
+        let parked = case.sql.rows("select message_id from walpost.parked_messages");
+        assert_eq!(parked, case.sql.rows("select message_id::text from outbox_messages"));
+    }
+}
