@@ -113,7 +113,7 @@ SELECT jsonb_build_object(
                    ORDER BY t.schemaname <> $2::text OR t.tablename <> $3::text), '[]')
         FROM pg_publication_tables t
         WHERE t.pubname = p.pubname AND (t.schemaname, t.tablename) IN (SELECT nspname, relname FROM family)),
-    'strangers', (
+    'other_tables', (
         SELECT coalesce(jsonb_agg(jsonb_build_object('schema', t.schemaname, 'name', t.tablename)), '[]')
         FROM (SELECT schemaname, tablename FROM pg_publication_tables
               WHERE pubname = p.pubname AND (schemaname, tablename) NOT IN (SELECT nspname, relname FROM family)

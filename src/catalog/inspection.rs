@@ -44,7 +44,7 @@ impl Inspection {
     /// Streaming past a checkpoint that the role may not read later looks like a gap, so a new slot waits for the grant. A slot
     /// that is already in use continues.
     pub fn may_stream_without_grants(&self) -> bool {
-        self.slot.as_ref().is_some_and(|slot| slot.has_streamed)
+        self.slot.as_ref().is_some_and(|slot| slot.health.has_streamed)
     }
 
     /// Keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can report the rest.

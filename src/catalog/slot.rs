@@ -42,8 +42,6 @@ pub struct SlotFacts {
     pub holder: Option<SlotHolder>,
     /// Bytes that decoding has written to disk because transactions were larger than its memory.
     pub spill_bytes: Option<i64>,
-    /// According to the server's statistics, which a crash resets.
-    pub has_streamed: bool,
     /// There are divided outboxes in this database; this slot may be that of a shard.
     pub divisions: bool,
 }
@@ -61,6 +59,8 @@ pub struct SlotFlags {
 /// Signs that a slot is invalidated or neglected.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct SlotHealth {
+    /// According to the server's statistics, which a crash resets.
+    pub has_streamed: bool,
     /// 16+: it was in the way of a standby's recovery.
     pub conflicting: Option<bool>,
     /// 17+: `wal_removed`, `rows_removed`, `wal_level_insufficient`, `idle_timeout` (18+).
