@@ -58,6 +58,7 @@ pub struct SlotFlags {
 
 /// Signs that a slot is invalidated or neglected.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
 pub struct SlotHealth {
     /// According to the server's statistics, which a crash resets.
     pub has_streamed: bool,
