@@ -15,7 +15,6 @@ SELECT (to_jsonb(s) || jsonb_build_object(
     'divisions', EXISTS (
         SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = 'walpost' AND c.relname = 'shards' AND has_schema_privilege(n.oid, 'USAGE')),
-    'has_streamed', EXISTS (SELECT FROM pg_stat_replication_slots t WHERE t.slot_name = s.slot_name AND t.total_txns > 0),
     'spill_bytes', (SELECT t.spill_bytes FROM pg_stat_replication_slots t WHERE t.slot_name = s.slot_name)
 ))::text
 FROM pg_replication_slots s

@@ -41,12 +41,6 @@ impl Inspection {
         inspection.checkpoint_error.take_if(is_fatal).map_or(Ok(inspection), Err)
     }
 
-    /// Streaming past a checkpoint that the role may not read later looks like a gap, so a new slot waits for the grant. A slot
-    /// that is already in use continues.
-    pub fn may_stream_without_grants(&self) -> bool {
-        self.slot.as_ref().is_some_and(|slot| slot.health.has_streamed)
-    }
-
     /// Keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can report the rest.
     pub async fn read_leniently(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
         let postgres = &config.postgres;
@@ -155,7 +149,8 @@ impl Inspection {
     /// The SQL that makes the publication send the table's rows; empty if it does.
     pub fn publication_script(&self, config: &Config) -> String {
         let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
-        let wanted = DesiredState { columns, ..DesiredState::new(config, &self.table_name) };
+        let row_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
+        let wanted = DesiredState { columns, row_filter, ..DesiredState::new(config, &self.table_name) };
         setup_plan::plan(&wanted, &self.present()).publication_script()
     }
 

@@ -58,10 +58,7 @@ pub struct SlotFlags {
 
 /// Signs that a slot is invalidated or neglected.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
 pub struct SlotHealth {
-    /// According to the server's statistics, which a crash resets.
-    pub has_streamed: bool,
     /// 16+: it was in the way of a standby's recovery.
     pub conflicting: Option<bool>,
     /// 17+: `wal_removed`, `rows_removed`, `wal_level_insufficient`, `idle_timeout` (18+).

@@ -152,8 +152,11 @@ struct StartupSetup {
 impl SetupHook for StartupSetup {
     fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
-            let mut setup =
-                setup::Setup { client: session, args: &SetupArgs::default(), out: &mut LogWriter::default() };
+            let mut setup = setup::Setup {
+                client: session,
+                args: &SetupArgs { at_start: true, ..SetupArgs::default() },
+                out: &mut LogWriter::default(),
+            };
             let Err(error) = setup.run(&self.config).await else { return Ok(()) };
             if let Some(TableUnknownToRelay { holder, .. }) = error.cause() {
                 return Err(held(&self.config.postgres.slot, holder));

@@ -42,6 +42,9 @@ pub enum PartitionBy {
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct SetupArgs {
+    /// Set by `run --setup`.
+    #[arg(skip)]
+    pub at_start: bool,
     /// Write SQL for a migration to standard output and touch nothing
     #[arg(long)]
     pub print: bool,

@@ -81,7 +81,11 @@ pub async fn wait_for_creation<T>(
         pause = NEXT_PROGRESS;
         let mut waiting = "waiting for the transactions that are open to end".to_owned();
         if let Some(observer) = observer {
-            let open = slot::open_transactions(observer, 5).await?;
+            let open = match slot::open_transactions(observer, 5).await {
+                // Only a recovery depends on its observer: that session holds the lock.
+                Err(_) if own_pid.is_none() => Vec::new(),
+                open => open?,
+            };
             let others = open.iter().filter(|open| open.pid.is_none() || open.pid != own_pid);
             waiting.extend(others.map(|open| format!("; {open}")));
         }

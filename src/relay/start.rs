@@ -252,12 +252,7 @@ impl SessionStarter {
     /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
     async fn complete_checkpoint(&mut self, client: &Session, inspection: &mut Inspection) -> Result<(), QueryError> {
         let slot = &self.config.postgres.slot;
-        let is_blocked = match inspection.checkpoint_error {
-            Some(QueryError::NotSetUp { .. }) => false,
-            Some(QueryError::NotPermitted { .. }) => !inspection.may_stream_without_grants(),
-            _ => true,
-        };
-        inspection.checkpoint_error.take_if(|_| is_blocked).map_or(Ok(()), Err)?;
+        inspection.checkpoint_error.take_if(|error| !error.is_absent()).map_or(Ok(()), Err)?;
         match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
             (None, None) => inspection.infer_checkpoint(client, &self.config, false).await?,
             (None, Some(checkpoint)) => {
@@ -267,9 +262,16 @@ impl SessionStarter {
                 }
             }
             (Some(error), _) if self.warned.insert(Warning::NoCheckpoint) => {
+                // Streaming leaves an existing checkpoint behind, which later looks like a gap.
+                let remedy = match error {
+                    QueryError::NotPermitted { .. } => {
+                        "stop the relay, then run `walpost setup --grants ROLE --accept-gap` as the owner"
+                    }
+                    _ => "`walpost setup` creates it",
+                };
                 tracing::warn!(
                     "there is no checkpoint ({}): gap detection is off, and a slot that is moved or recreated goes unnoticed; \
-                     `walpost setup` creates it",
+                     {remedy}",
                     error.text()
                 );
                 // There is nowhere to store a decision either, so the relay continues.

@@ -129,7 +129,7 @@ fn days_are_made_ahead_and_dropped_only_when_every_row_in_them_is_in_kafka() {
     let sql = postgres.create_database(&name);
     let walpost = |arguments: &str| walpost(arguments).postgres(&postgres, &name).kafka(kafka).slot(&name);
     let made = walpost("setup --create-table --partition-by day").succeeds(seconds(30)).stdout;
-    assert!(made.contains("partitions: 8 made"), "{made}");
+    assert!(made.contains("partitions: 8 created"), "{made}");
     assert!(!walpost("setup").succeeds(seconds(30)).stdout.contains("partitions:"));
     let topic = format!("outbox.event.{name}");
     kafka.create_topic(&topic, 1, &[("max.message.bytes", "2000")]);

@@ -55,34 +55,24 @@ fn on_16_a_recovery_conflict_is_told_from_removed_wal() {
 }
 
 #[test]
-fn a_relay_that_may_not_read_its_checkpoint_waits_for_the_grant() {
+fn a_relay_that_may_not_read_its_checkpoint_streams_and_its_remedy_works() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let case = Case::new(&postgres, kafka);
     case.sql.execute("create role relay login replication");
     let url = postgres.url_as("relay", &case.scene.name);
     let as_relay = |arguments| case.scene.walpost(arguments).env("WALPOST_DATABASE_URL", &url);
     case.insert([1]);
-    let relay = as_relay("run").spawn();
-    relay.wait_status(seconds(30), "the remedy", |status| status["remedy"].as_str()?.find("setup --grants"));
-    assert!(check(as_relay("doctor"), "rights.checkpoint").starts_with("fail"));
-    assert_eq!(as_relay("run --until-caught-up").output(seconds(60)).code, 77);
-    assert_eq!(relay.published(), 0);
-    case.scene.walpost("setup --grants relay").succeeds(seconds(30));
-    case.wait_arrived(&[1]);
-    relay.stop();
-    case.insert([2]);
-    as_relay("run --until-caught-up").succeeds(seconds(60));
-    case.wait_arrived(&[1, 2]);
-
-    // A slot that is in use keeps streaming, and doctor's remedy brings the checkpoint back.
-    case.sql.execute("revoke usage on schema walpost from relay");
-    case.insert([3]);
-    assert!(as_relay("run --until-caught-up").succeeds(seconds(60)).stderr.contains("gap detection is off"));
+    let log = as_relay("run --until-caught-up").succeeds(seconds(60)).stderr;
+    assert!(
+        log.contains("gap detection is off") && log.contains("`walpost setup --grants ROLE --accept-gap`"),
+        "{log}"
+    );
     assert!(check(as_relay("doctor"), "rights.checkpoint").starts_with("warn"));
+    case.insert([2]);
     case.scene.walpost("setup --grants relay --accept-gap").succeeds(seconds(30));
-    case.insert([4]);
+    case.insert([3]);
     assert!(!as_relay("run --until-caught-up").succeeds(seconds(60)).stderr.contains("gap detection is off"));
-    case.wait_arrived(&[1, 2, 3, 4]);
+    case.wait_arrived(&[1, 2, 3]);
 }
 
 #[test]

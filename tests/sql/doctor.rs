@@ -73,7 +73,7 @@ async fn doctor_tells_a_role_without_rights_what_to_grant() {
     assert_eq!(of("connection.replication").outcome, Outcome::Fail);
     assert!(of("rights.replication").remedy.contains("ALTER ROLE walpost_sql_patient REPLICATION"));
     assert_eq!(of("rights.table").outcome, Outcome::Warn);
-    assert_eq!(of("rights.checkpoint").outcome, Outcome::Fail);
+    assert_eq!(of("rights.checkpoint").outcome, Outcome::Warn);
     place.sql("ALTER ROLE walpost_sql_patient REPLICATION").await;
     place.setup(SetupArgs { grants: Some("walpost_sql_patient".into()), ..SetupArgs::default() }).await;
     assert_eq!(place.doctor(&settings).await, []);

@@ -128,13 +128,7 @@ async fn inspect(
     let mut checks = connection::checks(&address, session.target(), &link, &inspection.identity, replication);
     let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
     checks.extend(server::checks(&input));
-    checks.extend(rights::checks(
-        &role,
-        server.provider(),
-        replication,
-        inspection.checkpoint_error.as_ref(),
-        inspection.may_stream_without_grants(),
-    ));
+    checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
     for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
         checks.push(Check::of(Outcome::Warn, "table.mapping", "the wrong column may be published", warning));

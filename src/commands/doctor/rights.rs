@@ -13,11 +13,10 @@ pub fn checks(
     provider: Provider,
     replication: &Replication,
     checkpoint_error: Option<&QueryError>,
-    streams_without_grants: bool,
 ) -> Vec<Check> {
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
-    checks.push(checkpoint(role, checkpoint_error, streams_without_grants));
+    checks.push(checkpoint(role, checkpoint_error));
     // Without walpost's schema that is said already.
     if checkpoint_error.is_none() {
         checks.push(park(role));
@@ -77,7 +76,7 @@ fn read_table(role: &RoleFacts) -> Option<Check> {
     ))
 }
 
-fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>, streams_without_grants: bool) -> Check {
+fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check {
     let name = "rights.checkpoint";
     let off = "without the checkpoint, gap detection is off";
     let why = "the relay does not start";
@@ -88,16 +87,13 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>, streams_w
             Some(missing) => Check::warn(name, format!("no {} on walpost.checkpoint", missing.join(", ")), off, grants),
         },
         Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "`walpost setup`"),
-        Some(error @ QueryError::NotPermitted { .. }) if streams_without_grants => Check::warn(
+        Some(error @ QueryError::NotPermitted { .. }) => Check::warn(
             name,
             error.text(),
             off,
-            format!(
-                "stop the relay, then run `walpost setup --grants {} --accept-gap` as the owner",
-                quote_ident(&role.name)
-            ),
+            format!("{grants}. If the relay has already run: stop it, and add `--accept-gap`"),
         ),
-        Some(error @ QueryError::NotPermitted { .. }) => Check::fail(name, error.text(), why, grants),
+        Some(error @ QueryError::Unversioned) => Check::fail(name, error.text(), why, "`walpost setup`"),
         Some(error) => Check::fail(name, error.text(), why, "see the error"),
     }
 }
@@ -147,7 +143,7 @@ mod tests {
     }
 
     fn outcome(role: &RoleFacts, name: &str) -> (Outcome, String) {
-        let checks = checks(role, Provider::Owner, &tried(), None, false);
+        let checks = checks(role, Provider::Owner, &tried(), None);
         let check = checks.into_iter().find(|check| check.name == name).unwrap();
         (check.outcome, format!("{} {}", check.saw, check.remedy))
     }
@@ -180,6 +176,6 @@ mod tests {
     #[test]
     fn without_a_table_its_rights_are_not_judged() {
         let none = RoleFacts { table_schema_usage: None, table_select: None, ..role() };
-        assert!(checks(&none, Provider::Owner, &tried(), None, false).iter().all(|check| check.name != "rights.table"));
+        assert!(checks(&none, Provider::Owner, &tried(), None).iter().all(|check| check.name != "rights.table"));
     }
 }

@@ -9,6 +9,7 @@ use crate::diagnosis::ErrorText as _;
 use crate::store::backlog::{self, Backlog};
 use crate::store::first_rows::{self, FirstRow};
 use crate::store::{checkpoint, shard_layout};
+use crate::table::cleanup::CleanupMode;
 use crate::table::days;
 
 impl Setup<'_> {
@@ -39,6 +40,12 @@ impl Setup<'_> {
                 Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
                 Err(error) => writeln!(out, "warning: the partitions of the next days are missing: {}", error.text())?,
             }
+        }
+        // Without an integer id this reads the whole table, which must not delay the restart of a relay that cleans nothing up.
+        let is_restart = self.args.at_start && first == FirstRow::NextUnlessKnown;
+        if is_restart && first_rows::integer_id(&table, &mapping).is_none() && CleanupMode::asked_for(config).is_empty()
+        {
+            return Ok(());
         }
         if let Ok(Some(_)) = checkpoint::schema_version(client).await
             && let Err(error) =
