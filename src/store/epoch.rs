@@ -11,11 +11,17 @@ use crate::postgres::query::{self, QueryError};
 pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> Result<i64, QueryError> {
     let (slot, old) = (&checkpoint.slot_name, checkpoint.epoch);
     let write = query::checkpoint(client, "write");
-    let Some(epoch) = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await? else { return Ok(old) };
-    tracing::info!(epoch, "Postgres was restarted since epoch {old} began: tokens continue in epoch {epoch}");
-    // Otherwise a repeat of an earlier row would sort after a parked message of its key.
-    match write.execute(statement!(epoch, advance_parked), &[slot, &old, &epoch]).await {
-        Err(error) if !error.is_absent() => Err(error),
-        _ => Ok(epoch),
+    write.batch("BEGIN").await?;
+    let advanced: Option<i64> = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await?;
+    if let Some(epoch) = advanced {
+        // Otherwise a repeat of an earlier row would sort after a parked message of its key.
+        write.batch("SAVEPOINT parked").await?;
+        match write.execute(statement!(epoch, advance_parked), &[slot, &old, &epoch]).await {
+            Err(error) if error.is_absent() => write.batch("ROLLBACK TO parked").await?,
+            updated => _ = updated?,
+        }
+        tracing::info!(epoch, "Postgres was restarted since epoch {old} began: tokens continue in epoch {epoch}");
     }
+    write.batch("COMMIT").await?;
+    Ok(advanced.unwrap_or(old))
 }

@@ -93,3 +93,26 @@ fn a_dump_restored_on_another_server_needs_all_rows() {
     switch_to(&mut case, other.url("restored"));
     assert_stops_until_recovered(&case, true);
 }
+
+/// The first message is parked as a row, and those behind it as records with their tokens.
+#[test]
+fn tokens_of_parked_messages_ascend_when_the_epoch_advances() {
+    let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let case = Case::new(&postgres, kafka);
+    case.sql.execute("alter table outbox_messages alter payload drop not null");
+    case.sql.execute(&case.row("k", [1]).replace(r#"'{"n": 1}'"#, "null"));
+    case.insert([2, 3]);
+    case.scene.catch_up(seconds(60));
+    let epoch = case.sql.number("select epoch from walpost.checkpoint");
+    wait_for(seconds(10), "the next second", || {
+        case.sql.is_true(&format!("select extract(epoch from now()) > {epoch} + 1"))
+    });
+    postgres.stop(Stop::Fast, seconds(30));
+    postgres.start();
+    let relay = case.scene.walpost("run").env("WALPOST_ON_NULL_PAYLOAD", "tombstone").spawn();
+    relay.wait_log("tokens continue in epoch", seconds(40));
+    case.scene.walpost("parked retry --all").succeeds(seconds(30));
+    wait_for(seconds(60), "the queue to be published", || kafka.count(&[&case.topic]) == 3);
+    let tokens: Vec<String> = kafka.read(&[&case.topic]).iter().filter_map(|record| record.header("token")).collect();
+    assert!(tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+}

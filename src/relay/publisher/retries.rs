@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
 use crate::message::outbox::{Poison, PoisonReason, QuotedBytes};
-use crate::message::router::{Header, Record, RouteResult};
+use crate::message::router::{Header, Record, RouteResult, Token};
 use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
@@ -175,7 +175,16 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             (_, Some(topic), value) => {
                 let partition_hash = self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
-                Record { topic: topic.into(), key: parked.key, value, headers: parked.headers, partition_hash }
+                let (mut headers, name) = (parked.headers, &self.config.headers.token);
+                // The epoch may have advanced since the record was parked.
+                for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {
+                    if let Some(token) =
+                        header.value.as_deref().and_then(|text| str::from_utf8(text).ok()?.parse::<Token>().ok())
+                    {
+                        header.value = Some(Token { epoch: parked.epoch, ..token }.to_bytes());
+                    }
+                }
+                Record { topic: topic.into(), key: parked.key, value, headers, partition_hash }
             }
             (_, None, _) => return Err(Poison::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };
