@@ -227,6 +227,10 @@ impl Mapping {
             _ => {
                 let config = config.of_table(&relation.schema, &relation.name);
                 let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
+                if !config.postgres.others.is_empty() && mapping.found(Field::Payload).is_none() {
+                    // Among several tables this one is parked as a whole, in order.
+                    return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
+                }
                 for column in config.headers.columns.values() {
                     if matches!(mapping.place(relation, column), Ok(None)) {
                         mapping.lacking.push(column.clone());
