@@ -85,8 +85,10 @@ impl ParkedCommand {
                         true => "all parked messages that wait for a decision".to_owned(),
                         false => counted(which.ids.len() as u64, "parked message"),
                     };
-                    let prompt =
-                        format!("Discard {what} of slot {}? They will never be published. [y/N] ", named(slots));
+                    let prompt = format!(
+                        "Discard {what} of slot {}? They will never be published, and clean-up may mark or delete their rows. [y/N] ",
+                        named(slots)
+                    );
                     out.ask(&prompt, &["y", "Y", "yes"], "discard the messages for good")?;
                 }
                 resolve(&session, slots, "discard", which, *json, out).await

@@ -92,13 +92,9 @@ impl PruneArgs {
             let which = if self.include_earlier { "in Kafka, or from before walpost," } else { "in Kafka" };
             writeln!(console, "{} of {table} {which} and older than {age}", counted(expected, "row"))?;
             if let Some(oldest) = pass.oldest_left_seconds.map(human_seconds) {
-                writeln!(console, "old rows that are not known to be in Kafka stay; the oldest is {oldest} old")?;
+                writeln!(console, "other old rows that are not known to be in Kafka stay; the oldest is {oldest} old")?;
             }
-            let earlier = cleaner.count_earlier(session, published).await?;
-            if earlier > 0 {
-                let why = "they are from before walpost or a change of its publication, and may not be in Kafka";
-                writeln!(console, "{earlier} more stay because {why}; --include-earlier deletes them too")?;
-            }
+            self.explain_earlier_rows(session, &cleaner, published, console).await?;
             if self.dry_run || expected == 0 {
                 return Ok(writeln!(console, "nothing was deleted")?);
             }
@@ -116,7 +112,26 @@ impl PruneArgs {
         if self.json {
             return Ok(writeln!(console, "{:#}", json!({ "table": table, "deleted": pass.swept }))?);
         }
+        if self.yes && pass.swept == 0 && !self.include_earlier {
+            self.explain_earlier_rows(session, &cleaner, published, console).await?;
+        }
         Ok(writeln!(console, "{} of {table} deleted", counted(pass.swept, "row"))?)
+    }
+
+    async fn explain_earlier_rows(
+        &self,
+        session: &Session,
+        cleaner: &Cleaner,
+        published: PublishedRows,
+        console: &mut Console<'_>,
+    ) -> CommandResult {
+        let why = "are from before walpost or a change of its publication, and may not be in Kafka";
+        match cleaner.count_earlier(session, published).await? {
+            _ if self.include_earlier => writeln!(console, "warning: --include-earlier also deletes rows that {why}")?,
+            0 => {}
+            earlier => writeln!(console, "{earlier} more stay because they {why}; --include-earlier deletes them too")?,
+        }
+        Ok(())
     }
 
     /// Drops whole partitions, and creates those of the next days.
@@ -207,8 +222,10 @@ pub(crate) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
 
 /// Adds the remedy for a missing privilege to mark or delete.
 pub(super) fn with_grant_hint(error: QueryError) -> CommandError {
-    let (error, remedy) =
-        (CommandError::from(error), "run `walpost setup --grants ROLE` as the owner, with the same settings");
+    let (error, remedy) = (
+        CommandError::from(error),
+        "run `walpost setup --grants ROLE` as the owner: it grants DELETE if prune.older_than is set, and what after_publish needs",
+    );
     if error.exit_code() == exit::NOT_PERMITTED { error.with_remedy(remedy) } else { error }
 }
 

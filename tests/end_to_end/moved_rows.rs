@@ -49,7 +49,7 @@ fn a_row_that_its_mark_moves_to_another_partition_is_published_once() {
     let relay = scene.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
     insert(&scene, 1..=3);
     relay.wait_published(3, seconds(40));
-    relay.wait_log("the publication leaves published_at out", seconds(40));
+    relay.wait_log("is partitioned by published_at, so a marked row would be published again", seconds(40));
     relay.wait_log("moves a row of public.outbox_messages", seconds(10));
     scene.walpost("setup").succeeds(seconds(30));
     insert(&scene, 4..=4);

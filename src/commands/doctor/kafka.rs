@@ -138,7 +138,10 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
         if let Some(check) = access::of_none(config, &names, brokers.access(&future)).or_else(uncreated) {
             return vec![check];
         }
-        let saw = format!("no topic that walpost's principal can see matches {template} yet");
+        let saw = match prefix {
+            "" => format!("the topics of {template} depend on the rows alone, and cannot be checked"),
+            _ => format!("no topic that walpost's principal can see matches {template} yet"),
+        };
         return vec![match config.topics.create {
             TopicsCreate::Create { partitions, replication } => Check::ok(
                 "kafka.topics",

@@ -159,13 +159,13 @@ impl Recovery<'_> {
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
                 Ok(RecoveryAction::Publish(format!(
-                    "{MARK} is null in rows from before slot {slot}; they will arrive after newer messages of their keys"
+                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages of their keys"
                 )))
             }
             // The slot's state does not matter: it is recreated, and the marks say what is missing.
-            _ if is_unused => {
-                Ok(RecoveryAction::Publish(format!("{MARK} is null in rows that the polling relay has left")))
-            }
+            _ if is_unused => Ok(RecoveryAction::Publish(
+                "the polling relay has left rows that are not marked as published".to_owned(),
+            )),
             // walpost marks its own rows later, if at all (`after_publish`).
             _ => refuse(
                 format!("walpost has already streamed from slot {slot}, so {MARK} no longer tells what is unpublished"),

@@ -63,6 +63,7 @@ impl Setup<'_> {
         }
         writeln!(self.out, "accepted: {}", diagnosis.reason)?;
         self.print_rows_at_risk(database).await?;
+        writeln!(self.out, "  after_publish and `walpost prune` skip all rows that are in the table now")?;
         if recovery::is_under_way(database.checkpoint.as_ref()) {
             recovery::give_up(client, slot).await?;
         }
