@@ -18,7 +18,7 @@ pub struct PublicationFacts {
     pub owned: bool,
     pub all_tables: bool,
     pub inserts: bool,
-    pub other_operations: OtherOperations,
+    pub other_operations: NonInsertOperations,
     pub via_root: bool,
     /// The table itself is in it.
     pub in_itself: bool,
@@ -45,7 +45,7 @@ pub struct PublishedTable {
 
 /// What a publication sends besides inserts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct OtherOperations {
+pub struct NonInsertOperations {
     pub updates: bool,
     pub deletes: bool,
     pub truncates: bool,
@@ -160,7 +160,7 @@ impl PublicationFacts {
 
     /// The operations besides inserts that it publishes.
     pub fn surplus_operations(&self) -> Vec<&'static str> {
-        let OtherOperations { updates, deletes, truncates } = self.other_operations;
+        let NonInsertOperations { updates, deletes, truncates } = self.other_operations;
         let operations = [(updates, "update"), (deletes, "delete"), (truncates, "truncate")];
         operations.into_iter().filter_map(|(published, name)| published.then_some(name)).collect()
     }

@@ -19,7 +19,7 @@ use crate::commands::background::{self, SIGHUP, SIGTERM};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::status::client::{TIMEOUT, request_status};
-use lines::{Line, LineStyle, Terminal};
+use lines::{LineStyle, StyledLine, Terminal};
 
 mod lines;
 
@@ -94,7 +94,7 @@ fn draw(latest: Option<&lines::StatusResult>) -> io::Result<()> {
     let has_colour = set("NO_COLOR").is_none();
     let mut frame = Vec::new();
     queue!(frame, MoveTo(0, 0))?;
-    for (index, Line { text, style }) in lines::of(latest, terminal).into_iter().enumerate() {
+    for (index, StyledLine { text, style }) in lines::of(latest, terminal).into_iter().enumerate() {
         let styled = match style {
             LineStyle::Plain => text.stylize(),
             LineStyle::Good if has_colour => text.bold().green(),

@@ -11,7 +11,7 @@ use crate::kafka::admin_client::AdminClient;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataResponse as Response, TopicInfo};
 use crate::kafka::refusal::{TopicProblem, is_unreachable};
-use crate::kafka::worker::{Requests, Worker};
+use crate::kafka::worker::{RequestReceiver, Worker};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
 /// Few enough that a busy broker creates them all before the first one counts as missing.
@@ -29,7 +29,7 @@ pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<Worker<Reque
 }
 
 impl MetadataWorker {
-    fn serve(mut self, mut requests: Requests<Request>) {
+    fn serve(mut self, mut requests: RequestReceiver<Request>) {
         let mut refresh_at = Instant::now() + REFRESH_EVERY;
         let fits =
             |batch: &[Request], next: &Request| matches!((&batch[0], next), (Request::Topic(_), Request::Topic(_)));

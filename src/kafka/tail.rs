@@ -17,7 +17,7 @@ use crate::kafka::context::QuietContext;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
 use crate::kafka::reader::Consumer;
-use crate::kafka::worker::{self, Requests, Worker};
+use crate::kafka::worker::{self, RequestReceiver, Worker};
 use crate::units::Lsn;
 
 mod backwards;
@@ -175,7 +175,7 @@ impl TailReader {
 }
 
 struct TailWorker {
-    requests: Requests<TailRequest>,
+    requests: RequestReceiver<TailRequest>,
     settings: ClientConfig,
     headers: Result<IdentityHeaders, &'static str>,
     limits: TailLimits,

@@ -17,7 +17,7 @@ pub struct Worker<R> {
 }
 
 /// The thread's end.
-pub struct Requests<R> {
+pub struct RequestReceiver<R> {
     receiver: mpsc::Receiver<R>,
     /// Did not fit into the previous batch.
     next: Option<R>,
@@ -25,9 +25,9 @@ pub struct Requests<R> {
 }
 
 impl<R: Send + 'static> Worker<R> {
-    pub(super) fn spawn(name: &str, serve: impl FnOnce(Requests<R>) + Send + 'static) -> KafkaResult<Worker<R>> {
+    pub(super) fn spawn(name: &str, serve: impl FnOnce(RequestReceiver<R>) + Send + 'static) -> KafkaResult<Worker<R>> {
         let ((sender, receiver), alive) = (mpsc::channel(), Arc::new(()));
-        let requests = Requests { receiver, next: None, worker: Arc::downgrade(&alive) };
+        let requests = RequestReceiver { receiver, next: None, worker: Arc::downgrade(&alive) };
         spawn(name, move || serve(requests))?;
         Ok(Worker { sender, _alive: alive })
     }
@@ -38,7 +38,7 @@ impl<R: Send + 'static> Worker<R> {
     }
 }
 
-impl<R> Requests<R> {
+impl<R> RequestReceiver<R> {
     /// The next request, and those queued behind it as long as each `fits` the batch. Empty after a timeout, None once the
     /// worker is dropped.
     pub fn next_batch(&mut self, timeout: Duration, fits: impl Fn(&[R], &R) -> bool) -> Option<Vec<R>> {

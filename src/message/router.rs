@@ -114,7 +114,7 @@ impl Origin {
 
 /// Where a row was read, which its record tells: one from the log has a place in the stream, one from the table has none.
 #[derive(Clone, Copy, Debug)]
-enum RowSource {
+enum RecordProvenance {
     Log(Token),
     Table(Origin),
 }
@@ -292,7 +292,7 @@ impl Router {
     /// When the row's relation was never bound: that is a fault of the caller, not of the row, and going on would
     /// park a valid row.
     pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<RouteResult, Poison> {
-        self.of(&row.relation).record(message, row, RowSource::Log(token))
+        self.of(&row.relation).record(message, row, RecordProvenance::Log(token))
     }
 
     /// The record of a message that was read from the table: the same, but with its origin for a token, because the table
@@ -307,10 +307,10 @@ impl Router {
         row: &Row,
         origin: Origin,
     ) -> Result<RouteResult, Poison> {
-        self.of(&row.relation).record(message, row, RowSource::Table(origin))
+        self.of(&row.relation).record(message, row, RecordProvenance::Table(origin))
     }
 
-    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RowSource) -> Result<RouteResult, Poison> {
+    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RecordProvenance) -> Result<RouteResult, Poison> {
         if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
             return Ok(RouteResult::Skip(SkipReason::NullPayload));
         }
@@ -349,15 +349,15 @@ impl Router {
     /// What is known of a message that has no record: for the dead letters. The topic is empty where none can be told; the
     /// value is the payload, else the whole row.
     pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
-        self.of(&row.relation).bare(row, message, RowSource::Log(token))
+        self.of(&row.relation).bare(row, message, RecordProvenance::Log(token))
     }
 
     /// The same of a row of the table.
     pub fn fallback_record_from_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
-        self.of(&row.relation).bare(row, message, RowSource::Table(origin))
+        self.of(&row.relation).bare(row, message, RecordProvenance::Table(origin))
     }
 
-    fn bare(&mut self, row: &Row, message: Option<&OutboxMessage>, read: RowSource) -> Record {
+    fn bare(&mut self, row: &Row, message: Option<&OutboxMessage>, read: RecordProvenance) -> Record {
         let topic = message.and_then(|message| self.topic(message, row).ok()).unwrap_or_else(|| "".into());
         let id = message.map(|message| message.message_id.clone());
         let mut headers = Vec::new();
@@ -365,8 +365,8 @@ impl Router {
             headers.push(Header { name: name.clone(), value: Some(id.clone()) });
         }
         let (name, value) = match read {
-            RowSource::Log(token) => (&self.own.token, token.to_bytes()),
-            RowSource::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
+            RecordProvenance::Log(token) => (&self.own.token, token.to_bytes()),
+            RecordProvenance::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
         };
         if let Some(name) = name {
             headers.push(Header { name: name.clone(), value: Some(value) });

@@ -213,8 +213,8 @@ mod tests {
         }
     }
 
-    fn judge(carried: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> ResumeVerdict {
-        carried.judge(SlotHistory {
+    fn judge(resume_state: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> ResumeVerdict {
+        resume_state.judge(SlotHistory {
             relay: "orders",
             slot_name: "walpost",
             slot: Some(&slot(slot_at)),
@@ -228,11 +228,11 @@ mod tests {
 
     /// Has confirmed 0x500 and read up to 0x900 in epoch 7.
     fn streamed() -> ResumeState {
-        let mut carried = ResumeState::new("us".into());
+        let mut resume_state = ResumeState::new("us".into());
         let (identity, record) = (identity(0x900), record(7, 0x100));
         let (confirmed, now) = (Lsn(0x100), Instant::now());
         let (same_history, kept) = (true, true);
-        carried.begin(&AcquiredSlot {
+        resume_state.begin(&AcquiredSlot {
             identity: &identity,
             record: Some(&record),
             kept,
@@ -243,9 +243,9 @@ mod tests {
         });
         let (confirmed, received, recorded) = (Lsn(0x500), Lsn(0x900), Lsn(0x100));
         let remembered = Some(DeliveredRows::default());
-        carried
+        resume_state
             .keep(SessionResult { confirmed, received, recorded, remembered, progressed: true, makes_room: false }, 10);
-        carried
+        resume_state
     }
 
     #[test]
@@ -270,11 +270,11 @@ mod tests {
 
     #[test]
     fn a_server_that_was_seen_to_have_lost_log_stays_so_when_its_log_has_grown_again() {
-        let mut carried = streamed();
-        assert!(matches!(judge(&mut carried, 0x600, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
+        let mut resume_state = streamed();
+        assert!(matches!(judge(&mut resume_state, 0x600, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
         // The slot was taken by somebody else, or the connection failed; meanwhile others have written.
-        assert!(matches!(judge(&mut carried, 0x2000, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
-        let begun = judge(&mut carried, 0x2000, 0x500, &record(8, 0x500));
+        assert!(matches!(judge(&mut resume_state, 0x2000, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
+        let begun = judge(&mut resume_state, 0x2000, 0x500, &record(8, 0x500));
         assert_eq!(begun, ResumeVerdict::Resume { start_lsn: Lsn(0x500) }, "in the new epoch it is whole");
     }
 }

@@ -58,7 +58,7 @@ pub struct SessionStarter {
     until_caught_up: bool,
     /// The slot in the settings, whatever it was divided into.
     outbox: String,
-    carried: ResumeState,
+    resume_state: ResumeState,
     /// To be done once, before the first inspection.
     prepare: Option<Box<dyn SetupHook>>,
     warned: HashSet<Warning>,
@@ -106,7 +106,7 @@ impl SessionStarter {
             connector,
             until_caught_up,
             outbox,
-            carried: ResumeState::new(holder()),
+            resume_state: ResumeState::new(holder()),
             prepare,
             warned: HashSet::new(),
             predates_publication: false,
@@ -130,7 +130,7 @@ impl SessionStarter {
 
     /// Takes over what a session has left.
     pub fn keep(&mut self, left: SessionResult) {
-        self.carried.keep(left, self.config.window.messages.saturating_mul(2));
+        self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
     /// The stream ended at a change that is older than the publication.
@@ -212,7 +212,7 @@ impl SessionStarter {
         self.seen_slot = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         self.complete_checkpoint(client, &mut inspection).await?;
-        let verdict = self.carried.judge(inspection.slot_history(config, kafka_cluster));
+        let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
         {
@@ -303,12 +303,12 @@ impl SessionStarter {
                 if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
                     checkpoint::set_kafka_cluster(control, slot, id).await?;
                 }
-                let epoch = epoch::resume(control, checkpoint, self.carried.holder()).await?;
-                (epoch, self.carried.confirmed(checkpoint.confirmed_lsn))
+                let epoch = epoch::resume(control, checkpoint, self.resume_state.holder()).await?;
+                (epoch, self.resume_state.confirmed(checkpoint.confirmed_lsn))
             }
             (None, true) => {
-                let confirmed = self.carried.memory().map_or(slot_at, |memory| memory.confirmed);
-                (self.carried.epoch().unwrap_or_else(unix_seconds), confirmed)
+                let confirmed = self.resume_state.memory().map_or(slot_at, |memory| memory.confirmed);
+                (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
             }
             (_, false) if kept => {
                 let (relay, table_oid) = (&self.config.name, plan.tables[0].oid);
@@ -318,7 +318,7 @@ impl SessionStarter {
                 let begun = checkpoint::begin(control, new).await?;
                 (begun.epoch, begun.confirmed_lsn)
             }
-            (_, false) => (unix_seconds().max(self.carried.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
+            (_, false) => (unix_seconds().max(self.resume_state.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
         };
         match &plan.verdict {
             ResumeVerdict::NewEpoch { why } => {
@@ -332,7 +332,7 @@ impl SessionStarter {
             ),
             _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
         }
-        self.carried.begin(&AcquiredSlot {
+        self.resume_state.begin(&AcquiredSlot {
             identity,
             record,
             kept,
@@ -360,7 +360,7 @@ impl SessionStarter {
             several => KnownTables { tables: several.iter().map(KnownTable::of).collect(), any_name: false },
         };
         let (checkpointing, parking) = if checkpoint_error.is_none() {
-            let holder = self.carried.holder().to_owned();
+            let holder = self.resume_state.holder().to_owned();
             let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
             // Also so that this commit flushes every one before it, of sessions that do not wait for theirs.
             checkpoint::make_durable(&control).await?;
@@ -392,14 +392,14 @@ impl SessionStarter {
             ),
             epoch: epoch.unsigned_abs(),
             confirmed,
-            remembered: self.carried.remembered().clone(),
-            quiet_until: self.carried.quiet_until(Instant::now()),
+            remembered: self.resume_state.remembered().clone(),
+            quiet_until: self.resume_state.quiet_until(Instant::now()),
             until: self.until,
             ends_before: self.ends_before,
             closes_at: plan.closes_at,
             tables,
             queues,
-            parked_first: self.carried.parked_first(),
+            parked_first: self.resume_state.parked_first(),
         })
     }
 }

@@ -40,19 +40,19 @@ pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Re
 
 /// Rows that had committed when the slot was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backlog {
+pub struct PreSlotRows {
     /// As Postgres prints a `pg_snapshot`. Of the transaction that made the slot, it names also transactions within others.
     snapshot: String,
 }
 
-impl Backlog {
+impl PreSlotRows {
     /// Of a `pg_current_snapshot()`.
-    pub fn of(snapshot: String) -> Backlog {
+    pub fn of(snapshot: String) -> PreSlotRows {
         let ends: Vec<u64> = snapshot.split(':').take(2).filter_map(|id| id.parse().ok()).collect();
         match ends[..] {
             // Where nothing committed while the slot was made; Postgres prints it, and does not read it.
-            [from, to] if from > to => Backlog { snapshot: format!("{from}:{from}:") },
-            _ => Backlog { snapshot },
+            [from, to] if from > to => PreSlotRows { snapshot: format!("{from}:{from}:") },
+            _ => PreSlotRows { snapshot },
         }
     }
 
@@ -72,15 +72,15 @@ impl Backlog {
 }
 
 /// The backlog that was recorded when the slot was created.
-pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<Backlog>, QueryError> {
+pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreSlotRows>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }
-    Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(Backlog::of))
+    Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(PreSlotRows::of))
 }
 
 /// Records the backlog of a new slot. An existing entry stays, because a recreated slot sends no older rows.
-pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &Backlog) -> Result<(), QueryError> {
+pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &PreSlotRows) -> Result<(), QueryError> {
     create_if_missing(client, BACKLOGS, include_str!("../../sql/007_backlogs.sql")).await?;
     let query = query::write(client, WHAT);
     query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)

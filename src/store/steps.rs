@@ -68,14 +68,14 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
 
 /// One transaction in which publications of a table pass other rows than before, while nobody writes to it. Where it fails, the
 /// client is left in the failed transaction.
-pub struct Handover<'a> {
+pub struct PublicationSwitch<'a> {
     pub client: &'a Client,
     pub table: &'a TableFacts,
     /// The published columns.
     pub columns: &'a [String],
 }
 
-impl Handover<'_> {
+impl PublicationSwitch<'_> {
     const TITLE: &'static str = "the change of the publications";
 
     /// Waits for current writers of the table, at most [`LOCK_TIMEOUT_S`]: 55P03.

@@ -132,7 +132,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
     let process = Process {
         sink: sink.expect("a sink over a script"),
         router: Router::new(&config).expect("the template is valid"),
-        carried: ResumeState::new(format!("process {number}")),
+        resume_state: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
         world,
@@ -166,7 +166,7 @@ struct Process {
     telemetry: Arc<Telemetry>,
     sink: KafkaSink,
     router: Router,
-    carried: ResumeState,
+    resume_state: ResumeState,
     shutdown: Shutdown,
     pause: Duration,
 }
@@ -232,7 +232,7 @@ impl Process {
             state.note(|| format!("relay {number}: its session is over: {end:?}"));
             state.relays[number as usize].streams = false;
             // What is forgotten may be repeated: all that a fault of the sink has made uncertain, and what is too much.
-            let mut all = self.carried.remembered().clone();
+            let mut all = self.resume_state.remembered().clone();
             let forgets = match &left.remembered {
                 Some(remembered) => {
                     all.merge(remembered.clone());
@@ -264,7 +264,7 @@ impl Process {
         if left.progressed {
             self.pause = PAUSE.0;
         }
-        self.carried.keep(left, most);
+        self.resume_state.keep(left, most);
         match end {
             SessionEnd::Drained(drained) => Err(drained),
             SessionEnd::Failed(_) | SessionEnd::Stopped(_) => Ok(self.next_pause()),
@@ -341,7 +341,7 @@ impl Process {
         }
         let same_history = matches!(verdict, ResumeVerdict::Resume { .. });
         let (epoch, confirmed) = match (&again.record, same_history) {
-            (Some(record), true) => (record.epoch, self.carried.confirmed(record.confirmed_lsn)),
+            (Some(record), true) => (record.epoch, self.resume_state.confirmed(record.confirmed_lsn)),
             _ => {
                 let replaces = ReplacedCheckpoint::seen(again.record.as_ref());
                 let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
@@ -351,9 +351,9 @@ impl Process {
             }
         };
         let (identity, record, now) = (&again.identity, again.record.as_ref(), Instant::now());
-        self.carried.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
+        self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         self.stumble()?;
-        let holder = self.carried.holder().to_owned();
+        let holder = self.resume_state.holder().to_owned();
         let signing = holder.clone();
         statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Transient)?;
         self.stumble()?;
@@ -375,14 +375,14 @@ impl Process {
             control: control::start(&self.world, holder, again.identity, epoch),
             epoch: epoch.unsigned_abs(),
             confirmed,
-            remembered: self.carried.remembered().clone(),
-            quiet_until: self.carried.quiet_until(Instant::now()),
+            remembered: self.resume_state.remembered().clone(),
+            quiet_until: self.resume_state.quiet_until(Instant::now()),
             ends_before: None,
             until: None,
             tables: KnownTables { tables: Vec::new(), any_name: true },
             closes_at: None,
             queues: Some(queues),
-            parked_first: self.carried.parked_first(),
+            parked_first: self.resume_state.parked_first(),
         })
     }
 
@@ -402,7 +402,7 @@ impl Process {
     }
 
     fn judge(&mut self, seeing: &Inspection) -> ResumeVerdict {
-        self.carried.judge(SlotHistory {
+        self.resume_state.judge(SlotHistory {
             relay: NAME,
             slot_name: SLOT,
             slot: Some(&seeing.slot),

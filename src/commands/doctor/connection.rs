@@ -8,11 +8,11 @@ use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
 
 /// A replication connection, tried for real.
-pub type Replication = Result<Walsender, Box<ConnectError>>;
+pub type Replication = Result<ReplicationProbe, Box<ConnectError>>;
 
 /// What a replication connection told before it was closed again.
 #[derive(Clone, Debug)]
-pub struct Walsender {
+pub struct ReplicationProbe {
     pub identity: SystemIdentity,
     pub target: String,
     pub tls: bool,
@@ -21,7 +21,7 @@ pub struct Walsender {
 pub(super) async fn try_replication(connector: &Connector) -> Replication {
     let mut connection = Connection::connect(connector, "walpost doctor").await.map_err(Box::new)?;
     let identity = connection.identify_system().await.map_err(Box::new)?;
-    Ok(Walsender { identity, target: connection.target().to_owned(), tls: connection.is_tls() })
+    Ok(ReplicationProbe { identity, target: connection.target().to_owned(), tls: connection.is_tls() })
 }
 
 /// The checks when there is no SQL session.
@@ -145,7 +145,7 @@ mod tests {
             xlogpos: Lsn(1),
             dbname: "app".into(),
         };
-        Ok(Walsender { identity, target: "db:5432".into(), tls })
+        Ok(ReplicationProbe { identity, target: "db:5432".into(), tls })
     }
 
     fn outcomes(link: &SessionEncryption, replication: &Replication) -> Vec<Outcome> {

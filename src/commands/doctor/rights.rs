@@ -114,7 +114,7 @@ fn park(role: &RoleFacts) -> Check {
 #[cfg(test)]
 mod tests {
     use super::super::Outcome;
-    use super::super::connection::Walsender;
+    use super::super::connection::ReplicationProbe;
     use super::*;
     use crate::postgres::replication::connection::SystemIdentity;
     use crate::units::Lsn;
@@ -139,7 +139,7 @@ mod tests {
     fn tried() -> Replication {
         let identity =
             SystemIdentity { system_identifier: "1".into(), timeline: 1, xlogpos: Lsn(1), dbname: "app".into() };
-        Ok(Walsender { identity, target: "db".into(), tls: true })
+        Ok(ReplicationProbe { identity, target: "db".into(), tls: true })
     }
 
     fn outcome(role: &RoleFacts, name: &str) -> (Outcome, String) {

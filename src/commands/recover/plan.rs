@@ -98,7 +98,7 @@ impl Recovery<'_> {
     }
 
     /// For a backfill after a relay has streamed: the rows from before the slot, if setup has saved which they are.
-    pub(super) async fn late_backlog(&self, database: &Inspection) -> CommandResult<Option<backlog::Backlog>> {
+    pub(super) async fn late_backlog(&self, database: &Inspection) -> CommandResult<Option<backlog::PreSlotRows>> {
         if !self.args.backfill || database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused) {
             return Ok(None);
         }

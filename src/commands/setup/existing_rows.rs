@@ -6,7 +6,7 @@ use crate::catalog::columns;
 use crate::commands::CommandResult;
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
-use crate::store::backlog::{self, Backlog};
+use crate::store::backlog::{self, PreSlotRows};
 use crate::store::first_rows::{self, FirstRow};
 use crate::store::{checkpoint, shard_layout};
 use crate::table::cleanup::CleanupMode;
@@ -57,7 +57,7 @@ impl Setup<'_> {
     }
 
     /// Saves and prints which rows the new slot will never send.
-    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &Backlog) -> CommandResult {
+    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &PreSlotRows) -> CommandResult {
         for config in config.tables() {
             let Some(table) = self.find_table(config).await? else { continue };
             let (client, out, name) = (self.client, &mut self.out, table.sql());

@@ -26,7 +26,7 @@ use crate::message::outbox::Field;
 use crate::postgres::Client;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{Shard, closed_filter};
-use crate::store::steps::{self, Handover};
+use crate::store::steps::{self, PublicationSwitch};
 use crate::store::{checkpoint, first_rows, parked};
 use crate::table::recovery;
 use crate::units::counted;
@@ -221,7 +221,7 @@ type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 /// The transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
-    let handover = Handover { client, table, columns: &columns::mapped_columns(config, table)? };
+    let handover = PublicationSwitch { client, table, columns: &columns::mapped_columns(config, table)? };
     handover.begin().await?;
     for (shard, filter) in filters {
         let checkpoint = checkpoint::read(client, &shard.slot).await?;

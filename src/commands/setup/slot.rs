@@ -7,7 +7,7 @@ use crate::commands::CommandResult;
 use crate::commands::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
 use crate::config::Config;
 use crate::postgres::Connector;
-use crate::store::backlog::Backlog;
+use crate::store::backlog::PreSlotRows;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
@@ -19,7 +19,7 @@ impl Setup<'_> {
         server: &ServerFacts,
         database: &Inspection,
         recreate: bool,
-    ) -> CommandResult<Option<Backlog>> {
+    ) -> CommandResult<Option<PreSlotRows>> {
         let (client, out) = (self.client, &mut self.out);
         let (name, table) = (&config.postgres.slot, &config.postgres.table);
         if let Some(existing) = &database.slot {
@@ -59,11 +59,11 @@ impl Setup<'_> {
 }
 
 /// Only a replication connection tells which rows had committed before the slot.
-async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<Backlog>)> {
+async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<PreSlotRows>)> {
     let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;
     let lsn = reader.create_slot(name).await.ok()?;
     let snapshot = reader.snapshot().await.ok();
     let _ = reader.end().await;
-    Some((lsn, snapshot.map(Backlog::of)))
+    Some((lsn, snapshot.map(PreSlotRows::of)))
 }

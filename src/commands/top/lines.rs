@@ -25,7 +25,7 @@ pub enum LineStyle {
     Bad,
 }
 
-pub struct Line {
+pub struct StyledLine {
     pub text: String,
     pub style: LineStyle,
 }
@@ -36,7 +36,7 @@ const VALUE_WIDTH: usize = 15;
 const CHART_WIDTH: usize = 60;
 
 /// As many lines as there is room for, the most important first. None: no request has ended yet.
-pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<Line> {
+pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
     let mut page = Page { terminal, lines: Vec::new() };
     match latest {
         None => page.add(LineStyle::Heading, "walpost: asking the relay"),
@@ -56,7 +56,7 @@ pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<Line> {
 
 struct Page {
     terminal: Terminal,
-    lines: Vec<Line>,
+    lines: Vec<StyledLine>,
 }
 
 impl Page {
@@ -68,7 +68,7 @@ impl Page {
             character if !is_unicode && !character.is_ascii() => '?',
             character => character,
         };
-        self.lines.push(Line { text: text.chars().take(self.terminal.width).map(shown).collect(), style });
+        self.lines.push(StyledLine { text: text.chars().take(self.terminal.width).map(shown).collect(), style });
     }
 
     fn heading(&mut self, text: &str) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::intern::InternedNames;
-use super::{Header, RelationRouting, RowSource, event_time, headers};
+use super::{Header, RecordProvenance, RelationRouting, event_time, headers};
 use crate::config::Headers;
 use crate::message::outbox::{OutboxMessage, Poison, PoisonReason};
 use crate::pgoutput::Row;
@@ -65,7 +65,7 @@ impl OwnHeaders {
         names: &mut InternedNames,
         message: &OutboxMessage,
         row: &Row,
-        read: RowSource,
+        read: RecordProvenance,
     ) -> Result<Vec<Header>, Poison> {
         // One more than walpost's own usual three: `traceparent`.
         let mut headers = Vec::with_capacity(4 + self.columns.len() + self.fixed.len());
@@ -79,8 +79,8 @@ impl OwnHeaders {
         let untyped = || message.aggregate_type.clone().filter(|_| self.cloudevents);
         push(&self.event_type, message.event_type.clone().or_else(untyped));
         match read {
-            RowSource::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
-            RowSource::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
+            RecordProvenance::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
+            RecordProvenance::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
         }
         match &message.created_at {
             Some(time) if self.cloudevents => push(&self.created_at, event_time::rfc3339(time)),
