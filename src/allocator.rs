@@ -1,23 +1,10 @@
-//! The memory allocator of the binary.
+//! The memory allocator of the binary, for Rust and C alike. librdkafka allocates each record on the loop's thread and frees it on
+//! its own, which makes the system's allocator a fifth of the relay's CPU. Packages use jemalloc; a build from source uses
+//! mimalloc, which needs more memory but compiles in seconds.
 
-/// Of Rust and C alike: librdkafka allocates for each record on the loop's thread and frees on its own, which makes the
-/// system's allocator a fifth of the relay's CPU.
 #[cfg(not(feature = "vendored"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Has mimalloc give freed memory back at once. By default it does so only while the process goes on to allocate, and a relay that has
-/// sent a large row may be idle afterwards.
-#[cfg(not(feature = "vendored"))]
-pub fn give_memory_back() {
-    unsafe extern "C" {
-        fn mi_option_set(option: std::ffi::c_int, value: std::ffi::c_long);
-    }
-    // `mi_option_purge_delay` in mimalloc.h.
-    const PURGE_DELAY: std::ffi::c_int = 15;
-    // SAFETY: no other thread runs yet, and mimalloc is linked in.
-    unsafe { mi_option_set(PURGE_DELAY, 0) }
-}
 
 #[cfg(feature = "vendored")]
 #[global_allocator]
@@ -29,3 +16,22 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[unsafe(no_mangle)]
 // SAFETY: nothing else exports the name; jemalloc only reads the zero-terminated text.
 pub static malloc_conf: Option<&'static std::ffi::c_char> = Some(unsafe { &*c"narenas:1,muzzy_decay_ms:0".as_ptr() });
+
+/// Keeps resident memory close to what is in use. Call it before any thread starts.
+pub fn configure() {
+    // Transparent huge pages nearly double the resident memory, and make the relay no faster.
+    // SAFETY: sets a flag of this process; no argument is a pointer.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, 0_usize, 0_usize, 0_usize) };
+
+    // By default mimalloc returns freed memory only while the process allocates, and a relay may be idle after a large row.
+    #[cfg(not(feature = "vendored"))]
+    {
+        unsafe extern "C" {
+            fn mi_option_set(option: std::ffi::c_int, value: std::ffi::c_long);
+        }
+        // `mi_option_purge_delay` in mimalloc.h.
+        const PURGE_DELAY: std::ffi::c_int = 15;
+        // SAFETY: no other thread runs yet, and mimalloc is linked in.
+        unsafe { mi_option_set(PURGE_DELAY, 0) }
+    }
+}

@@ -7,8 +7,7 @@ use walpost::relay::shutdown::leave;
 mod allocator;
 
 fn main() {
-    #[cfg(not(feature = "vendored"))]
-    allocator::give_memory_back();
+    allocator::configure();
     let cli = Cli::parse();
     exit_on_panic();
     leave(commands::execute(&cli))

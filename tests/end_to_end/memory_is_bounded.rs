@@ -100,3 +100,12 @@ fn a_storm_of_oversize_messages_among_good_ones() {
     let listed: serde_json::Value = serde_json::from_str(&listed.stdout).expect("JSON");
     assert_eq!(listed["messages"].as_array().map(Vec::len), Some(large));
 }
+
+#[test]
+fn the_relay_uses_no_transparent_huge_pages() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let relay = Scene::new(&postgres, kafka, Table::Walpost).walpost("run").spawn();
+    relay.wait_streaming();
+    let status = std::fs::read_to_string(format!("/proc/{}/status", relay.pid())).expect("the process's status");
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
