@@ -276,10 +276,14 @@ impl State {
         let postgres = &mut self.postgres;
         postgres.timeline += u32::from(new_timeline);
         let was_recorded = postgres.record.as_ref().map_or(Lsn::INVALID, |record| record.confirmed_lsn);
+        let mut most = postgres.on_disk.min(end);
         while let Some((_, before)) = postgres.past.pop_if(|(written_at, _)| *written_at >= end) {
+            if let (Some(first), None) = (&postgres.record, &before) {
+                // Nothing was confirmed before the first checkpoint, so the slot is where that began.
+                most = most.min(first.confirmed_lsn);
+            }
             postgres.record = before;
         }
-        let most = postgres.on_disk.min(end);
         let recorded = postgres.record.as_ref().map_or(most, |record| record.confirmed_lsn);
         postgres.confirmed = most.min(recorded);
         postgres.on_disk = postgres.confirmed;

@@ -73,6 +73,10 @@ impl State {
                 tails.as_ref().ok().map(|tails| tails.iter().map(|(_, tail)| tail.len()).collect());
             format!("relay {process}: reads {topic} back from {from}: {known:?}")
         });
+        if tails.iter().flatten().map(|(_, tail)| tail.len()).sum::<usize>() > 0 {
+            // A row that is found is settled without a delivery report.
+            self.relays[process].delivered_at = tokio::time::Instant::now();
+        }
         let reader = &mut self.kafka.tails[process];
         reader.mailbox.put(|inbox| inbox.tails.push(TailResponse { topic, id: asked, tails }));
         if !reader.requests.is_empty() {
