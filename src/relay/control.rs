@@ -346,7 +346,8 @@ impl ControlWorker {
                         }
                         parked => parked?,
                     };
-                    self.uncertain = before;
+                    // A late statement of the previous session may have parked the others after this one counted.
+                    self.uncertain = before || added.messages < messages.len() as u64;
                     ControlEvent::Parked { added, flushed }
                 }
                 (ControlRequest::CheckPublication, _) => {

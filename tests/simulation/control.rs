@@ -182,6 +182,7 @@ impl Worker {
                     return Err(Over::Finished);
                 }
                 Task::Park(asides) => {
+                    let count = asides.len() as u64;
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let holder = self.holder.clone();
                     let parked = self.commit(move |state| state.park(&asides, epoch, &holder)).await?;
@@ -189,7 +190,7 @@ impl Worker {
                         self.tell(ControlEvent::CheckpointLost("too late".to_owned()));
                         return Err(Over::Finished);
                     };
-                    self.uncertain = before;
+                    self.uncertain = before || added.messages < count;
                     ControlEvent::Parked { added, flushed }
                 }
                 Task::CheckPublication => {
