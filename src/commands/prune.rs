@@ -112,10 +112,11 @@ impl PruneArgs {
         if self.json {
             return Ok(writeln!(console, "{:#}", json!({ "table": table, "deleted": pass.swept }))?);
         }
+        writeln!(console, "{} of {table} deleted", counted(pass.swept, "row"))?;
         if self.yes && pass.swept == 0 && !self.include_earlier {
             self.explain_earlier_rows(session, &cleaner, published, console).await?;
         }
-        Ok(writeln!(console, "{} of {table} deleted", counted(pass.swept, "row"))?)
+        Ok(())
     }
 
     async fn explain_earlier_rows(

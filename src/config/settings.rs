@@ -1,4 +1,4 @@
-//! The one table of settings. Names, defaults, help, bounds and the way into [`Config`] of a setting stand in one entry;
+//! The one table of settings. Names, defaults, help, bounds and the way into `Config` of a setting stand in one entry;
 //! the file, the variables, the flags' help, `config show`, `config template` and the tests all go through the table.
 //! librdkafka's own properties are not here but in [`super::kafka`]: they are passed on by name.
 

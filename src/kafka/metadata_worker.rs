@@ -1,4 +1,4 @@
-//! The worker that serves [`MetadataRequest`]s, and watches known topics for new partitions.
+//! The worker that serves `MetadataRequest`s, and watches known topics for new partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -19,7 +19,7 @@ const EARLIER_ROWS: &str = "earlier_rows";
 
 /// In place of a first row: the earlier rows are unknown.
 const UNLISTED: i64 = i64::MAX;
-/// In place of a first row: the earlier rows are listed. Older releases only write [`UNLISTED`], so they cannot leave a stale list valid.
+/// In place of a first row: the earlier rows are listed. Older releases only write `UNLISTED`, so they cannot leave a stale list valid.
 pub const LISTED: i64 = i64::MAX - 1;
 /// Bounds the time that `setup` takes, and the list to about 100 MB.
 const MAX_LISTED_ROWS: &str = "10000000";

@@ -15,7 +15,7 @@ use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::sql::fill;
 
-/// An [`Expression`] resolved against one relation.
+/// An `Expression` resolved against one relation.
 #[derive(Clone, Debug, Default)]
 pub struct FieldReader {
     /// None: the whole row.
@@ -36,7 +36,7 @@ impl FieldReader {
         Some(FieldReader { index, column: name.into(), is_bytea, name: name.into(), ..FieldReader::default() })
     }
 
-    /// The column with this name, or else `text` as an [`Expression`]. None: the relation lacks the column.
+    /// The column with this name, or else `text` as an `Expression`. None: the relation lacks the column.
     pub(super) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
         if let Some(column) = FieldReader::column(relation, text) {
             return Ok(Some(column));
