@@ -56,13 +56,15 @@ test-deps:
 
 test: test-deps programs unit packages postgres end-to-end torture-short ## every test, on real servers
 
-# Our side of the wire and every statement of sql/, on every major version.
+# Our side of the wire and every statement of sql/, on every major version. The SQL tests run one at a time: they share a
+# server, whose slots, walsenders and transactions are visible in every database.
 postgres:
 	cargo test --locked --test wire --test sql --no-run
 	@set -e; for major in $(majors); do \
 	  echo "Postgres $$major"; \
 	  export WALPOST_TEST_POSTGRES_BIN=$$(scripts/stack bindir $$major); \
-	  scripts/stack with-postgres $$major cargo test --locked --quiet --test wire --test sql -- --test-threads=$(jobs); \
+	  scripts/stack with-postgres $$major cargo test --locked --quiet --test sql -- --test-threads=1; \
+	  cargo test --locked --quiet --test wire -- --test-threads=$(jobs); \
 	done
 
 end-to-end:

@@ -96,7 +96,9 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
 ) ORDER BY s.slot_name, r.application_name), '[]')::text
 FROM pg_replication_slots s
 FULL JOIN pg_stat_replication r ON r.pid = s.active_pid
-WHERE s.slot_type = 'physical' OR s.slot_name IS NULL
+WHERE s.slot_type = 'physical'
+   -- A walsender with a database is logical, also before it has a slot. Every role sees the database.
+   OR s.slot_name IS NULL AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = r.pid AND a.datid IS NOT NULL)
 
 -- name: synchronous_standbys
 -- Whom commits wait for, by the setting; the standbys that are connected, as far as this role may see them; and whether a commit has waited

@@ -3,6 +3,8 @@
 use walpost::commands::doctor::{self, Check, DoctorArgs, Findings, Outcome};
 use walpost::commands::setup::SetupArgs;
 use walpost::config::{Secret, SecretSource};
+use walpost::postgres::Connector;
+use walpost::postgres::replication::connection::Connection;
 
 use super::place::*;
 
@@ -76,6 +78,8 @@ async fn doctor_tells_a_role_without_rights_what_to_grant() {
     assert_eq!(of("rights.checkpoint").outcome, Outcome::Warn);
     place.sql("ALTER ROLE walpost_sql_patient REPLICATION").await;
     place.setup(SetupArgs { grants: Some("walpost_sql_patient".into()), ..SetupArgs::default() }).await;
+    // Another role's logical client, which has no slot yet, is not a standby.
+    let _other = Connection::connect(&Connector::new(&place.settings().postgres).unwrap(), "other").await.unwrap();
     assert_eq!(place.doctor(&settings).await, []);
     place.sql("DROP OWNED BY walpost_sql_patient").await;
     place.clean_up().await;
