@@ -9,7 +9,7 @@
 //!  partition  the hashes of Java, librdkafka, Sarama    intern    one copy of each name, bounded
 //! ```
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -153,7 +153,7 @@ pub struct Router {
     on_null_key: OnNullKey,
     own: OwnHeaders,
     /// By the relation's OID.
-    bindings: HashMap<u32, RelationRouting>,
+    bindings: BTreeMap<u32, RelationRouting>,
     topics: InternedNames,
     header_names: InternedNames,
     /// Where a topic's name is put together; kept for its capacity.
@@ -177,7 +177,7 @@ impl Router {
             on_null_payload: config.on_null_payload,
             on_null_key: config.on_null_key,
             own: OwnHeaders::new(&config.headers),
-            bindings: HashMap::new(),
+            bindings: BTreeMap::new(),
             topics: InternedNames::default(),
             header_names: InternedNames::default(),
             scratch: Vec::new(),

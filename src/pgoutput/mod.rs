@@ -75,6 +75,7 @@ pub struct Row {
 
 impl Row {
     /// The text of column `index` as Postgres prints it; None for NULL or where there is no such column.
+    #[inline]
     pub fn text(&self, index: usize) -> Option<Bytes> {
         match self.values.get(index)? {
             Value::Null => None,

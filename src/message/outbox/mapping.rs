@@ -407,12 +407,15 @@ impl Mapping {
         }
     }
 
+    // As calls, this and `bytes` return eleven large results through memory for each row.
+    #[inline(always)]
     fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
         let Some(found) = self.found(field) else { return Ok(None) };
         found.text(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
     }
 
     /// The bytes of a `bytea`, which the server prints as hex; anything else as it is printed.
+    #[inline(always)]
     fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
         let Some(found) = self.found(field) else { return Ok(None) };
         found.bytes(row).map_err(|sentence| Poison::new(poison_of(field), sentence))

@@ -92,13 +92,13 @@ impl FieldReader {
     }
 
     /// The value; a plain column as Postgres prints it. None for NULL, a missing member and JSON null. The error is for the user.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
-        self.plain().map_or_else(|| self.read(row), |index| Ok(row.text(index)))
+        match self.plain() { Some(index) => Ok(row.text(index)), None => self.read(row) }
     }
 
     /// The same, with a `bytea` decoded from hex.
-    #[inline]
+    #[inline(always)]
     pub(super) fn bytes(&self, row: &Row) -> Result<Option<Bytes>, String> {
         if self.is_bytea { self.read(row) } else { self.text(row) }
     }

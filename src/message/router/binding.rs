@@ -1,6 +1,6 @@
 //! What the settings mean for the rows of one relation, and the topic of a row.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::intern::InternedNames;
@@ -40,7 +40,7 @@ pub(super) enum TopicPart {
     Absent(String),
 }
 
-pub(super) fn bound<'a>(bindings: &'a HashMap<u32, RelationRouting>, row: &Row) -> &'a RelationRouting {
+pub(super) fn bound<'a>(bindings: &'a BTreeMap<u32, RelationRouting>, row: &Row) -> &'a RelationRouting {
     let binding = bindings.get(&row.relation.oid);
     binding.unwrap_or_else(|| panic!("relation {} has rows to route but was never bound", table_name(&row.relation)))
 }

@@ -28,31 +28,30 @@ impl Token {
     /// The text as a header's value. Written by hand: it is made for every record, and formatting costs a
     /// quarter of a microsecond.
     pub fn to_bytes(&self) -> Bytes {
-        let mut digits = [b'0'; EPOCH_DIGITS_MAX];
-        let mut rest = self.epoch;
-        for digit in digits.iter_mut().rev() {
-            *digit = b'0' + (rest % 10) as u8;
+        let mut text = *b"00000000000000000000-0000000000000000-00000000";
+        let (mut start, mut rest) = (EPOCH_DIGITS_MAX, self.epoch);
+        while rest > 0 {
+            start -= 1;
+            text[start] += (rest % 10) as u8;
             rest /= 10;
-            if rest == 0 {
-                break;
-            }
         }
-        let leading = digits.iter().take(EPOCH_DIGITS_MAX - EPOCH_DIGITS).take_while(|digit| **digit == b'0').count();
-        let mut text = Vec::with_capacity(EPOCH_DIGITS_MAX - leading + LSN_DIGITS + ORDINAL_DIGITS + 2);
-        text.extend(digits.iter().skip(leading));
-        text.push(b'-');
-        push_hex(&mut text, self.commit_lsn.0, LSN_DIGITS);
-        text.push(b'-');
-        push_hex(&mut text, u64::from(self.ordinal), ORDINAL_DIGITS);
-        Bytes::from(text)
+        let (lsn, ordinal) = text[EPOCH_DIGITS_MAX + 1..].split_at_mut(LSN_DIGITS + 1);
+        lsn[..8].copy_from_slice(&hex_digits((self.commit_lsn.0 >> 32) as u32));
+        lsn[8..16].copy_from_slice(&hex_digits(self.commit_lsn.0 as u32));
+        ordinal.copy_from_slice(&hex_digits(self.ordinal));
+        Bytes::copy_from_slice(&text[start.min(EPOCH_DIGITS_MAX - EPOCH_DIGITS)..])
     }
 }
 
-fn push_hex(text: &mut Vec<u8>, value: u64, digits: usize) {
-    text.extend((0..digits).rev().map(|place| match (value >> (4 * place) & 0xF) as u8 {
-        digit @ 0..=9 => b'0' + digit,
-        digit => b'A' + (digit - 10),
-    }));
+/// All eight at once: each half byte moves into a byte of its own, and those above 9 skip the gap between '9' and 'A'.
+fn hex_digits(value: u32) -> [u8; 8] {
+    const EACH: u64 = 0x0101_0101_0101_0101;
+    let mut digits = u64::from(value);
+    digits = (digits | digits << 16) & 0x0000_FFFF_0000_FFFF;
+    digits = (digits | digits << 8) & 0x00FF_00FF_00FF_00FF;
+    digits = (digits | digits << 4) & (0x0F * EACH);
+    let letters = (digits + 6 * EACH) >> 4 & EACH;
+    (digits + u64::from(b'0') * EACH + 7 * letters).to_be_bytes()
 }
 
 impl fmt::Display for Token {
