@@ -14,7 +14,16 @@ trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> ByteStream for T {}
 
+/// What lies between walpost and the server. It decides how much can wait unread before the server blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SocketKind {
+    /// Holds only a few hundred messages.
+    Unix,
+    Tcp,
+}
+
 pub struct Socket {
+    pub(super) kind: SocketKind,
     stream: Box<dyn ByteStream>,
     /// The descriptor under `stream`, if that is TCP.
     tcp: Option<RawFd>,
@@ -25,19 +34,25 @@ pub struct Socket {
 
 impl Socket {
     pub(super) fn tcp(stream: TcpStream) -> Socket {
-        Socket { tcp: Some(stream.as_raw_fd()), stream: Box::new(stream), is_tls: false, server_end_point: None }
+        Socket {
+            kind: SocketKind::Tcp,
+            tcp: Some(stream.as_raw_fd()),
+            stream: Box::new(stream),
+            is_tls: false,
+            server_end_point: None,
+        }
     }
 
     pub(super) fn unix(stream: UnixStream) -> Socket {
-        Socket { tcp: None, stream: Box::new(stream), is_tls: false, server_end_point: None }
+        Socket { kind: SocketKind::Unix, tcp: None, stream: Box::new(stream), is_tls: false, server_end_point: None }
     }
 
     pub(super) async fn encrypt(self, tls: &Tls, host: Option<&str>) -> Result<Socket, TlsError> {
-        let tcp = self.tcp;
+        let (kind, tcp) = (self.kind, self.tcp);
         // OpenSSL reads a record's header and its body apart; the buffer halves the system calls.
         let stream = tls.handshake(host, BufReader::with_capacity(64 * 1024, self)).await?;
         let server_end_point = stream.ssl().peer_certificate().and_then(|certificate| server_end_point(&certificate));
-        Ok(Socket { stream: Box::new(stream), tcp, is_tls: true, server_end_point })
+        Ok(Socket { kind, stream: Box::new(stream), tcp, is_tls: true, server_end_point })
     }
 
     /// Sets how many unread bytes wake a reader; 1 is usual. Lowering it reports what has arrived meanwhile. On a Unix socket

@@ -9,6 +9,7 @@ use crate::catalog::provider::Provider;
 use crate::catalog::slot::SlotFacts;
 use crate::catalog::synchronous::SynchronousStandbys;
 use crate::relay::condition::ServerStall;
+use crate::relay::read_coalescer::LastFrame;
 use crate::relay::start::APPLICATION_NAME;
 use crate::units::Lsn;
 
@@ -90,9 +91,11 @@ impl ServerWatch {
         self.reply_requests.is_some_and(|(_, count)| count > SHUTDOWN_KEEPALIVES)
     }
 
-    /// How long after its commit the last frame was sent.
-    pub(super) fn send_lag(&self) -> Option<Duration> {
-        self.data_sent_at?.duration_since(self.commit_time?).ok()
+    /// None if no data frame has come since the last call.
+    pub(super) fn take_last_frame(&mut self, ends_transaction: bool) -> Option<LastFrame> {
+        let sent = self.data_sent_at.take()?;
+        let lag = sent.duration_since(self.commit_time?).unwrap_or_default();
+        Some(LastFrame { lag, ends_transaction })
     }
 
     pub(super) fn stall(&self, now: Instant) -> Option<ServerStall> {

@@ -80,10 +80,10 @@ impl<'a, S: Transport> Session<'a, S> {
         Session {
             telemetry,
             shutdown,
+            coalescer: ReadCoalescer::new(start.stream.socket_kind()),
             stream: start.stream,
             control: start.control,
             gate: ReadGate { read_to: confirmed, remembered, quiet_until, ends_before, ..ReadGate::default() },
-            coalescer: ReadCoalescer::new(Instant::now()),
             decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
@@ -168,7 +168,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
                 () = std::future::ready(()), if activity == Activity::Work => {}
                 read = self.stream.readable(), if reads => {
-                    self.coalescer.on_read(read?, Instant::now());
+                    self.coalescer.on_read(read?);
                     self.server.on_read();
                 }
             }
@@ -219,7 +219,9 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             match self.stream.next()? {
                 None => {
-                    self.coalescer.on_decoded(self.server.send_lag(), now);
+                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none()) {
+                        self.coalescer.on_decoded(frame, now);
+                    }
                     return Ok(Activity::WaitingForPostgres);
                 }
                 Some(Frame::XLogData { data, sent, .. }) => {

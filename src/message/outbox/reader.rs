@@ -94,7 +94,10 @@ impl FieldReader {
     /// The value; a plain column as Postgres prints it. None for NULL, a missing member and JSON null. The error is for the user.
     #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
-        match self.plain() { Some(index) => Ok(row.text(index)), None => self.read(row) }
+        match self.plain() {
+            Some(index) => Ok(row.text(index)),
+            None => self.read(row),
+        }
     }
 
     /// The same, with a `bytea` decoded from hex.

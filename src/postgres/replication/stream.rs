@@ -19,6 +19,7 @@ use crate::postgres::error::{ServerError, StreamError};
 use crate::postgres::replication::protocol::{
     Frame, MESSAGE_BYTES_MAX, Message, ProtocolError, StandbyStatusUpdate, message_bytes, take_message,
 };
+use crate::postgres::socket::{Socket, SocketKind};
 use crate::units::Lsn;
 
 /// One chunk of memory. Frames point into it, and it is free when the last of them is gone.
@@ -40,18 +41,26 @@ const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Asks not to be woken before so many bytes have come. What is read is the same with and without it.
     fn wake_from(&self, _bytes: usize) {}
+
+    fn kind(&self) -> SocketKind {
+        SocketKind::Tcp
+    }
 }
 
-impl Transport for crate::postgres::socket::Socket {
+impl Transport for Socket {
     fn wake_from(&self, bytes: usize) {
         self.set_low_water_mark(bytes);
+    }
+
+    fn kind(&self) -> SocketKind {
+        self.kind
     }
 }
 
 impl Transport for tokio::io::DuplexStream {}
 
 /// The stream of one slot. `S` is the socket.
-pub struct Stream<S = crate::postgres::socket::Socket> {
+pub struct Stream<S = Socket> {
     socket: S,
     buffer: BytesMut,
     received: Lsn,
@@ -76,6 +85,10 @@ impl<S: Transport> Stream<S> {
         };
         stream.renew(CHUNK_BYTES);
         stream
+    }
+
+    pub fn socket_kind(&self) -> SocketKind {
+        self.socket.kind()
     }
 
     /// Whether what comes is wanted at once. While it is not, the server's sends, one for each row, wake nobody: that is most of what

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use tokio::io::{DuplexStream, duplex};
 
 use super::*;
-use crate::postgres::socket::Socket;
 
 /// A stream whose other end the test plays. The pipe takes `pipe_bytes` before a writer has to wait.
 fn stream(pipe_bytes: usize) -> (Stream<DuplexStream>, DuplexStream) {
