@@ -10,6 +10,10 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::postgres::tls::{Tls, TlsError, server_end_point};
 
+/// On loopback the walsender runs both ends of TCP for each message, which takes as long as decoding it. While our buffer is
+/// full, it only appends to its own. So ours is kept small. Linux doubles the number; much less would not hold two segments.
+const LOOPBACK_RECEIVE_BUFFER: usize = 128 * 1024;
+
 trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> ByteStream for T {}
@@ -20,6 +24,8 @@ pub enum SocketKind {
     /// Holds only a few hundred messages.
     Unix,
     Tcp,
+    /// TCP within one machine, on Linux 5.14 or later. The server's send buffer holds megabytes.
+    Loopback,
 }
 
 pub struct Socket {
@@ -34,8 +40,11 @@ pub struct Socket {
 
 impl Socket {
     pub(super) fn tcp(stream: TcpStream) -> Socket {
+        let is_loopback = stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback())
+            && send_buffers_are_large()
+            && set_option(stream.as_raw_fd(), libc::SO_BUF_LOCK, 0);
         Socket {
-            kind: SocketKind::Tcp,
+            kind: if is_loopback { SocketKind::Loopback } else { SocketKind::Tcp },
             tcp: Some(stream.as_raw_fd()),
             stream: Box::new(stream),
             is_tls: false,
@@ -55,15 +64,39 @@ impl Socket {
         Ok(Socket { kind, stream: Box::new(stream), tcp, is_tls: true, server_end_point })
     }
 
-    /// Sets how many unread bytes wake a reader; 1 is usual. Lowering it reports what has arrived meanwhile. On a Unix socket
-    /// every byte wakes.
-    pub(crate) fn set_low_water_mark(&self, bytes: usize) {
+    /// Every byte wakes the reader, also those that have arrived meanwhile.
+    pub(super) fn resume_reading(&self) {
         let Some(socket) = self.tcp else { return };
-        let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
-        let size = size_of::<libc::c_int>() as libc::socklen_t;
-        // SAFETY: `stream` keeps the descriptor open, and the option's value is a c_int that outlives the call.
-        unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, (&raw const bytes).cast(), size) };
+        if self.kind == SocketKind::Loopback {
+            set_option(socket, libc::SO_RCVBUF, LOOPBACK_RECEIVE_BUFFER);
+        }
+        set_option(socket, libc::SO_RCVLOWAT, 1);
     }
+
+    /// Fewer than `bytes` wake nobody, except on a Unix socket.
+    pub(super) fn pause_reading(&self, bytes: usize) {
+        let Some(socket) = self.tcp else { return };
+        set_option(socket, libc::SO_RCVLOWAT, bytes);
+        if self.kind == SocketKind::Loopback {
+            // A buffer of fixed size may drop a segment that its window had allowed, and the connection then breaks during a long
+            // pause. This comes second, because the low-water mark would enlarge an unlocked buffer.
+            set_option(socket, libc::SO_BUF_LOCK, 0);
+        }
+    }
+}
+
+/// A server on loopback has the same limit as we do: 4 MiB by default.
+fn send_buffers_are_large() -> bool {
+    let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").unwrap_or_default();
+    limits.split_whitespace().last().and_then(|max| max.parse::<usize>().ok()).is_some_and(|max| max >= 2 << 20)
+}
+
+/// False if the kernel refuses it.
+fn set_option(socket: RawFd, option: libc::c_int, value: usize) -> bool {
+    let value = libc::c_int::try_from(value).unwrap_or(libc::c_int::MAX);
+    let size = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the callers keep the descriptor open, and the option's value is a c_int that outlives the call.
+    unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, option, (&raw const value).cast(), size) == 0 }
 }
 
 impl AsyncRead for Socket {

@@ -8,7 +8,7 @@ use crate::postgres::socket::SocketKind;
 
 /// Timers round this up to 2 ms at most.
 const SHORT_PAUSE: Duration = Duration::from_millis(1);
-/// A smaller read has emptied the socket, because the stream always has this much room.
+/// A smaller read has emptied the socket, unless it completed a frame that is larger than the stream's buffer.
 const LARGE_READ: usize = 16 * 1024;
 /// Only after this many bytes does a pause interrupt a transaction.
 const LARGE_TRANSACTION: usize = 64 * 1024;
@@ -16,12 +16,20 @@ const LARGE_TRANSACTION: usize = 64 * 1024;
 const BEHIND: Duration = Duration::from_millis(20);
 /// Latency is already lost then, and larger batches help to catch up.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// On loopback the pause grows with the lag, until our buffer is full for most of it: see [`crate::postgres::socket`].
+const LOOPBACK_PAUSE_MAX: Duration = Duration::from_millis(40);
+/// It gathers no more than fits the server's send buffer, or the walsender would block.
+const LOOPBACK_BYTES_MAX: f64 = 1.5e6;
+/// The rate of the stream is that of about this period.
+const RATE_PERIOD: Duration = Duration::from_millis(400);
 
 /// The last data frame that was decoded.
 #[derive(Clone, Copy)]
 pub(super) struct LastFrame {
     /// From its commit until the server sent it.
     pub(super) lag: Duration,
+    /// Since the server sent it.
+    pub(super) age: Duration,
     pub(super) ends_transaction: bool,
 }
 
@@ -31,34 +39,49 @@ pub(super) struct ReadCoalescer {
     last_read: usize,
     /// Read since the last pause or the last end of a transaction.
     bytes: usize,
+    /// The start of a period, and the bytes read since.
+    rate: (Instant, usize),
     pub(super) paused_until: Option<Instant>,
 }
 
 impl ReadCoalescer {
-    pub(super) fn new(socket: SocketKind) -> ReadCoalescer {
-        ReadCoalescer { socket, last_read: 0, bytes: 0, paused_until: None }
+    pub(super) fn new(socket: SocketKind, now: Instant) -> ReadCoalescer {
+        ReadCoalescer { socket, last_read: 0, bytes: 0, rate: (now, 0), paused_until: None }
     }
 
     pub(super) fn on_read(&mut self, bytes: usize) {
         self.last_read = bytes;
         self.bytes += bytes;
+        self.rate.1 += bytes;
     }
 
     /// Everything that was read is decoded.
     pub(super) fn on_decoded(&mut self, frame: LastFrame, now: Instant) {
-        self.paused_until = self.pause(frame).map(|pause| now + pause);
+        while let (since, bytes) = self.rate
+            && now - since > RATE_PERIOD
+        {
+            self.rate = (since + (now - since) / 2, bytes / 2);
+        }
+        self.paused_until = self.pause(frame, now).map(|pause| now + pause);
         if self.paused_until.is_some() || frame.ends_transaction {
             self.bytes = 0;
         }
     }
 
-    fn pause(&self, frame: LastFrame) -> Option<Duration> {
+    fn pause(&self, frame: LastFrame, now: Instant) -> Option<Duration> {
         let (emptied, large) = (self.last_read < LARGE_READ, self.bytes > LARGE_TRANSACTION);
         match self.socket {
             _ if !frame.ends_transaction && !large => None,
             _ if frame.lag <= BEHIND => (emptied && large).then_some(SHORT_PAUSE),
             SocketKind::Unix => None,
             SocketKind::Tcp => emptied.then_some(BACKLOG_PAUSE),
+            SocketKind::Loopback => {
+                let (since, bytes) = self.rate;
+                let until_full = (now - since).mul_f64(LOOPBACK_BYTES_MAX / bytes.max(1) as f64);
+                let pause = (frame.lag / 8).clamp(BACKLOG_PAUSE, LOOPBACK_PAUSE_MAX).min(until_full);
+                // Our socket may be empty while the server's is not. Only a recent frame shows that both are.
+                (frame.age < pause / 4).then(|| pause - frame.age)
+            }
         }
     }
 }
@@ -67,13 +90,13 @@ impl ReadCoalescer {
 mod tests {
     use super::*;
 
-    const FRESH: LastFrame = LastFrame { lag: Duration::ZERO, ends_transaction: true };
+    const FRESH: LastFrame = LastFrame { lag: Duration::ZERO, age: Duration::ZERO, ends_transaction: true };
     const LATE: LastFrame = LastFrame { lag: Duration::from_secs(60), ..FRESH };
 
     /// After reads that took a tenth of a second.
     fn pause_ms(socket: SocketKind, reads: &[usize], frame: LastFrame) -> Option<u128> {
         let start = Instant::now();
-        let (mut coalescer, now) = (ReadCoalescer::new(socket), start + Duration::from_millis(100));
+        let (mut coalescer, now) = (ReadCoalescer::new(socket, start), start + Duration::from_millis(100));
         reads.iter().for_each(|bytes| coalescer.on_read(*bytes));
         coalescer.on_decoded(frame, now);
         coalescer.paused_until.map(|until| (until - now).as_millis())
@@ -84,6 +107,16 @@ mod tests {
         assert_eq!(pause_ms(SocketKind::Tcp, &[400], LATE), Some(5));
         assert_eq!(pause_ms(SocketKind::Tcp, &[20_000], LATE), None);
         assert_eq!(pause_ms(SocketKind::Unix, &[400], LATE), None);
+    }
+
+    #[test]
+    fn a_pause_on_loopback_follows_the_lag_and_never_fills_the_servers_buffer() {
+        let pause = |bytes, frame| pause_ms(SocketKind::Loopback, &[bytes], frame);
+        assert_eq!(pause(400, LATE), Some(40));
+        assert_eq!(pause(400, LastFrame { lag: Duration::from_millis(80), ..LATE }), Some(10));
+        assert_eq!(pause(24_000_000, LATE), Some(6));
+        assert_eq!(pause(400, LastFrame { age: Duration::from_millis(4), ..LATE }), Some(36));
+        assert_eq!(pause(400, LastFrame { age: Duration::from_millis(30), ..LATE }), None);
     }
 
     #[test]

@@ -92,10 +92,10 @@ impl ServerWatch {
     }
 
     /// None if no data frame has come since the last call.
-    pub(super) fn take_last_frame(&mut self, ends_transaction: bool) -> Option<LastFrame> {
+    pub(super) fn take_last_frame(&mut self, ends_transaction: bool, now: Instant) -> Option<LastFrame> {
         let sent = self.data_sent_at.take()?;
         let lag = sent.duration_since(self.commit_time?).unwrap_or_default();
-        Some(LastFrame { lag, ends_transaction })
+        Some(LastFrame { lag, age: self.clock.age(sent, now)?, ends_transaction })
     }
 
     pub(super) fn stall(&self, now: Instant) -> Option<ServerStall> {

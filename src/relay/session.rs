@@ -80,7 +80,7 @@ impl<'a, S: Transport> Session<'a, S> {
         Session {
             telemetry,
             shutdown,
-            coalescer: ReadCoalescer::new(start.stream.socket_kind()),
+            coalescer: ReadCoalescer::new(start.stream.socket_kind(), Instant::now()),
             stream: start.stream,
             control: start.control,
             gate: ReadGate { read_to: confirmed, remembered, quiet_until, ends_before, ..ReadGate::default() },
@@ -219,7 +219,7 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             match self.stream.next()? {
                 None => {
-                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none()) {
+                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
                         self.coalescer.on_decoded(frame, now);
                     }
                     return Ok(Activity::WaitingForPostgres);

@@ -39,8 +39,8 @@ const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
 /// What a stream runs over.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {
-    /// Asks not to be woken before so many bytes have come. What is read is the same with and without it.
-    fn wake_from(&self, _bytes: usize) {}
+    /// See [`Stream::listen`]. What is read is the same with and without it.
+    fn listen(&self, _listening: bool) {}
 
     fn kind(&self) -> SocketKind {
         SocketKind::Tcp
@@ -48,8 +48,8 @@ pub trait Transport: AsyncRead + AsyncWrite + Unpin {
 }
 
 impl Transport for Socket {
-    fn wake_from(&self, bytes: usize) {
-        self.set_low_water_mark(bytes);
+    fn listen(&self, listening: bool) {
+        if listening { self.resume_reading() } else { self.pause_reading(CHUNK_BYTES) }
     }
 
     fn kind(&self) -> SocketKind {
@@ -57,7 +57,12 @@ impl Transport for Socket {
     }
 }
 
-impl Transport for tokio::io::DuplexStream {}
+/// The simulation runs with the longest pauses.
+impl Transport for tokio::io::DuplexStream {
+    fn kind(&self) -> SocketKind {
+        SocketKind::Loopback
+    }
+}
 
 /// The stream of one slot. `S` is the socket.
 pub struct Stream<S = Socket> {
@@ -74,6 +79,7 @@ pub struct Stream<S = Socket> {
 impl<S: Transport> Stream<S> {
     /// `buffer` holds what was read behind the answer to START_REPLICATION.
     pub fn new(socket: S, buffer: BytesMut) -> Self {
+        socket.listen(true);
         let mut stream = Stream {
             socket,
             buffer,
@@ -96,7 +102,7 @@ impl<S: Transport> Stream<S> {
     pub fn listen(&mut self, listening: bool) {
         if self.listening != listening {
             self.listening = listening;
-            self.socket.wake_from(if listening { 1 } else { CHUNK_BYTES });
+            self.socket.listen(listening);
         }
     }
 
