@@ -2,13 +2,18 @@
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::kafka::metadata::MetadataResponse;
 use crate::kafka::tail::TailResponse;
 use crate::message::router::Record;
+
+/// Reports this close together get one time, so that the metrics can count them at once.
+const SAME_TIME: Duration = Duration::from_micros(100);
 
 #[derive(Default)]
 pub struct Mailbox {
@@ -56,7 +61,11 @@ impl Mailbox {
     /// less harm.
     pub fn acknowledged(&self, generation: u32, ticket: usize, offset: i64, record: impl FnOnce() -> Record) {
         if offset >= 0 || injected_bug!(TrustsNoOffset) {
-            return self.put(|inbox| inbox.delivered.push(DeliveredReport { generation, ticket, offset }));
+            let now = Instant::now();
+            return self.put(|inbox| {
+                let at = inbox.delivered.last().map(|last| last.at).filter(|at| now - *at < SAME_TIME).unwrap_or(now);
+                inbox.delivered.push(DeliveredReport { generation, ticket, offset, at });
+            });
         }
         let report = FailedReport {
             detail: Some("it was acknowledged without an offset, so it may not be stored".to_owned()),
@@ -86,6 +95,8 @@ pub struct DeliveredReport {
     pub generation: u32,
     pub ticket: usize,
     pub offset: i64,
+    /// The loop may take it later, which must not count as latency.
+    pub at: Instant,
 }
 
 /// Returns the whole record, so that the sink needs no copy of it.
@@ -120,7 +131,8 @@ mod tests {
     #[tokio::test]
     async fn what_is_put_after_a_look_wakes_again_and_nothing_between_is_left_behind() {
         let (mailbox, mut inbox) = (Mailbox::default(), Inbox::default());
-        let report = |ticket| DeliveredReport { generation: 1, ticket, offset: 0 };
+        let at = Instant::now();
+        let report = move |ticket| DeliveredReport { generation: 1, ticket, offset: 0, at };
         for ticket in [1, 2, 3] {
             for more in [0, 10] {
                 mailbox.put(|inbox| inbox.delivered.push(report(ticket + more)));

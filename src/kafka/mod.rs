@@ -48,7 +48,7 @@ pub struct Ticket(pub usize);
 #[derive(Debug)]
 pub enum Delivery {
     /// The broker has confirmed it.
-    Delivered { ticket: Ticket, topic: TopicId, bytes: usize, publish_latency: std::time::Duration },
+    Delivered { ticket: Ticket, topic: TopicId, bytes: usize, publish_latency: std::time::Duration, at: Instant },
     /// It was not produced, because its topic already contains it.
     AlreadyDelivered { ticket: Ticket },
     /// The broker has proved that this record can never be stored as it is. It stays with the sink until

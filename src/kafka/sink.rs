@@ -186,7 +186,7 @@ impl KafkaSink {
         for report in inbox.failed.drain(..) {
             if injected_bug!(CountsThePossiblyStored) && report.possibly_persisted {
                 let FailedReport { generation, ticket, .. } = report;
-                self.on_delivered(DeliveredReport { generation, ticket, offset: i64::MAX }, now, deliveries);
+                self.on_delivered(DeliveredReport { generation, ticket, offset: i64::MAX, at: now }, now, deliveries);
                 continue;
             }
             self.on_failed(report, now, deliveries);
@@ -224,7 +224,7 @@ impl KafkaSink {
     }
 
     fn on_delivered(&mut self, report: DeliveredReport, now: Instant, deliveries: &mut Vec<Delivery>) {
-        let DeliveredReport { generation, ticket, offset } = report;
+        let DeliveredReport { generation, ticket, offset, at } = report;
         let Some(entry) = self.pending.on_report(ticket, generation) else { return };
         self.pending.settle(ticket);
         if !self.producers.on_oversize_report(ticket, generation) {
@@ -234,7 +234,7 @@ impl KafkaSink {
             }
             self.pending.held.wake(topic);
         }
-        deliveries.push(entry.delivery(ticket, now));
+        deliveries.push(entry.delivery(ticket, at));
         self.attempts = 0;
         self.brokers.on_delivery(now);
         self.topics.on_delivery(entry.topic);

@@ -60,6 +60,8 @@ pub(super) struct DeliveredRecord {
     pub topic: TopicId,
     pub bytes: usize,
     pub publish_latency: Duration,
+    /// Since the broker acknowledged it.
+    pub age: Duration,
     /// None for a message that was parked.
     pub commit_time: Option<SystemTime>,
 }
@@ -184,10 +186,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.sink.turn(now, &mut deliveries);
         for delivery in deliveries.drain(..) {
             match delivery {
-                Delivery::Delivered { ticket, topic, bytes, publish_latency } => {
+                Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {
                     let was_parked = self.retries.on_delivered(ticket);
                     let commit_time = self.tracker.delivered(ticket).filter(|_| !was_parked);
-                    let record = DeliveredRecord { ticket, topic, bytes, publish_latency, commit_time };
+                    let record = DeliveredRecord { ticket, topic, bytes, publish_latency, age: now - at, commit_time };
                     self.observer.delivered(record, self.sink);
                 }
                 Delivery::AlreadyDelivered { ticket } => {

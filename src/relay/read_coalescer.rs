@@ -22,6 +22,8 @@ const LOOPBACK_PAUSE_MAX: Duration = Duration::from_millis(40);
 const LOOPBACK_BYTES_MAX: f64 = 1.5e6;
 /// The rate of the stream is that of about this period.
 const RATE_PERIOD: Duration = Duration::from_millis(400);
+/// Delivery reports wait this long for the next row to wake the loop.
+const REPORTS_WITHIN: Duration = Duration::from_millis(10);
 
 /// The last data frame that was decoded.
 #[derive(Clone, Copy)]
@@ -42,17 +44,24 @@ pub(super) struct ReadCoalescer {
     /// The start of a period, and the bytes read since.
     rate: (Instant, usize),
     pub(super) paused_until: Option<Instant>,
+    /// Until then, a loop that only waits for rows need not wake for delivery reports.
+    pub(super) reports_wait_until: Option<Instant>,
 }
 
 impl ReadCoalescer {
     pub(super) fn new(socket: SocketKind, now: Instant) -> ReadCoalescer {
-        ReadCoalescer { socket, last_read: 0, bytes: 0, rate: (now, 0), paused_until: None }
+        ReadCoalescer { socket, last_read: 0, bytes: 0, rate: (now, 0), paused_until: None, reports_wait_until: None }
     }
 
     pub(super) fn on_read(&mut self, bytes: usize) {
         self.last_read = bytes;
         self.bytes += bytes;
         self.rate.1 += bytes;
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.paused_until.take_if(|until| now >= *until);
+        self.reports_wait_until.take_if(|until| now >= *until);
     }
 
     /// Everything that was read is decoded.
@@ -63,6 +72,7 @@ impl ReadCoalescer {
             self.rate = (since + (now - since) / 2, bytes / 2);
         }
         self.paused_until = self.pause(frame, now).map(|pause| now + pause);
+        self.reports_wait_until.get_or_insert(now + REPORTS_WITHIN);
         if self.paused_until.is_some() || frame.ends_transaction {
             self.bytes = 0;
         }
@@ -117,6 +127,21 @@ mod tests {
         assert_eq!(pause(24_000_000, LATE), Some(6));
         assert_eq!(pause(400, LastFrame { age: Duration::from_millis(4), ..LATE }), Some(36));
         assert_eq!(pause(400, LastFrame { age: Duration::from_millis(30), ..LATE }), None);
+    }
+
+    #[test]
+    fn steady_commits_are_never_paused_and_do_not_extend_the_wait_of_reports() {
+        let start = Instant::now();
+        let mut coalescer = ReadCoalescer::new(SocketKind::Loopback, start);
+        let at = |millis| start + Duration::from_millis(millis);
+        for millis in 0..1_000 {
+            coalescer.expire(at(millis));
+            coalescer.on_read(400);
+            coalescer.on_decoded(FRESH, at(millis));
+            assert_eq!((coalescer.paused_until, coalescer.reports_wait_until), (None, Some(at(millis / 10 * 10 + 10))));
+        }
+        coalescer.expire(at(1_000));
+        assert_eq!(coalescer.reports_wait_until, None);
     }
 
     #[test]

@@ -148,7 +148,11 @@ impl<'a, S: Transport> Session<'a, S> {
             if let Some(end) = self.finished(now) {
                 return Ok(end);
             }
-            let timers = [self.publisher.next_turn(now), self.coalescer.paused_until, self.gate.next_deadline()];
+            let next_turn = self.publisher.next_turn(now);
+            // Reports can wait only while no record waits for one.
+            let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_turn.is_none();
+            let reports_at = self.coalescer.reports_wait_until.filter(|_| only_waits_for_rows);
+            let timers = [next_turn, reports_at, self.coalescer.paused_until, self.gate.next_deadline()];
             let wake_at = timers.into_iter().flatten().min();
             // Rows that will not be read must not wake the loop either.
             let reads = activity == Activity::WaitingForPostgres && self.coalescer.paused_until.is_none();
@@ -163,7 +167,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 // Feedback keeps the session alive, whatever Kafka does.
                 _ = feedback.tick() => self.send_feedback().await?,
                 // Deliveries open the window and move the watermark, so they come before new rows.
-                () = self.publisher.sink.woken() => {}
+                () = self.publisher.sink.woken(), if reports_at.is_none() => {}
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
                 () = std::future::ready(()), if activity == Activity::Work => {}
@@ -180,7 +184,7 @@ impl<'a, S: Transport> Session<'a, S> {
     fn turn(&mut self, now: Instant) -> Result<Activity, SessionError> {
         let was_running = self.publisher.stopped.is_none();
         self.gate.expire(now);
-        self.coalescer.paused_until.take_if(|until| now >= *until);
+        self.coalescer.expire(now);
         self.publisher.turn(now);
         self.publisher.observer.flush(SystemTime::now);
         for reason in self.publisher.sink.take_rebuilds() {

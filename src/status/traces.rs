@@ -3,6 +3,7 @@
 //! collector that is slow or away costs spans, never a message.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -65,7 +66,7 @@ impl Traces {
     }
 
     /// A record of the trace was acknowledged now.
-    pub fn published(&self, trace: &Context, topic: &str, message_id: Option<String>, committed: SystemTime) {
+    pub fn published(&self, trace: &Context, topic: &str, message_id: Option<String>, time: Range<SystemTime>) {
         let mut attributes = vec![
             KeyValue::new("messaging.system", "kafka"),
             KeyValue::new("messaging.operation.name", "send"),
@@ -75,9 +76,9 @@ impl Traces {
         attributes.extend(message_id.map(|id| KeyValue::new("messaging.message.id", id)));
         let span = SpanBuilder::from_name(format!("send {topic}"))
             .with_kind(SpanKind::Producer)
-            .with_start_time(committed)
+            .with_start_time(time.start)
             .with_attributes(attributes);
-        self.tracer.build_with_context(span, trace).end();
+        self.tracer.build_with_context(span, trace).end_with_timestamp(time.end);
     }
 
     /// Exports what is left. Blocks for some seconds at most.

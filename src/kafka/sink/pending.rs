@@ -53,9 +53,9 @@ impl PendingRecord {
         PendingRecord { topic, partition: 0, partition_hash, bytes, sent_at: now, state: RecordState::Unsent }
     }
 
-    pub fn delivery(&self, ticket: usize, now: Instant) -> Delivery {
-        let publish_latency = now.saturating_duration_since(self.sent_at);
-        Delivery::Delivered { ticket: Ticket(ticket), topic: self.topic, bytes: self.bytes, publish_latency }
+    pub fn delivery(&self, ticket: usize, at: Instant) -> Delivery {
+        let publish_latency = at.saturating_duration_since(self.sent_at);
+        Delivery::Delivered { ticket: Ticket(ticket), topic: self.topic, bytes: self.bytes, publish_latency, at }
     }
 }
 

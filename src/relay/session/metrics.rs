@@ -49,9 +49,10 @@ impl<'a> StreamMetrics<'a> {
         for run in self.delivered.chunk_by(|a, b| a.publish_latency == b.publish_latency) {
             self.metrics.observe_publish(run[0].publish_latency, run.len() as u64);
         }
-        for run in self.delivered.chunk_by(|a, b| a.topic == b.topic && a.commit_time == b.commit_time) {
+        for run in self.delivered.chunk_by(|a, b| (a.topic, a.commit_time, a.age) == (b.topic, b.commit_time, b.age)) {
             let (topic, messages) = (&self.topics[run[0].topic.0 as usize], run.len() as u64);
             let latency = run[0].commit_time.and_then(|at| now.duration_since(at).ok()).unwrap_or(Duration::ZERO);
+            let latency = latency.saturating_sub(run[0].age);
             topic.published(messages, run.iter().map(|record| record.bytes as u64).sum());
             topic.observe_end_to_end(latency, messages);
             self.metrics.observe_finely(latency, messages);
@@ -76,7 +77,7 @@ impl PublishObserver for StreamMetrics<'_> {
         if let Some(traces) = self.traces.as_ref().filter(|_| !self.spans.is_empty())
             && let Some(((trace, topic, id), commit_time)) = self.spans.remove(&record.ticket).zip(record.commit_time)
         {
-            traces.published(&trace, &topic, id, commit_time);
+            traces.published(&trace, &topic, id, commit_time..SystemTime::now() - record.age);
         }
         self.topic(record.topic, sink);
         self.delivered.push(record);
@@ -109,7 +110,8 @@ mod tests {
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {
             let (ticket, topic, publish_latency) = (Ticket(0), TopicId(topic), Duration::from_millis(millis));
-            observer.delivered.push(DeliveredRecord { ticket, topic, bytes: 10, publish_latency, commit_time });
+            let age = Duration::from_secs(topic.0.into());
+            observer.delivered.push(DeliveredRecord { ticket, topic, bytes: 10, publish_latency, age, commit_time });
         }
         observer.flush(|| clock);
         observer.flush(|| clock);
@@ -118,6 +120,6 @@ mod tests {
         let sum = metrics.publish_latency.get_sample_sum();
         assert!((sum - 0.010).abs() < 1e-9, "{sum}");
         let observed = topics.each_ref().map(|topic| topic.observed());
-        assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (2, 8.0)]);
+        assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (2, 7.0)]);
     }
 }
