@@ -75,6 +75,10 @@ impl Topics {
         Topics { batch_size: properties::batch_size(config), commands: AdminCommands::new(config), ..Topics::default() }
     }
 
+    pub fn count(&self) -> usize {
+        self.list.len()
+    }
+
     pub fn name(&self, id: TopicId) -> Arc<str> {
         self.list[id.0 as usize].name.clone()
     }
