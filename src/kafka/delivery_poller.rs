@@ -16,6 +16,9 @@ use crate::kafka::worker;
 
 /// Bounds the delay if a wake-up is ever lost.
 const POLL_EVERY: Duration = Duration::from_secs(1);
+/// With this many records in flight, reports gather for a moment: each would wake this thread and then the loop.
+const BACKLOG_RECORDS: i32 = 1_000;
+const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 /// How long purged records may take to return.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -58,13 +61,16 @@ fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Insta
     let queue = queue.expect("every client has a main queue");
     unsafe { native::rd_kafka_queue_cb_event_enable(queue.ptr(), Some(wake), ptr::from_ref(&this).cast_mut().cast()) };
     loop {
+        let mut served = false;
         // SAFETY: the queue is alive.
         while unsafe { native::rd_kafka_queue_length(queue.ptr()) } > 0 {
             producer.poll(Duration::ZERO);
+            served = true;
         }
         match stop_by.get() {
             Some(deadline) if producer.in_flight_count() == 0 || Instant::now() >= *deadline => return,
             Some(_) => thread::park_timeout(PURGE_TIMEOUT / 10),
+            None if served && producer.in_flight_count() > BACKLOG_RECORDS => thread::sleep(BACKLOG_PAUSE),
             None => thread::park_timeout(POLL_EVERY),
         }
     }
