@@ -101,10 +101,10 @@ torture: programs ## faults at random, for MINUTES (10), chosen by SEED (the tim
 	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row
 
 # Goes on where an earlier run was interrupted; the results lie in the target directory.
-bench: programs ## walpost beside its peers, into docs/performance/results.md; takes hours (long=--long: with 5,000,000 rows)
+bench: programs ## walpost beside its peers, into docs/performance/results.csv; half an hour (long=--long: more of everything, hours)
 	cargo bench --locked --bench comparison -- plan $(long)
 
-bench-short: programs ## the same in some ten minutes: one run, fewer rows and peers
+bench-short: programs ## the same with one run each and a fifth of the rows
 	cargo bench --locked --bench comparison -- plan --short
 
 bench-rows: ## what a row costs in each stage, without servers; compares with the run before

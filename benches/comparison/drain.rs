@@ -135,7 +135,17 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
             break;
         }
         assert!(now < deadline, "{delivered} of {rows} rows after {GIVE_UP_S} s\n{}", relay.log_tail());
-        pace(std::time::Instant::now() + LOOK);
+        let pause = match seen_first {
+            // Its end is known only from these looks, and they are cheap.
+            _ if !spec.peer.writes_kafka() => LOOK / 10,
+            // A look at many topics takes CPU from what is measured, so looks are rare until the end is near.
+            Some(first) if spec.topics > TOPICS_TIMED_BY_BROKER => {
+                let left_s = (now - first) * (rows / delivered as f64 - 1.0);
+                Duration::from_secs_f64(left_s / 3.0).clamp(LOOK, LOOK * 10)
+            }
+            _ => LOOK,
+        };
+        pace(std::time::Instant::now() + pause);
     }
     let used = Reading::take(servers, None, spec.peer.table()).since(start);
     let (first, last) = match spec.peer.writes_kafka() {

@@ -10,26 +10,35 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use walpost::config::{Config, Secret, SecretSource};
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
-use walpost::postgres::replication::protocol::StandbyStatusUpdate;
+use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
+use walpost::relay::read_coalescer::{LastFrame, ReadCoalescer};
 use walpost::units::Lsn;
 
 use super::kit::pace;
 use super::meter::now_s;
 use super::spec::Spec;
 
-/// Reads a slot up to `end` with walpost's publication, and drops the rows undecoded.
+/// Reads a slot up to `end` with walpost's publication and pauses, and drops the rows undecoded.
 #[tokio::main(flavor = "current_thread")]
 pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
     let mut postgres = Config::default().postgres;
     postgres.url = Some(SecretSource::Value(Secret::new(env::var("DATABASE_URL")?)));
     let connection = Connection::connect(&Connector::new(&postgres)?, "bench").await?;
     let mut stream = connection.start_replication(slot, &postgres.publication, Lsn::INVALID).await?;
+    let mut coalescer = ReadCoalescer::new(stream.socket_kind(), Instant::now().into());
     while stream.received() < end {
-        // A reader that each row wakes slows the walsender down.
-        if stream.readable().await? < 64 * 1024 {
-            pace(Instant::now() + Duration::from_millis(5));
+        stream.listen(true);
+        coalescer.on_read(stream.readable().await?);
+        let mut last_sent = None;
+        while let Some(Frame::XLogData { sent, .. } | Frame::PrimaryKeepalive { sent, .. }) = stream.next()? {
+            last_sent = Some(sent);
         }
-        while stream.next()?.is_some() {}
+        let Some(age) = last_sent.and_then(|sent| sent.elapsed().ok()) else { continue };
+        coalescer.on_decoded(LastFrame { lag: Duration::MAX, age, ends_transaction: true }, Instant::now().into());
+        if let Some(until) = coalescer.paused_until {
+            stream.listen(false);
+            pace(until.into());
+        }
     }
     stream.send_status(&StandbyStatusUpdate::new(end, end)).await?;
     Ok(stream.finish().await?)

@@ -58,10 +58,10 @@ struct Who {
 enum Task {
     /// The whole plan, then the report
     Plan {
-        /// Some ten minutes: one run each, fewer rows and peers
+        /// One run each, with a fifth of the rows
         #[arg(long)]
         short: bool,
-        /// With 5,000,000 rows where others have fewer
+        /// Hours: three runs of everything, more peers and sizes, up to 5,000,000 rows
         #[arg(long, conflicts_with = "short")]
         long: bool,
         /// Shows the measurements and runs none
@@ -181,7 +181,7 @@ fn main() -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             let mut results = open(&path);
-            perform(&plan::groups(form), plan::runs(form), &mut results);
+            perform(&plan::groups(form), |spec| plan::runs(form, spec), &mut results);
             return exit_code(report::write(&results));
         }
         Some(Task::Drain { who, rows, per_commit, payload, topics, keys, shards }) => {
@@ -202,7 +202,7 @@ fn main() -> ExitCode {
             (vec![vec![spec]], runs)
         }
     };
-    perform(&groups, runs, &mut open(&path));
+    perform(&groups, |_| runs, &mut open(&path));
     ExitCode::SUCCESS
 }
 
@@ -226,9 +226,9 @@ fn open(path: &std::path::Path) -> Results {
 
 /// Runs what the results lack. Within a group the peers take turns, so that what else the machine does hits all alike, and
 /// another one begins each time: the first finds a backlog that was just written.
-fn perform(groups: &[Vec<Spec>], runs: usize, results: &mut Results) {
-    let missing = |results: &Results, spec: &Spec, run| results.count(spec) <= run;
-    let total = groups.iter().flatten().map(|spec| runs.saturating_sub(results.count(spec))).sum::<usize>();
+fn perform(groups: &[Vec<Spec>], runs: impl Fn(&Spec) -> usize, results: &mut Results) {
+    let missing = |results: &Results, spec: &Spec, run| run < runs(spec) && results.count(spec) <= run;
+    let total = groups.iter().flatten().map(|spec| runs(spec).saturating_sub(results.count(spec))).sum::<usize>();
     if total == 0 {
         eprintln!("bench: everything that was asked is measured already; another --results measures anew");
         return;
@@ -243,7 +243,7 @@ fn perform(groups: &[Vec<Spec>], runs: usize, results: &mut Results) {
     }
     shared = None;
     for group in groups {
-        for run in 0..runs {
+        for run in 0..group.iter().map(&runs).max().unwrap_or(0) {
             let begins = run % group.len();
             for spec in group[begins..].iter().chain(&group[..begins]) {
                 if !missing(results, spec, run) {

@@ -7,88 +7,73 @@ use super::spec::{Peer, Spec, Workload};
 pub enum Form {
     Short,
     Usual,
-    /// With backlogs and transactions of 5,000,000 rows.
+    /// Three runs of everything, with every Debezium setup, more sizes, and backlogs of 5,000,000 rows.
     Long,
 }
 
-pub fn runs(form: Form) -> usize {
-    if form == Form::Short { 1 } else { 3 }
+pub fn runs(form: Form, spec: &Spec) -> usize {
+    // These take seconds, and vary most.
+    let is_brief = spec.workload == Workload::Drain && spec.peer != Peer::DebeziumTuned;
+    if form == Form::Long || form == Form::Usual && is_brief { 3 } else { 1 }
 }
 
 pub fn groups(form: Form) -> Vec<Vec<Spec>> {
-    let short = form == Form::Short;
-    let mut groups: Vec<Vec<Spec>> = Vec::new();
-    let draining: &[Peer] = match short {
-        true => &[Peer::Walpost, Peer::PgRecvlogical, Peer::DebeziumTuned, Peer::Polling],
-        false => &[
-            Peer::Walpost,
-            Peer::PgRecvlogical,
-            Peer::DebeziumDefault,
-            Peer::DebeziumTuned,
-            Peer::DebeziumBest,
-            Peer::Polling,
-        ],
-    };
-    for (rows, per_commit) in [(300_000, 1), (500_000, 100), (1_000_000, 1000)] {
-        let rows = if short { rows / 5 } else { rows };
-        groups.push(draining.iter().map(|&peer| Spec::drain(peer, rows, per_commit)).collect());
-    }
-    for (payload, rows) in [(100, 1_000_000), (1_000, 300_000), (10_000, 30_000), (100_000, 3_000)] {
-        let rows = if short { rows / 10 } else { rows };
-        let sized = |&peer: &Peer| Spec { payload, ..Spec::drain(peer, rows, 100) };
-        let peers = [Peer::Walpost, Peer::PgRecvlogical, Peer::DebeziumTuned, Peer::Polling];
-        groups.push(peers.iter().map(sized).collect());
-    }
-    let sizes: &[u64] = match form {
-        Form::Short => &[10_000, 100_000],
-        Form::Usual => &[10_000, 100_000, 1_000_000],
-        Form::Long => &[10_000, 100_000, 1_000_000, 5_000_000],
-    };
-    groups.extend(sizes.iter().map(|&rows| vec![Spec::drain(Peer::Walpost, rows, 1000)]));
-    let rows = if short { 100_000 } else { 500_000 };
-    for topics in [1, 10, 100, 1000] {
-        groups.push(vec![Spec { topics, ..Spec::drain(Peer::Walpost, rows, 1000) }]);
-    }
-    for keys in [10, 1_000_000] {
-        groups.push(vec![Spec { keys, ..Spec::drain(Peer::Walpost, rows, 1000) }]);
-    }
-    // In turns with one slot: what a second one gains depends on the cores more than on anything else.
-    let divided = |&per_commit: &u64| {
-        let each = |shards| Spec { shards, ..Spec::drain(Peer::Walpost, rows, per_commit) };
-        [1, 2].map(each).into()
-    };
-    groups.extend([1, 1000].iter().map(divided));
-    let large = match form {
-        Form::Short => 200_000,
-        Form::Usual => 500_000,
-        Form::Long => 5_000_000,
-    };
-    groups.push(vec![Spec::drain(Peer::Walpost, large, large)]);
-
-    let (seconds, warm_up) = if short { (15, 5) } else { (30, 15) };
-    let steady: &[Peer] = match short {
-        true => &[Peer::Walpost, Peer::Polling, Peer::None],
-        false => &[Peer::Walpost, Peer::DebeziumTuned, Peer::Polling, Peer::None],
-    };
-    for rate in [1000, 2000, 5000] {
-        groups.push(steady.iter().map(|&peer| Spec::steady(peer, rate, seconds, warm_up, false)).collect());
-    }
-    groups.push([Peer::Walpost, Peer::Polling].map(|peer| Spec::steady(peer, 1000, seconds, warm_up, true)).into());
-    let idle =
-        |&peer: &Peer| Spec { seconds: if short { 10 } else { 30 }, warm_up: 5, ..Spec::new(Workload::Idle, peer) };
-    groups.push([Peer::Walpost, Peer::DebeziumTuned, Peer::Polling, Peer::None].iter().map(idle).collect());
-    groups
-        .push([Peer::Walpost, Peer::DebeziumTuned, Peer::Polling].map(|peer| Spec::new(Workload::Start, peer)).into());
-    groups.push(vec![Spec::new(Workload::Takeover, Peer::Walpost), Spec::new(Workload::Restart, Peer::Walpost)]);
-    let outage = Spec {
-        rate: 1000,
-        seconds: if short { 15 } else { 60 },
-        warm_up: 5,
-        ..Spec::new(Workload::Outage, Peer::Walpost)
-    };
-    groups.push(vec![outage]);
+    let mut groups = [backlogs(form), other_loads(form)].concat();
     groups.iter_mut().for_each(add_references);
     groups
+}
+
+fn backlogs(form: Form) -> Vec<Vec<Spec>> {
+    let ours =
+        |rows, per_commit| Spec::drain(Peer::Walpost, if form == Form::Short { rows / 5 } else { rows }, per_commit);
+    let sized = |payload, rows| Spec { payload, ..ours(rows, 100) };
+    let mut peers = vec![Peer::Walpost, Peer::PgRecvlogical, Peer::DebeziumTuned, Peer::Polling];
+    let mut compared =
+        vec![ours(300_000, 1), ours(500_000, 100), ours(500_000, 1000), sized(10_000, 25_000), sized(100_000, 2_500)];
+    // Sizes differ from those above, or the results of one topic and one slot would be reused instead of measured in turns.
+    let mut alone = vec![
+        vec![ours(500_000, 500_000)],
+        [1, 2].map(|shards| Spec { shards, ..ours(200_000, 1) }).into(),
+        [1, 2].map(|shards| Spec { shards, ..ours(400_000, 1000) }).into(),
+        [1000, 1].map(|topics| Spec { topics, ..ours(600_000, 1000) }).into(),
+    ];
+    if form == Form::Long {
+        peers.extend([Peer::DebeziumDefault, Peer::DebeziumBest]);
+        compared.extend([sized(100, 1_000_000), sized(1_000, 300_000)]);
+        alone.extend([10_000, 100_000, 1_000_000, 5_000_000].map(|rows| vec![ours(rows, 1000)]));
+        alone.extend([10, 100].map(|topics| vec![Spec { topics, ..ours(600_000, 1000) }]));
+        alone.extend([10, 1_000_000].map(|keys| vec![Spec { keys, ..ours(500_000, 1000) }]));
+        alone.push(vec![ours(5_000_000, 5_000_000)]);
+    }
+    compared.iter().map(|spec| for_each(&peers, spec)).chain(alone).collect()
+}
+
+fn other_loads(form: Form) -> Vec<Vec<Spec>> {
+    let (seconds, warm_up) = if form == Form::Short { (10, 5) } else { (30, 10) };
+    let steady = |rate, old_snapshot| Spec::steady(Peer::Walpost, rate, seconds, warm_up, old_snapshot);
+    let ours = |workload| Spec::new(workload, Peer::Walpost);
+    let relays = [Peer::Walpost, Peer::DebeziumTuned, Peer::Polling];
+    let idle = Spec { seconds: 10, warm_up: 5, ..ours(Workload::Idle) };
+    let mut groups = vec![
+        for_each(&relays, &steady(1000, false)),
+        for_each(&relays, &steady(5000, false)),
+        vec![idle.clone()],
+        for_each(&relays, &ours(Workload::Start)),
+        vec![ours(Workload::Takeover), ours(Workload::Restart)],
+    ];
+    if form == Form::Long {
+        groups.push(for_each(&relays, &steady(2000, false)));
+        groups.push(for_each(&[Peer::Walpost, Peer::Polling], &steady(1000, true)));
+        groups.push(for_each(&[Peer::DebeziumTuned, Peer::Polling, Peer::None], &idle));
+        groups.extend([1000, 2000, 5000].map(|rate| for_each(&[Peer::None], &steady(rate, false))));
+    }
+    // Last, because it leaves Kafka's JVM cold.
+    groups.push(vec![Spec { rate: 1000, seconds, warm_up: 5, ..ours(Workload::Outage) }]);
+    groups
+}
+
+fn for_each(peers: &[Peer], spec: &Spec) -> Vec<Spec> {
+    peers.iter().map(|&peer| Spec { peer, ..spec.clone() }).collect()
 }
 
 /// Adds what each end gives alone, and the baseline build if one is named.
@@ -98,7 +83,9 @@ fn add_references(group: &mut Vec<Spec>) {
     let limits: &[Peer] = match ours.workload {
         Workload::Drain if has_peers => &[Peer::Walsender, Peer::Producer],
         Workload::Drain if ours.topics == 1000 => &[Peer::Producer],
-        Workload::Steady if ours.rate == 1000 && !ours.old_snapshot => &[Peer::Producer],
+        Workload::Steady if has_peers && ours.rate == 1000 && !ours.old_snapshot => {
+            &[Peer::Producer, Peer::PgRecvlogical]
+        }
         _ => &[],
     };
     let baseline = super::relay::baseline().map(|_| Peer::Baseline);

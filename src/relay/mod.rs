@@ -38,7 +38,7 @@ pub mod repeated_failure;
 mod checkpointer;
 mod parking;
 mod publisher;
-mod read_coalescer;
+pub mod read_coalescer;
 mod read_gate;
 mod server_watch;
 pub mod table_publisher;

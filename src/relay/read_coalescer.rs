@@ -27,45 +27,45 @@ const REPORTS_WITHIN: Duration = Duration::from_millis(10);
 
 /// The last data frame that was decoded.
 #[derive(Clone, Copy)]
-pub(super) struct LastFrame {
+pub struct LastFrame {
     /// From its commit until the server sent it.
-    pub(super) lag: Duration,
+    pub lag: Duration,
     /// Since the server sent it.
-    pub(super) age: Duration,
-    pub(super) ends_transaction: bool,
+    pub age: Duration,
+    pub ends_transaction: bool,
 }
 
 /// Decides when the socket is read next.
-pub(super) struct ReadCoalescer {
+pub struct ReadCoalescer {
     socket: SocketKind,
     last_read: usize,
     /// Read since the last pause or the last end of a transaction.
     bytes: usize,
     /// The start of a period, and the bytes read since.
     rate: (Instant, usize),
-    pub(super) paused_until: Option<Instant>,
+    pub paused_until: Option<Instant>,
     /// Until then, a loop that only waits for rows need not wake for delivery reports.
-    pub(super) reports_wait_until: Option<Instant>,
+    pub reports_wait_until: Option<Instant>,
 }
 
 impl ReadCoalescer {
-    pub(super) fn new(socket: SocketKind, now: Instant) -> ReadCoalescer {
+    pub fn new(socket: SocketKind, now: Instant) -> ReadCoalescer {
         ReadCoalescer { socket, last_read: 0, bytes: 0, rate: (now, 0), paused_until: None, reports_wait_until: None }
     }
 
-    pub(super) fn on_read(&mut self, bytes: usize) {
+    pub fn on_read(&mut self, bytes: usize) {
         self.last_read = bytes;
         self.bytes += bytes;
         self.rate.1 += bytes;
     }
 
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub fn expire(&mut self, now: Instant) {
         self.paused_until.take_if(|until| now >= *until);
         self.reports_wait_until.take_if(|until| now >= *until);
     }
 
     /// Everything that was read is decoded.
-    pub(super) fn on_decoded(&mut self, frame: LastFrame, now: Instant) {
+    pub fn on_decoded(&mut self, frame: LastFrame, now: Instant) {
         while let (since, bytes) = self.rate
             && now - since > RATE_PERIOD
         {
