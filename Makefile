@@ -107,8 +107,8 @@ bench: programs ## walpost beside its peers, into docs/performance/results.csv; 
 bench-short: programs ## the same with one run each and a fifth of the rows
 	cargo bench --locked --bench comparison -- plan --short
 
-bench-rows: ## what a row costs in each stage, without servers; compares with the run before
-	cargo bench --locked --bench rows
+bench-rows: ## what a row costs in each stage, without servers; compares with the commit before (base=COMMIT)
+	@scripts/bench-rows $(base)
 
 demo: ## a real Postgres, a real Kafka, walpost, and orders passing through
 	@scripts/demo

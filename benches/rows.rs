@@ -1,5 +1,5 @@
 //! What a row costs in each pure stage of its way, without servers: frames, decoding, mapping and routing, acknowledging.
-//! `cargo bench --bench rows` prints the time of each, per row by its throughput, and what has changed since the last run.
+//! `make bench-rows` prints the time of each, per row by its throughput, and what has changed since the commit before.
 
 use std::hint::black_box;
 use std::time::{Duration, SystemTime};
