@@ -93,7 +93,10 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     assert!(table.run("prune --older-than 1d --yes").starts_with("0 rows"), "{key}");
 
     let relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
-    wait_for(seconds(90), &format!("the marks: {key}"), || table.keys("status <> 'SENT'") == "early parked");
+    wait_for(seconds(90), &format!("the marks: {key}"), || {
+        table.sql.grow_wal();
+        table.keys("status <> 'SENT'") == "early parked"
+    });
     assert_eq!(table.records().len(), 6001);
     table.insert("values ('last')");
     wait_for(seconds(120), &format!("the old rows to go: {key}"), || {

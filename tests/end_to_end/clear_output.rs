@@ -53,7 +53,7 @@ fn a_comparison_and_its_log_line_count_the_same_messages() {
     let scene = Scene::new(&postgres, Kafka::shared(), Table::Laravel);
     let sql = scene.sql();
     let output = std::thread::scope(|scope| {
-        let tail = scope.spawn(|| scene.walpost("tail --compare --seconds 2").output(seconds(60)));
+        let tail = scope.spawn(|| scene.walpost("tail --compare --seconds 6").output(seconds(60)));
         // Rows also commit while the comparison is being finished.
         wait_for(seconds(60), "the end of the comparison", || {
             sql.execute(LARAVEL_ROW);
@@ -86,8 +86,9 @@ fn a_prompt_shows_the_word_to_type_and_explains_a_wrong_answer() {
 #[test]
 fn one_refused_message_is_reported_in_the_singular() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let case = Case::new(&postgres, kafka);
-    kafka.alter_topic(&case.topic, &[("max.message.bytes", "5000")]);
+    let mut case = Case::new(&postgres, kafka);
+    case.topic = format!("small-{}", unique());
+    kafka.create_topic(&case.topic, 1, &[("max.message.bytes", "5000")]);
     let relay = case.scene.walpost("run").spawn();
     let payload = format!("{{\"noise\": \"{}\"}}", noise(&mut Random::new(1), 20_000));
     case.sql.execute(&case.row("k", [1]).replace("{\"n\": 1}", &payload));

@@ -53,7 +53,10 @@ fn a_row_that_its_mark_moves_to_another_partition_is_published_once() {
     relay.wait_log("moves a row of public.outbox_messages", seconds(10));
     scene.walpost("setup").succeeds(seconds(30));
     insert(&scene, 4..=4);
-    wait_for(seconds(60), "the marks", || sql.number("select count(*) from outbox_done") == 4);
+    wait_for(seconds(60), "the marks", || {
+        sql.grow_wal();
+        sql.number("select count(*) from outbox_done") == 4
+    });
     insert(&scene, 5..=5);
     relay.wait_published(5, seconds(40));
     assert_eq!(published(&scene), "1 2 3 4 5");

@@ -48,7 +48,7 @@ fn on_16_a_recovery_conflict_is_told_from_removed_wal() {
         sql.execute("vacuum pg_class");
         is_lost(&on_standby)
     });
-    assert!(standby.log().contains("conflicted with xid horizon"), "{}", standby.log());
+    wait_for(seconds(20), "the conflict in the log", || standby.log().contains("conflicted with xid horizon"));
     on_standby.sql().execute("select pg_promote()");
     let found = check(on_standby.walpost("doctor"), "slot.position");
     assert!(found.contains("(rows_removed)") && found.contains("hot_standby_feedback"), "{found}");

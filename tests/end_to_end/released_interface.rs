@@ -105,6 +105,9 @@ fn running_relay(kafka: &Kafka, postgres: &Postgres, offered: &mut BTreeSet<Stri
         "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('order', '1', 'E', '{}')",
     );
     relay.wait_published(1, seconds(30));
+    // The history has no fields before its second sample.
+    relay.wait_status(seconds(30), "a history", |status| status["recent"]["history"]["lag_bytes"].get(0).map(drop));
+    relay.wait_streaming();
     for path in ["/", "/livez", "/readyz", "/metrics", "/status"] {
         let (code, _) = relay.get(path).expect("an answer");
         offered.insert(format!("route {path} {code}"));

@@ -12,9 +12,9 @@ fn tail(scene: &Scene, arguments: &str, work: impl FnOnce(&Sql)) -> Output {
     let sql = scene.sql();
     let slots = "select count(*) filter (where active) from pg_replication_slots where slot_name like 'walpost_tail_%' and \
                  database = current_database()";
-    // Before that what commits need not be in it.
+    // The first reply comes after the comparison has taken its baseline.
     let reads = "select count(*) from pg_replication_slots s join pg_stat_replication r on r.pid = s.active_pid \
-                 where slot_name like 'walpost_tail_%' and database = current_database() and state in ('catchup', 'streaming')";
+                 where slot_name like 'walpost_tail_%' and database = current_database() and reply_time is not null";
     let output = thread::scope(|scope| {
         let output = scope.spawn(|| scene.walpost(arguments).output(seconds(60)));
         wait_for(seconds(30), "a slot that is read", || output.is_finished() || sql.number(reads) == 1);

@@ -21,6 +21,13 @@ pub struct Sql {
 }
 
 impl Sql {
+    /// For waits on the horizon, which a passing auto-analyze can hold back. An idle relay tries again only once a minute, unless
+    /// the WAL grows.
+    #[track_caller]
+    pub fn grow_wal(&self) {
+        self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 32768))");
+    }
+
     #[track_caller]
     pub fn connect(url: &str) -> Sql {
         Sql::try_connect(url).unwrap_or_else(|error| panic!("no connection to {url}: {}", explain(&error)))

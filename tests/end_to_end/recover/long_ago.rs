@@ -42,6 +42,7 @@ fn a_row_of_billions_of_transactions_ago_is_no_new_one() {
         }
         let relay = scene.walpost("run").spawn();
         wait_for(seconds(60), "the record to know that all rows are in Kafka", || {
+            sql.grow_wal();
             sql.is_true(
                 "select horizon::text::int8 > (select max(xmin::text::int8) from outbox_messages) from walpost.checkpoint",
             )
