@@ -108,8 +108,8 @@ pub struct OldestPendingRecord {
 }
 
 /// The metric labels of producer restarts.
-pub const REBUILD_REASONS: [&str; 8] =
-    ["too_large", "invalid_record", "route", "batch", "producer", "stalled", "batch_size", "isolation_over"];
+pub const REBUILD_REASONS: [&str; 9] =
+    ["too_large", "invalid_record", "route", "batch", "producer", "stalled", "batch_size", "isolation_over", "linger"];
 
 /// The version of librdkafka that is linked in.
 pub fn librdkafka_version() -> String {

@@ -26,26 +26,51 @@ fn missing_topics_are_created_together_as_configured() {
 }
 
 #[test]
-fn hundreds_of_topics_arrive_whole_and_in_order_through_kills() {
+fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_changes_of_linger() {
     let (kafka, postgres) = (Kafka::builder().start(), Postgres::start_major(MAJOR));
     let scene = Scene::new(&postgres, &kafka, Table::Walpost);
-    let name = |topic: u64| format!("outbox.event.many{topic}");
     // The others come into being when their first row does.
     for topic in 0..TOPICS / 2 {
         kafka.create_topic(&name(topic), 2, &[]);
     }
     for round in 0..ROUNDS {
-        let (from, to) = (round * ROWS / ROUNDS, (round + 1) * ROWS / ROUNDS - 1);
-        scene.sql().execute(&format!(
-            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
-             select 'many' || n % {TOPICS}, 'k' || n % 7, 'e', to_jsonb(n) from generate_series({from}, {to}) n"
-        ));
+        insert(&scene, round);
         let relay = scene.walpost("run").spawn();
         // In the middle of opening topics, and in the middle of reading them back.
         relay.wait_published(ROWS / ROUNDS / 4, seconds(90));
         relay.kill9();
     }
     scene.catch_up(seconds(120));
+    assert_whole_and_in_order(&kafka, ROWS);
+
+    // A backlog over these topics gets a producer that lingers, and loses it when it is over.
+    insert(&scene, ROUNDS);
+    let (sql, old) = (scene.sql(), "select max(created_at) < now() - interval '10 s' from outbox_messages");
+    wait_for(seconds(30), "the rows to count as a backlog", || sql.is_true(old));
+    let relay = scene.walpost("run").spawn();
+    relay.wait_log("a backlog over many topics is sent in larger batches", seconds(60));
+    insert(&scene, ROUNDS + 1);
+    relay.wait_log("records are sent without delay again", seconds(90));
+    relay.wait_published(2 * ROWS / ROUNDS, seconds(90));
+    wait_for(seconds(20), "both restarts to be counted", || {
+        relay.metric("walpost_retries_total", "linger") == Some(2.0)
+    });
+    assert_whole_and_in_order(&kafka, ROWS + 2 * ROWS / ROUNDS);
+}
+
+fn name(topic: u64) -> String {
+    format!("outbox.event.many{topic}")
+}
+
+fn insert(scene: &Scene, round: u64) {
+    let (from, to) = (round * ROWS / ROUNDS, (round + 1) * ROWS / ROUNDS - 1);
+    scene.sql().execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+         select 'many' || n % {TOPICS}, 'k' || n % 7, 'e', to_jsonb(n) from generate_series({from}, {to}) n"
+    ));
+}
+
+fn assert_whole_and_in_order(kafka: &Kafka, rows: u64) {
     let topics: Vec<String> = (0..TOPICS).map(name).collect();
     let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
     let (mut seen, mut newest) = (BTreeSet::new(), BTreeMap::new());
@@ -58,6 +83,6 @@ fn hundreds_of_topics_arrive_whole_and_in_order_through_kills() {
             assert!(before.is_none_or(|before| before < number), "{number} came after {before:?} of its key");
         }
     });
-    let lost: Vec<u64> = (0..ROWS).filter(|number| !seen.contains(number)).collect();
+    let lost: Vec<u64> = (0..rows).filter(|number| !seen.contains(number)).collect();
     assert!(lost.is_empty(), "{} rows are lost, {:?} among them", lost.len(), &lost[..lost.len().min(10)]);
 }

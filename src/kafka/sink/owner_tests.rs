@@ -99,7 +99,10 @@ fn producers_send_nothing_beside_an_oversize_record() {
         assert!(!producers.on_oversize_report(ticket, 1) && !producers.have_room(false));
         assert!(producers.on_oversize_report(ticket, 2) && producers.have_room(false));
     }
-    assert_eq!(client.producers.take(), [ProducerKind::Gapless { batch_size: 100 }, ProducerKind::Isolating]);
+    assert_eq!(
+        client.producers.take(),
+        [ProducerKind::Gapless { batch_size: 100, lingers: false }, ProducerKind::Isolating]
+    );
 }
 
 #[test]

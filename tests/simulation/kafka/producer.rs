@@ -237,7 +237,7 @@ impl State {
     /// The next request to a partition, if there may be one more.
     fn next_batch(&mut self, number: usize, topic: usize, partition: usize, broker: usize) -> Option<Request> {
         let wanted = match self.kafka.producers[number].kind {
-            ProducerKind::Gapless { batch_size } => batch_size,
+            ProducerKind::Gapless { batch_size, .. } => batch_size,
             ProducerKind::Isolating => 1_000_000,
         };
         // A batch is often sent before it is full.
