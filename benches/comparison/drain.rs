@@ -41,6 +41,8 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
     if spec.peer == Peer::Polling {
         // It marks its rows, so its backlog is made again for each run, in a table of its own.
         eprintln!("bench:   making the backlog");
+        // Readers that stop at a position learn of it only at the end of the WAL, so they must not find this WAL behind theirs.
+        *shared = None;
         servers.fresh_polled_table();
         load::backlog(servers, spec);
     } else if spec.shards > 1 {
