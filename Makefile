@@ -101,7 +101,7 @@ torture: programs ## faults at random, for MINUTES (10), chosen by SEED (the tim
 	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row
 
 # Goes on where an earlier run was interrupted; the results lie in the target directory.
-bench: programs ## walpost beside its peers, into docs/performance/results.csv; half an hour (long=--long: more of everything, hours)
+bench: programs ## walpost beside its peers, into docs/performance/results.csv; 40 minutes (long=--long: more of everything, hours)
 	cargo bench --locked --bench comparison -- plan $(long)
 
 bench-short: programs ## the same with one run each and a fifth of the rows
