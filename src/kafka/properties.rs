@@ -217,4 +217,12 @@ mod tests {
             [("security.protocol", "sasl_ssl"), ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
         check(&config(&oidc)).unwrap();
     }
+
+    #[test]
+    fn only_the_producer_of_a_backlog_lingers_long() {
+        for (lingers, millis) in [(false, "1"), (true, "150")] {
+            let client = producer(&config(&[]), ProducerKind::Gapless { batch_size: 100, lingers });
+            assert_eq!(client.get("linger.ms"), Some(millis));
+        }
+    }
 }

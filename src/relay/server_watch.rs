@@ -223,4 +223,17 @@ mod tests {
             assert!(!patient.is_shutting_down());
         }
     }
+
+    #[test]
+    fn a_late_frame_is_reported_once_so_that_an_idle_stream_is_not_paused() {
+        let (now, committed, lag) = (Instant::now(), SystemTime::now(), Duration::from_secs(3));
+        let mut watch = ServerWatch { commit_time: Some(committed), ..ServerWatch::default() };
+        watch.on_data(committed + lag, now);
+        assert_eq!(
+            watch.take_last_frame(true, now + 2 * lag).map(|frame| (frame.lag, frame.age)),
+            Some((lag, 2 * lag))
+        );
+        watch.on_keepalive(committed + lag, false, now);
+        assert!(watch.take_last_frame(true, now).is_none());
+    }
 }

@@ -65,7 +65,7 @@ impl Traces {
         is_sampled.then_some(context)
     }
 
-    /// A record of the trace was acknowledged now.
+    /// A record of the trace was acknowledged. `time` runs from its commit until then.
     pub fn published(&self, trace: &Context, topic: &str, message_id: Option<String>, time: Range<SystemTime>) {
         let mut attributes = vec![
             KeyValue::new("messaging.system", "kafka"),
