@@ -11,7 +11,7 @@ use crate::config::{Config, TopicsCreate};
 use crate::kafka::context::QuietContext;
 
 /// Unless a topic's limit is lower. A larger record is alone in its batch, so that a rejection identifies it.
-const BATCH_SIZE: usize = 64_000;
+const BATCH_SIZE: usize = 256_000;
 /// In this time a backlog fills about half of the window.
 const BACKLOG_LINGER_MS: &str = "150";
 /// Never its alias `max.in.flight`: if both are set, either may win.

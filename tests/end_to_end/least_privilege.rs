@@ -182,3 +182,24 @@ fn each_right_that_lacks_is_named_with_the_command_that_grants_it() {
     relay.stop();
     check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "warn Create"]);
 }
+
+#[test]
+fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
+    let authority = Authority::new("walpost tests");
+    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let scene = Scene::new(&postgres, &kafka, Table::Walpost);
+    let topic = "outbox.event.small";
+    kafka.create_topic(topic, 1, &[("max.message.bytes", "100000")]);
+    kafka.acl(&format!("--add --allow-principal User:{SCRAM_USER} --operation Write --operation Read --topic {topic}"));
+    scene.sql().execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+         select 'small', n, 'e', to_jsonb(repeat('x', 1000)) from generate_series(1, 3000) n",
+    );
+    let relay = scene.walpost("run -X linger.ms=500").scram_user(&kafka, &authority).spawn();
+    relay.wait_published(3000, seconds(120));
+    assert_eq!(relay.metric("walpost_retries_total", "too_large"), Some(1.0), "{}", relay.log_tail());
+    let mut keys = Vec::new();
+    kafka.scan(&[topic], |record| keys.push(record.key.expect("a key")));
+    assert_eq!(keys, Vec::from_iter((1..=3000).map(|n| n.to_string().into_bytes())));
+}

@@ -145,7 +145,8 @@ impl KafkaSink {
                 }
                 Refusal::PoisonInBatch => {
                     self.producers.set_isolation(true);
-                    self.topics.invalidate(topic);
+                    self.topics
+                        .on_batch_rejected(topic, classify(report.code, true, None) == Refusal::Poison(TOO_LARGE));
                 }
                 Refusal::Route | Refusal::Clock => {
                     let problem = || TopicProblem::new(report.code, report.text());

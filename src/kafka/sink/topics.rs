@@ -16,6 +16,8 @@ use crate::kafka::{BlockedTopic, TopicId, properties};
 use crate::units::counted;
 
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+/// After a topic whose limit cannot be read has rejected a batch as too large.
+const FALLBACK_BATCH_SIZE: usize = 64_000;
 
 #[derive(Default)]
 pub struct Topics {
@@ -168,8 +170,18 @@ impl Topics {
         self.on_response(id, Err(problem), false, now);
     }
 
-    /// After a whole batch was rejected: the topic's limit may have been lowered.
-    pub fn invalidate(&mut self, id: TopicId) {
+    /// The topic's limit may have been lowered, so it is read again.
+    pub fn on_batch_rejected(&mut self, id: TopicId, too_large: bool) {
+        let limit_unknown = self.list[id.0 as usize].info().is_some_and(|info| info.max_message_bytes.is_none());
+        if too_large && limit_unknown && self.batch_size > FALLBACK_BATCH_SIZE {
+            self.batch_size = FALLBACK_BATCH_SIZE;
+            let topic = &*self.name(id);
+            tracing::warn!(
+                topic,
+                "batch.size is lowered to {FALLBACK_BATCH_SIZE}: the topic {topic:?} rejected a larger batch, and its \
+                 max.message.bytes cannot be read; allow DescribeConfigs on the topic"
+            );
+        }
         if let state @ TopicState::Known(_) = &mut self.list[id.0 as usize].state {
             *state = TopicState::Unknown;
         }
