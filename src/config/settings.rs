@@ -276,7 +276,7 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
-        "How many bytes may be read and not yet confirmed: a number, or with a unit (32MiB, 64MB)",
+        "How many bytes may be read and not yet confirmed (32MiB, 64MB, or a number); half of them may wait for the broker",
     )
     .default("32MiB"),
     Setting::new(

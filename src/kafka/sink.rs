@@ -127,16 +127,6 @@ impl KafkaSink {
         self.client.request(MetadataRequest::Cluster);
     }
 
-    /// Of the topics that have had a record.
-    pub fn topic_count(&self) -> usize {
-        self.topics.count()
-    }
-
-    /// Whether records wait for a topic that is not ready yet.
-    pub fn has_topic_queues(&self) -> bool {
-        self.pending.held.has_topic_queues()
-    }
-
     pub fn topic_name(&self, topic: TopicId) -> Arc<str> {
         self.topics.name(topic)
     }

@@ -20,10 +20,9 @@ mod remembered;
 
 pub use remembered::DeliveredRows;
 
-/// What a row in the window costs beside its bytes, in bytes, rounded up: librdkafka's message, a header list with its
-/// strings, a share of a batch and of a report, and what the relay remembers of it. Counted so, a full window of small rows
-/// takes no more memory than `window.bytes`.
-pub const ROW_OVERHEAD: usize = 640;
+/// What a row in the window costs beside its bytes, in bytes, roughly: librdkafka's message, a header list with its
+/// strings, a share of a batch and of a report, and what the relay remembers of it.
+pub const ROW_OVERHEAD: usize = 768;
 
 /// Follows the rows of one session from being read to being acknowledged. See the module.
 #[derive(Debug, Default)]

@@ -32,8 +32,6 @@ use retries::ParkedRetries;
 
 /// While the sink has timers of its own.
 const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
-/// The memory that a topic in use takes in the Kafka clients, in bytes.
-const TOPIC_OVERHEAD: usize = 16 * 1024;
 
 /// Where the rows come from.
 #[derive(Clone, Copy)]
@@ -120,13 +118,10 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     pub fn window_has_room(&self) -> bool {
-        let topics = (self.sink.topic_count() * TOPIC_OVERHEAD).min(self.config.window.bytes / 2);
-        // Records that wait for their topics keep the stream's buffers alive until the producer has copied the last of them.
-        let copies = if self.sink.has_topic_queues() { 2 } else { 1 };
         (self.tracker.window_messages() < self.config.window.messages || injected_bug!(ReadsWithoutBound))
             && self.tracker.window_bytes() < self.config.window.bytes
-            // Only undelivered rows hold memory. With many topics, much of the window is delivered.
-            && self.tracker.in_flight().1 * copies + topics < self.config.window.bytes
+            // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer returns them.
+            && self.tracker.in_flight().1 * 2 < self.config.window.bytes
     }
 
     pub fn can_send(&self) -> bool {

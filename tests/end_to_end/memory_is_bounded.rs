@@ -28,8 +28,8 @@ fn one_transaction_of_a_million_rows() {
         status["published"].as_u64().is_some_and(|published| published >= ROWS as u64)
     });
     let memory = relay.memory().expect("a running relay");
-    // The window is 32 MiB of rows; the last row that is let in may exceed it.
-    assert!(peak_window <= 33 * MIB, "{peak_window} bytes were in flight");
+    // Half of the window may wait for the broker; the last row that is let in may exceed that.
+    assert!(peak_window <= 17 * MIB, "{peak_window} bytes were in flight");
     assert!(memory.peak < 64 * MIB + 32 * MIB, "peak of resident memory: {} MiB", memory.peak / MIB);
     scene.wait_slot_follows(seconds(30));
     relay.stop();

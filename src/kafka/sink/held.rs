@@ -67,10 +67,6 @@ impl HeldRecords {
         self.by_topic.contains_key(&topic)
     }
 
-    pub fn has_topic_queues(&self) -> bool {
-        !self.by_topic.is_empty()
-    }
-
     pub fn first_for_topic(&self, topic: TopicId) -> Option<usize> {
         self.by_topic.get(&topic)?.first().copied()
     }

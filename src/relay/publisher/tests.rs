@@ -98,19 +98,18 @@ fn a_refused_dead_letter_stops_the_publisher() {
 }
 
 #[test]
-fn topics_take_up_to_half_of_the_window_and_records_that_wait_for_them_count_twice() {
-    fn records_that_fit(publisher: &mut TestPublisher<'_>, topics: u32) -> u32 {
-        let mut count = 0;
-        while publisher.can_send() {
-            let topic = format!("topic{}", count % topics).into();
-            let record = Record { topic, key: None, value: None, headers: Vec::new(), partition_hash: 0 };
-            let ticket = publisher.tracker.row(count, 1024);
-            publisher.send(ticket, record, Instant::now());
-            count += 1;
-        }
-        count
-    }
-    let one_mib = |config: &mut Config| config.window.bytes = 1 << 20;
-    for_each_source(one_mib, |publisher| assert_eq!(records_that_fit(publisher, 4), (1024 - 4 * 16) / 2));
-    for_each_source(one_mib, |publisher| assert_eq!(records_that_fit(publisher, 100), 512 / 2));
+fn undelivered_rows_take_half_of_the_window_and_delivered_ones_the_rest() {
+    for_each_source(
+        |config| config.window.bytes = 1 << 20,
+        |publisher| {
+            let mut tickets = Vec::new();
+            for expected in [512, 1023, 1024] {
+                while publisher.can_send() {
+                    tickets.push(publisher.tracker.row(0, 1024));
+                }
+                assert_eq!(tickets.len(), expected);
+                tickets[1..].iter().for_each(|ticket| _ = publisher.tracker.delivered(*ticket));
+            }
+        },
+    );
 }
