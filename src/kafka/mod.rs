@@ -107,7 +107,7 @@ pub struct OldestPendingRecord {
     pub partition: u32,
 }
 
-/// The metric labels of producer restarts.
+/// The metric labels of producer restarts. `linger` stays at zero: its series is part of the released interface.
 pub const REBUILD_REASONS: [&str; 9] =
     ["too_large", "invalid_record", "route", "batch", "producer", "stalled", "batch_size", "isolation_over", "linger"];
 

@@ -12,15 +12,13 @@ use crate::kafka::context::QuietContext;
 
 /// Unless a topic's limit is lower. A larger record is alone in its batch, so that a rejection identifies it.
 const BATCH_SIZE: usize = 256_000;
-/// In this time a backlog fills about half of the window.
-const BACKLOG_LINGER_MS: &str = "150";
 /// Never its alias `max.in.flight`: if both are set, either may win.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerKind {
     /// The normal one: a failed batch stops everything behind it, so that a retry never reorders.
-    Gapless { batch_size: usize, lingers: bool },
+    Gapless { batch_size: usize },
     /// For one record at a time, to identify a rejected one. Survives a rejection.
     Isolating,
 }
@@ -52,7 +50,7 @@ pub fn parse(config: &Config) -> Result<(), SettingsRefused> {
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
 pub fn check(config: &Config) -> Result<(), SettingsRefused> {
-    let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config), lingers: false });
+    let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config) });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
         // It would request a token immediately.
@@ -113,10 +111,7 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
         // Otherwise a producer recreates a deleted topic, with the broker's defaults.
         .set("allow.auto.create.topics", "false");
     match kind {
-        ProducerKind::Gapless { batch_size, lingers } => {
-            if lingers {
-                client.set("linger.ms", BACKLOG_LINGER_MS);
-            }
+        ProducerKind::Gapless { batch_size } => {
             client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string())
         }
         ProducerKind::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
@@ -216,13 +211,5 @@ mod tests {
         let oidc =
             [("security.protocol", "sasl_ssl"), ("sasl.mechanism", "OAUTHBEARER"), ("sasl.oauthbearer.method", "oidc")];
         check(&config(&oidc)).unwrap();
-    }
-
-    #[test]
-    fn only_the_producer_of_a_backlog_lingers_long() {
-        for (lingers, millis) in [(false, "1"), (true, "150")] {
-            let client = producer(&config(&[]), ProducerKind::Gapless { batch_size: 100, lingers });
-            assert_eq!(client.get("linger.ms"), Some(millis));
-        }
     }
 }

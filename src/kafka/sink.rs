@@ -23,12 +23,12 @@ use crate::kafka::{Delivery, OldestPendingRecord, SettingsRefused, Ticket, Topic
 use crate::message::router::Record;
 use crate::units::Lsn;
 
+mod batching;
 mod broker_watch;
 mod decisions;
 mod deduplication;
 mod failures;
 mod held;
-mod linger;
 mod partitions;
 mod pending;
 mod producers;
@@ -39,15 +39,12 @@ mod owner_tests;
 #[cfg(test)]
 mod scripted_tests;
 
+use batching::BacklogBatching;
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
-use linger::BacklogLinger;
 use pending::PendingRecords;
 use producers::Producers;
 use topics::Topics;
-
-/// The producer is not restarted for speed while a record has waited longer: the restart would wait for it.
-const HEALTHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// The relay's Kafka end: takes records, and returns a [`Delivery`] for each.
 pub struct KafkaSink {
@@ -61,7 +58,7 @@ pub struct KafkaSink {
     topics: Topics,
     deduplication: Deduplication,
     brokers: BrokerWatch,
-    linger: BacklogLinger,
+    batching: BacklogBatching,
     /// Retries since the last delivery.
     attempts: u32,
     rebuilds: Vec<&'static str>,
@@ -106,7 +103,7 @@ impl KafkaSink {
             topics,
             deduplication: Deduplication::new(config),
             brokers: BrokerWatch::new(Instant::now()),
-            linger: BacklogLinger::new(config),
+            batching: BacklogBatching::new(config, Instant::now()),
             attempts: 0,
             rebuilds: Vec::new(),
         })
@@ -177,8 +174,19 @@ impl KafkaSink {
     }
 
     /// The server sent the latest row this long after its commit.
-    pub fn on_lag(&mut self, lag: Duration, now: Instant) {
-        self.linger.on_row(lag, now);
+    pub fn on_lag(&mut self, lag: Duration) {
+        self.batching.on_lag(lag);
+    }
+
+    /// A row has taken this many bytes of the window.
+    pub fn on_row(&mut self, bytes: usize, now: Instant) {
+        self.batching.on_row(bytes, now);
+    }
+
+    /// Batches a backlog however few topics it has.
+    #[cfg(feature = "simulation")]
+    pub fn batch_every_backlog(&mut self) {
+        self.batching.topics_min = 0;
     }
 
     /// No record is in flight.
@@ -219,7 +227,6 @@ impl KafkaSink {
             self.deduplication.on_response(topic, response);
             self.pending.held.wake(topic);
         }
-        self.adjust_linger(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.probe_if_overdue(now);
@@ -234,23 +241,6 @@ impl KafkaSink {
             || !self.pending.held.is_empty()
             || !self.pending.duplicates.is_empty()
             || self.topics.has_unresolved()
-    }
-
-    fn adjust_linger(&mut self, now: Instant) {
-        let oldest = self.pending.iter().next().map(|(_, record)| now - record.sent_at);
-        if !matches!(self.mode, SinkMode::Producing { not_before: None })
-            || oldest.is_some_and(|age| age > HEALTHY_WITHIN)
-        {
-            return;
-        }
-        let lingers = self.linger.decide(self.producers.lingers, self.topics.count(), oldest.is_none(), now);
-        if std::mem::replace(&mut self.producers.lingers, lingers) != lingers {
-            let text = match lingers {
-                true => "a backlog over many topics is sent in larger batches",
-                false => "the backlog is over, and records are sent without delay again",
-            };
-            self.drain("linger", text.to_owned(), false, now);
-        }
     }
 
     fn on_delivered(&mut self, report: DeliveredReport, now: Instant, deliveries: &mut Vec<Delivery>) {

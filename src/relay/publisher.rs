@@ -149,6 +149,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             Ok(RouteResult::Publish(record)) => {
                 let ticket = self.ticket(row, position);
                 self.observer.sent(ticket, &record);
+                self.sink.on_row(weight(row), now);
                 self.send(ticket, record, now);
             }
             Ok(RouteResult::Skip(reason)) => {
@@ -173,7 +174,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn ticket(&mut self, row: &Row, position: StreamPosition) -> Ticket {
-        self.tracker.row(position.ordinal, row.frame.len() + ROW_OVERHEAD)
+        self.tracker.row(position.ordinal, weight(row))
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
@@ -185,6 +186,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     /// Handles the sink's delivery reports.
     pub fn turn(&mut self, now: Instant) {
         let mut deliveries = std::mem::take(&mut self.deliveries);
+        if !self.window_has_room() {
+            self.sink.on_window_full();
+        }
         self.sink.turn(now, &mut deliveries);
         for delivery in deliveries.drain(..) {
             match delivery {
@@ -242,4 +246,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     pub fn has_stopped_fully(&self) -> bool {
         self.stopped.is_some() && (self.tracker.in_flight().0 == 0 || self.sink.only_frozen_left())
     }
+}
+
+/// The bytes of the window that a row takes.
+fn weight(row: &Row) -> usize {
+    row.frame.len() + ROW_OVERHEAD
 }

@@ -225,7 +225,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 None => {
                     if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
                         self.coalescer.on_decoded(frame, now);
-                        self.publisher.sink.on_lag(frame.lag, now);
+                        self.publisher.sink.on_lag(frame.lag);
                     }
                     return Ok(Activity::WaitingForPostgres);
                 }

@@ -26,7 +26,7 @@ fn missing_topics_are_created_together_as_configured() {
 }
 
 #[test]
-fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_changes_of_linger() {
+fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_a_backlog() {
     let (kafka, postgres) = (Kafka::builder().start(), Postgres::start_major(MAJOR));
     let scene = Scene::new(&postgres, &kafka, Table::Walpost);
     // The others come into being when their first row does.
@@ -43,19 +43,23 @@ fn hundreds_of_topics_arrive_whole_and_in_order_through_kills_and_changes_of_lin
     scene.catch_up(seconds(120));
     assert_whole_and_in_order(&kafka, ROWS);
 
-    // A backlog over these topics gets a producer that lingers, and loses it when it is over.
-    insert(&scene, ROUNDS);
-    let (sql, old) = (scene.sql(), "select max(created_at) < now() - interval '10 s' from outbox_messages");
-    wait_for(seconds(30), "the rows to count as a backlog", || sql.is_true(old));
-    let relay = scene.walpost("run").spawn();
-    relay.wait_log("a backlog over many topics is sent in larger batches", seconds(60));
-    insert(&scene, ROUNDS + 1);
-    relay.wait_log("records are sent without delay again", seconds(90));
-    relay.wait_published(2 * ROWS / ROUNDS, seconds(90));
-    wait_for(seconds(20), "both restarts to be counted", || {
-        relay.metric("walpost_retries_total", "linger") == Some(2.0)
-    });
-    assert_whole_and_in_order(&kafka, ROWS + 2 * ROWS / ROUNDS);
+    // A backlog is held back for larger batches. The window is small, so that most of it is read when the topics are open.
+    (ROUNDS..2 * ROUNDS).for_each(|round| insert(&scene, round));
+    let sql = scene.sql();
+    let end = sql.value("select pg_current_wal_flush_lsn()");
+    let old = format!("select now() > timestamptz '{}' + interval '3 s'", sql.value("select now()"));
+    wait_for(seconds(30), "the rows to count as a backlog", || sql.is_true(&old));
+    let run = scene.walpost("run").env("WALPOST_WINDOW_MESSAGES", "2000");
+    let run = run.env("WALPOST_LOG_LEVEL", "debug");
+    let relay = run.spawn();
+    relay.wait_log("a backlog over many topics is sent in larger batches", seconds(90));
+    relay.kill9();
+    let relay = run.spawn();
+    // No later row pushes the last ones out.
+    let confirmed = format!("select bool_and(confirmed_flush_lsn >= '{end}') from pg_replication_slots");
+    wait_for(seconds(120), "the whole backlog to be confirmed", || sql.is_true(&confirmed));
+    relay.stop();
+    assert_whole_and_in_order(&kafka, 2 * ROWS);
 }
 
 fn name(topic: u64) -> String {

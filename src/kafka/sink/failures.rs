@@ -205,7 +205,6 @@ impl KafkaSink {
         self.pending = PendingRecords::default();
         self.attempts = 0;
         self.producers.set_isolation(false);
-        self.producers.lingers = false;
         self.topics.apply_partition_counts();
         self.restart_producer(Instant::now());
     }

@@ -1,12 +1,13 @@
 //! Records that wait to be produced, in ticket order. Pure.
 //!
 //! A record in the *main queue* has failed, or its topic has: all later records wait for it. A record in a *topic queue* waits
-//! for metadata, a tail or the first delivery to its partition: only later records of that topic wait, which keeps the order
-//! of each key while other topics continue.
+//! for metadata, a tail, a larger batch or the first delivery to its partition: only later records of that topic wait, which
+//! keeps the order of each key while other topics continue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use crate::kafka::TopicId;
@@ -14,6 +15,8 @@ use crate::message::router::Record;
 
 /// For topic queues that nothing has woken.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
+/// A larger record keeps little else alive, and its copy would cost more.
+const DETACHED_BYTES_MAX: usize = 128 * 1024;
 
 #[derive(Default)]
 pub struct HeldRecords {
@@ -26,6 +29,10 @@ pub struct HeldRecords {
 }
 
 impl HeldRecords {
+    pub fn len(&self) -> usize {
+        self.records.len()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -97,13 +104,28 @@ impl HeldRecords {
     }
 }
 
+/// Moves a record into one buffer of its own. It points into the stream's buffer, and would keep all of that alive.
+pub fn detached(mut record: Record) -> Record {
+    let headers = record.headers.iter().map(|header| &header.value);
+    let size = [&record.key, &record.value].into_iter().chain(headers).flatten().map(Bytes::len).sum();
+    if size <= DETACHED_BYTES_MAX {
+        let mut buffer = BytesMut::with_capacity(size);
+        let headers = record.headers.iter_mut().map(|header| &mut header.value);
+        for bytes in [&mut record.key, &mut record.value].into_iter().chain(headers).flatten() {
+            buffer.extend_from_slice(bytes);
+            *bytes = buffer.split().freeze();
+        }
+    }
+    record
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
     fn record(number: usize) -> Record {
-        let text = |text: String| Some(bytes::Bytes::from(text.into_bytes()));
+        let text = |text: String| Some(Bytes::from(text.into_bytes()));
         Record {
             topic: "t".into(),
             key: text(format!("k{number}")),
@@ -111,6 +133,18 @@ mod tests {
             value: text(number.to_string()),
             headers: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_detached_record_is_equal_and_releases_the_buffer() {
+        let buffer = Bytes::from(b"key, id".to_vec());
+        let header = |value| crate::message::router::Header { name: "h".into(), value };
+        let headers = vec![header(None), header(Some(buffer.slice(5..))), header(Some(buffer.slice(0..0)))];
+        let original = Record { key: Some(buffer.slice(..3)), value: None, headers, ..record(0) };
+        let copy = detached(original.clone());
+        assert_eq!(copy, original);
+        drop(original);
+        assert!(buffer.is_unique());
     }
 
     #[test]

@@ -89,6 +89,41 @@ fn pending_records_count_one_report_each_and_only_from_their_producer() {
     assert!(pending.is_idle() && pending.iter().count() == 0);
 }
 
+/// Three records wait for a larger batch, although a delivery has woken their topic.
+fn sink_with_backlog() -> (KafkaSink, Instant) {
+    let (config, mailbox, now) =
+        (Config { read_back: false, ..Config::default() }, Arc::<Mailbox>::default(), Instant::now());
+    let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
+    let topic = sink.topics.id(&"t".into());
+    sink.topics.on_response(topic, Ok(TopicInfo { max_message_bytes: Some(300_000), ..info(100) }), true, now);
+    sink.batching.topics_min = 1;
+    sink.send(Ticket(0), record(0), now).unwrap();
+    sink.on_lag(10 * SECOND);
+    (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), now).unwrap());
+    mailbox.acknowledged(1, 0, 0, || record(0));
+    sink.turn(now, &mut Vec::new());
+    assert!(sink.nothing_in_flight() && sink.needs_turns());
+    (sink, now)
+}
+
+#[test]
+fn a_backlog_is_released_by_time_and_by_whatever_waits_for_it() {
+    let events: [fn(&mut KafkaSink, &mut Instant); 6] = [
+        |_, now| *now = Instant::now() + SECOND,
+        |sink, _| sink.on_lag(Duration::ZERO),
+        |sink, _| sink.on_window_full(),
+        |sink, _| sink.flush_topic(&"t".into()),
+        |sink, _| sink.freeze(Ticket(4)),
+        |sink, now| sink.send(Ticket(4), Record { value: Some(vec![0; 300_000].into()), ..record(1) }, *now).unwrap(),
+    ];
+    for (number, event) in events.into_iter().enumerate() {
+        let (mut sink, mut now) = sink_with_backlog();
+        event(&mut sink, &mut now);
+        sink.turn(now, &mut Vec::new());
+        assert_eq!(sink.pending.in_flight_count(), 3, "event {number}");
+    }
+}
+
 #[test]
 fn producers_send_nothing_beside_an_oversize_record() {
     let (mut producers, client) = (Producers::default(), Calls::default());
@@ -99,10 +134,7 @@ fn producers_send_nothing_beside_an_oversize_record() {
         assert!(!producers.on_oversize_report(ticket, 1) && !producers.have_room(false));
         assert!(producers.on_oversize_report(ticket, 2) && producers.have_room(false));
     }
-    assert_eq!(
-        client.producers.take(),
-        [ProducerKind::Gapless { batch_size: 100, lingers: false }, ProducerKind::Isolating]
-    );
+    assert_eq!(client.producers.take(), [ProducerKind::Gapless { batch_size: 100 }, ProducerKind::Isolating]);
 }
 
 #[test]

@@ -80,6 +80,10 @@ impl PendingRecords {
         self.iter().filter(|(_, entry)| matches!(entry.state, RecordState::InFlight(_))).take(self.in_flight)
     }
 
+    pub fn in_flight_count(&self) -> usize {
+        self.in_flight
+    }
+
     /// No record is in flight.
     pub fn is_idle(&self) -> bool {
         self.in_flight == 0

@@ -23,8 +23,6 @@ pub struct Producers {
     main: Option<(Box<dyn Produce>, ProducerKind)>,
     /// Of the main producer.
     pub generation: u32,
-    /// Takes effect with the next restart: see [`super::linger`].
-    pub lingers: bool,
     pub partitions: PartitionStates,
     /// With its generation.
     oversize: Option<(Box<dyn Produce>, u32)>,
@@ -58,11 +56,7 @@ impl Producers {
         self.partitions.close_all();
         self.last_generation = self.last_generation.wrapping_add(1);
         self.generation = self.last_generation;
-        let kind = if self.isolated_left > 0 {
-            ProducerKind::Isolating
-        } else {
-            ProducerKind::Gapless { batch_size, lingers: self.lingers }
-        };
+        let kind = if self.isolated_left > 0 { ProducerKind::Isolating } else { ProducerKind::Gapless { batch_size } };
         self.main = Some((client.producer(kind, self.generation)?, kind));
         Ok(())
     }
@@ -149,7 +143,7 @@ impl Producers {
     pub fn was_alone_in_batch(&self, record: &Record) -> bool {
         match self.main {
             _ if injected_bug!(BlamesTheBatch) => true,
-            Some((_, ProducerKind::Gapless { batch_size, .. })) => wire_size(record) >= batch_size,
+            Some((_, ProducerKind::Gapless { batch_size })) => wire_size(record) >= batch_size,
             Some((_, ProducerKind::Isolating)) => true,
             None => false,
         }

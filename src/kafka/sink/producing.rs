@@ -1,8 +1,11 @@
 //! The path of a record to a producer: directly, after it was held, or not at all because it is a duplicate.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
 use super::deduplication::DuplicateLookup;
+use super::held::detached;
 use super::pending::{PendingRecord, wire_size};
 use super::producers::SendResult;
 use super::topics::TopicUnavailable;
@@ -18,16 +21,50 @@ impl KafkaSink {
             return Err(SinkBusy(record));
         }
         let topic = self.topics.id(&record.topic);
-        let result = match self.pending.held.has_topic_queue(topic) && !injected_bug!(OvertakesItsTopic) {
+        let bytes = wire_size(&record);
+        let result = match self.joins_topic_queue(topic, bytes) && !injected_bug!(OvertakesItsTopic) {
             true => SendResult::TopicNotReady,
             false => self.produce(ticket.0, topic, &record, now),
         };
         if result == SendResult::Blocked {
+            self.batching.suspend();
             return Err(SinkBusy(record));
         }
-        self.pending.push(ticket.0, PendingRecord::new(topic, record.partition_hash, wire_size(&record), now));
+        self.pending.push(ticket.0, PendingRecord::new(topic, record.partition_hash, bytes, now));
+        let record = if result == SendResult::TopicNotReady { detached(record) } else { record };
         self.apply(result, ticket.0, topic, record, now);
         Ok(())
+    }
+
+    /// The topic's records do not wait for a larger batch.
+    pub fn flush_topic(&mut self, topic: &Arc<str>) {
+        let topic = self.topics.id(topic);
+        self.batching.release(topic);
+        self.pending.held.wake(topic);
+    }
+
+    /// No row is read until some are delivered.
+    pub fn on_window_full(&mut self) {
+        for topic in self.batching.on_window_full(self.pending.held.len(), self.pending.in_flight_count()) {
+            self.pending.held.wake(topic);
+        }
+    }
+
+    /// Whether a new record waits: behind earlier ones of its topic, or for a larger batch.
+    fn joins_topic_queue(&mut self, topic: TopicId, bytes: usize) -> bool {
+        let has_queue = self.pending.held.has_topic_queue(topic);
+        if !has_queue
+            && self.batching.is_active(self.topics.count())
+            && let Some(partitions) = self.topics.healthy_partitions(topic)
+        {
+            self.batching.start(topic, partitions);
+        }
+        // Possible poison does not wait, so that `on_poison` acts before later rows are published.
+        if is_oversize(bytes, self.topics.max_message_bytes(topic)) || self.batching.add(topic, bytes) {
+            self.batching.release(topic);
+            self.pending.held.wake(topic);
+        }
+        has_queue || self.batching.holds(topic)
     }
 
     fn may_produce(&self, now: Instant) -> bool {
@@ -48,8 +85,7 @@ impl KafkaSink {
             }
         };
         let partition = record.partition_hash % info.partitions.max(1);
-        // A batch has a header of its own.
-        let oversize = info.max_message_bytes.is_some_and(|limit| wire_size(record) + 128 > limit);
+        let oversize = is_oversize(wire_size(record), info.max_message_bytes);
         match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
             DuplicateLookup::Loading => SendResult::TopicNotReady,
             DuplicateLookup::Duplicate => SendResult::Duplicate,
@@ -98,7 +134,17 @@ impl KafkaSink {
     }
 
     pub(super) fn produce_topic_queues(&mut self, now: Instant) {
+        // No row is accepted now, and a record may wait for all others to be delivered.
+        if self.pending.held.first_in_main().is_some() || self.pending.frozen_at().is_some() {
+            self.batching.suspend();
+        }
+        for topic in self.batching.take_due(self.topics.count(), self.pending.is_idle(), now) {
+            self.pending.held.wake(topic);
+        }
         for topic in self.pending.held.take_woken(now) {
+            if self.batching.holds(topic) {
+                continue;
+            }
             while let Some(ticket) = self.pending.held.first_for_topic(topic)
                 && let Some((_, record)) = self.take_if_producible(ticket, now)
             {
@@ -118,4 +164,9 @@ impl KafkaSink {
         let allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
         allowed.then(|| self.pending.held.remove(ticket))?
     }
+}
+
+fn is_oversize(bytes: usize, limit: Option<usize>) -> bool {
+    // A batch has a header of its own.
+    limit.is_some_and(|limit| bytes + 128 > limit)
 }

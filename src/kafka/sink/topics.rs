@@ -99,6 +99,12 @@ impl Topics {
         self.list[id.0 as usize].info()?.max_message_bytes
     }
 
+    /// None if the topic is unknown or has failed.
+    pub fn healthy_partitions(&self, id: TopicId) -> Option<u32> {
+        let topic = &self.list[id.0 as usize];
+        topic.info().filter(|_| topic.failure.is_none()).map(|info| info.partitions)
+    }
+
     /// The topic's metadata, if records may go to it now. Requests it if necessary.
     pub fn ready(
         &mut self,

@@ -111,7 +111,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let bytes = record.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD;
         let ticket = self.tracker.standalone(bytes, SystemTime::now());
         self.retries.in_flight.insert(ticket, (id, queue));
+        let topic = record.topic.clone();
         self.send(ticket, record, now);
+        // The next retries wait for this one.
+        self.sink.flush_topic(&topic);
     }
 
     /// Begins a round with the result of a poll.
