@@ -204,6 +204,7 @@ impl Tail {
             if self.waiting.is_none() && args.messages.is_some_and(|messages| self.shown >= messages) {
                 return Ok(StopReason::MessageLimit);
             }
+            self.stream.listen(drained);
             tokio::select! {
                 biased;
                 () = shutdown.asked() => return Ok(StopReason::Signal),
@@ -288,6 +289,7 @@ impl Tail {
                 return Err(CommandError::new(exit::TEMPORARY, reason, ""));
             }
             if self.process(args)? {
+                self.stream.listen(true);
                 tokio::select! {
                     _ = feedback.tick() => self.give_feedback(control).await?,
                     read = self.stream.readable() => { read?; }
