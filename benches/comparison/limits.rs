@@ -51,10 +51,10 @@ pub fn produce(spec: &Spec) -> Result<(), Box<dyn Error>> {
         .set("enable.idempotence", "true")
         .set("partitioner", "murmur2")
         .set("linger.ms", "1")
-        .set("batch.size", "64000")
-        .set("queue.buffering.max.kbytes", "32768")
-        // About what walpost's window holds.
-        .set("queue.buffering.max.messages", "32768")
+        .set("batch.size", "256000")
+        .set("queue.buffering.max.kbytes", "16384")
+        // About as many small rows as walpost lets wait for the broker.
+        .set("queue.buffering.max.messages", "15500")
         .create()?;
     let (topics, began) = (spec.topic_names(), Instant::now());
     let padding = "x".repeat(spec.payload.saturating_sub(38) as usize);

@@ -86,6 +86,9 @@ enum Task {
         /// Of walpost's outbox
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64))]
         shards: u64,
+        /// walpost's window, as a multiple of its default
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=16))]
+        window: u64,
     },
     /// One-row commits at a rate
     Steady {
@@ -184,8 +187,8 @@ fn main() -> ExitCode {
             perform(&plan::groups(form), |spec| plan::runs(form, spec), &mut results);
             return exit_code(report::write(&results));
         }
-        Some(Task::Drain { who, rows, per_commit, payload, topics, keys, shards }) => {
-            let make = |peer| Spec { payload, topics, keys, shards, ..Spec::drain(peer, rows, per_commit) };
+        Some(Task::Drain { who, rows, per_commit, payload, topics, keys, shards, window }) => {
+            let make = |peer| Spec { payload, topics, keys, shards, window, ..Spec::drain(peer, rows, per_commit) };
             (each(&who.peers, &make), who.runs)
         }
         Some(Task::Steady { who, rate, seconds, warm_up, old_snapshot }) => {

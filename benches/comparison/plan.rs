@@ -1,20 +1,28 @@
 //! What `make bench` measures, in groups whose peers take turns, run by run.
 
-use super::spec::{Peer, Spec, Workload};
+use super::spec::{Peer, Spec, USUAL_PAYLOAD, Workload};
 
 /// How much of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     Short,
     Usual,
-    /// Three runs of everything, with every Debezium setup, more sizes, and backlogs of 5,000,000 rows.
+    /// At least three runs of everything, with every Debezium setup, more sizes, and backlogs of 5,000,000 rows.
     Long,
 }
 
 pub fn runs(form: Form, spec: &Spec) -> usize {
-    // These take seconds, and vary most.
-    let is_brief = spec.workload == Workload::Drain && spec.peer != Peer::DebeziumTuned;
-    if form == Form::Long || form == Form::Usual && is_brief { 3 } else { 1 }
+    let is_drain = spec.workload == Workload::Drain;
+    let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
+    match form {
+        Form::Short => 1,
+        // These take two seconds, and differ less from each other than from run to run.
+        _ if is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD => 11,
+        Form::Long => 3,
+        Form::Usual if is_drain && spec.peer != Peer::DebeziumTuned => 3,
+        Form::Usual if spec.workload == Workload::Steady && spec.peer.is_walpost() && spec.rate == 1000 => 3,
+        Form::Usual => 1,
+    }
 }
 
 pub fn groups(form: Form) -> Vec<Vec<Spec>> {
@@ -35,7 +43,7 @@ fn backlogs(form: Form) -> Vec<Vec<Spec>> {
         vec![ours(500_000, 500_000)],
         [1, 2].map(|shards| Spec { shards, ..ours(200_000, 1) }).into(),
         [1, 2].map(|shards| Spec { shards, ..ours(400_000, 1000) }).into(),
-        [1000, 1].map(|topics| Spec { topics, ..ours(600_000, 1000) }).into(),
+        [(1000, 1), (1000, 2), (1, 1)].map(|(topics, window)| Spec { topics, window, ..ours(600_000, 1000) }).into(),
     ];
     if form == Form::Long {
         peers.extend([Peer::DebeziumDefault, Peer::DebeziumBest]);

@@ -34,6 +34,7 @@ pub fn all(results: &Results, folder: &Path) -> Result<Vec<(&'static str, &'stat
             && spec.topics == 1
             && spec.keys == 10_000
             && spec.shards == 1
+            && spec.window == 1
     };
     let compared = |spec: &Spec| drain(spec) && [1, 100, 1000].contains(&spec.per_commit);
     let commit = |spec: &Spec| (spec.per_commit, format!("{} rows a commit", spec.per_commit));

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use ::walpost::config::Config;
+
 use super::kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
 use super::meter::now_s;
 use super::servers::{FULL_PUBLICATION, Servers};
@@ -32,6 +34,14 @@ impl Relay {
                 let mut run = walpost("run").postgres(&servers.postgres, "bench").kafka(&servers.kafka).slot(slot);
                 if peer == Peer::Baseline {
                     run = run.installed_at(baseline().expect("WALPOST_TEST_BASELINE names a binary"));
+                }
+                if spec.window > 1 {
+                    let window = Config::default().window;
+                    for (name, default) in
+                        [("WALPOST_WINDOW_BYTES", window.bytes), ("WALPOST_WINDOW_MESSAGES", window.messages)]
+                    {
+                        run = run.env(name, (default as u64 * spec.window).to_string().as_str());
+                    }
                 }
                 Program::Walpost(run.spawn())
             }

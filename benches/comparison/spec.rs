@@ -86,6 +86,9 @@ pub struct Spec {
     /// So many slots walpost's outbox is divided among.
     #[serde(default = "one")]
     pub shards: u64,
+    /// walpost's window, as a multiple of its default.
+    #[serde(default = "one")]
+    pub window: u64,
     /// Rows a second that are asked for.
     pub rate: u64,
     pub seconds: u64,
@@ -109,6 +112,7 @@ impl Spec {
             topics: 1,
             keys: 10_000,
             shards: 1,
+            window: 1,
             rate: 0,
             seconds: 0,
             warm_up: 0,
@@ -158,6 +162,7 @@ impl Spec {
             (self.topics, 1, "topics"),
             (self.keys, 10_000, "keys"),
             (self.shards, 1, "shards"),
+            (self.window, 1, "times the window"),
         ] {
             if value != usual {
                 title += &format!(" {value} {unit}");
