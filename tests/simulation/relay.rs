@@ -129,8 +129,10 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
     };
     let mailbox = Arc::default();
     let sink = KafkaSink::over(Box::new(Scripted::new(&world, number, &mailbox)), &config, mailbox);
+    let mut sink = sink.expect("a sink over a script");
+    sink.batch_every_backlog();
     let process = Process {
-        sink: sink.expect("a sink over a script"),
+        sink,
         router: Router::new(&config).expect("the template is valid"),
         resume_state: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),

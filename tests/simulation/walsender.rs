@@ -17,8 +17,9 @@ use crate::log::{Kind, RowId};
 use crate::world::{Server, Shared, State};
 
 const TABLE: u32 = 16_400;
-/// No clock shows it, so nothing depends on how long a run takes.
-const COMMIT_MICROS: i64 = 4_000_000_000_000_000;
+/// Of the server's clock. No real clock shows it, so nothing depends on how long a run takes.
+const CLOCK_START_MICROS: i64 = 4_000_000_000_000_000;
+const BACKLOG_MICROS: i64 = 10_000_000;
 /// `wal_sender_timeout`, and the half after which the server asks for a reply.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(60);
 const ASKS_AFTER: Duration = Duration::from_secs(30);
@@ -169,20 +170,23 @@ impl Sender {
         let (commit_lsn, end_lsn, rows) = (transaction.commit_lsn, transaction.end_lsn, transaction.rows.clone());
         *next += 1;
         let xid = *next as u32;
-        put(&mut out, commit_lsn, &encode::begin(commit_lsn.0, COMMIT_MICROS, xid));
+        let now = clock_micros(state);
+        // A backlog also ends and begins again.
+        let committed = if state.backlog && !xid.is_multiple_of(8) { now - BACKLOG_MICROS } else { now };
+        put(&mut out, now, commit_lsn, &encode::begin(commit_lsn.0, committed, xid));
         for row in rows {
             let at = Lsn(commit_lsn.0 - 1);
             if !std::mem::replace(told_table, true) || state.dice.percent(3) {
-                put(&mut out, at, &encode::relation(&table()));
+                put(&mut out, now, at, &encode::relation(&table()));
             }
             if state.dice.percent(5) {
                 // Also within a transaction; it tells of nothing new then.
                 let keepalive = self.keepalive(state, false);
                 out.extend(keepalive);
             }
-            put(&mut out, at, &encode::insert(TABLE, &cells(state, row)));
+            put(&mut out, now, at, &encode::insert(TABLE, &cells(state, row)));
         }
-        put(&mut out, end_lsn, &encode::commit(commit_lsn.0, end_lsn.0, COMMIT_MICROS));
+        put(&mut out, now, end_lsn, &encode::commit(commit_lsn.0, end_lsn.0, committed));
         self.sent = end_lsn;
         state.postgres.told = state.postgres.told.max(end_lsn);
         Some((out, state.dice.delay(0..=60)))
@@ -192,7 +196,7 @@ impl Sender {
         state.postgres.told = state.postgres.told.max(self.sent);
         let mut body = vec![b'k'];
         body.extend(self.sent.0.to_be_bytes());
-        body.extend(0_u64.to_be_bytes());
+        body.extend(clock_micros(state).to_be_bytes());
         body.push(reply_requested.into());
         message(b'd', &body)
     }
@@ -260,11 +264,15 @@ fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn put(out: &mut Vec<u8>, position: Lsn, data: &[u8]) {
+fn clock_micros(state: &State) -> i64 {
+    CLOCK_START_MICROS + state.began.elapsed().as_micros() as i64
+}
+
+fn put(out: &mut Vec<u8>, sent_micros: i64, position: Lsn, data: &[u8]) {
     let mut body = vec![b'w'];
     body.extend(position.0.to_be_bytes());
     body.extend(position.0.to_be_bytes());
-    body.extend(0_u64.to_be_bytes());
+    body.extend(sent_micros.to_be_bytes());
     body.extend(data);
     out.extend(message(b'd', &body));
 }

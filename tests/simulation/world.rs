@@ -63,7 +63,9 @@ pub struct State {
     pub calm: bool,
     pub broken: Option<String>,
     pub trace: Trace,
-    began: Instant,
+    /// The walsender sends rows long after their commit, so relays pause between reads and hold records back.
+    pub backlog: bool,
+    pub began: Instant,
 }
 
 impl World {
@@ -84,6 +86,7 @@ impl World {
             calm: false,
             broken: None,
             trace,
+            backlog: seed.is_multiple_of(2),
             began: now,
             plan,
             dice,
