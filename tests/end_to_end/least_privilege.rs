@@ -198,7 +198,9 @@ fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
     );
     let relay = scene.walpost("run -X linger.ms=500").scram_user(&kafka, &authority).spawn();
     relay.wait_published(3000, seconds(120));
-    assert_eq!(relay.metric("walpost_retries_total", "too_large"), Some(1.0), "{}", relay.log_tail());
+    relay.wait_log("batch.size is lowered to 64000", seconds(10));
+    // Each rejected batch is followed by a thousand single records.
+    assert_eq!(relay.metric("walpost_retries_total", "isolation_over"), Some(1.0), "{}", relay.log_tail());
     let mut keys = Vec::new();
     kafka.scan(&[topic], |record| keys.push(record.key.expect("a key")));
     assert_eq!(keys, Vec::from_iter((1..=3000).map(|n| n.to_string().into_bytes())));
