@@ -164,6 +164,13 @@ impl Row {
         let relation = Relation { oid, schema, name, columns };
         Some(Row { relation: Arc::new(relation), frame: frame.into(), values })
     }
+
+    /// Replaces the value of column `index`, if the row has such a column.
+    pub fn set_text(&mut self, index: usize, text: &[u8]) {
+        let Some(value) = self.values.get_mut(index) else { return };
+        *value = Value::Text(self.frame.len()..self.frame.len() + text.len());
+        self.frame = [&self.frame, text].concat().into();
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -52,6 +52,8 @@ pub struct ResolvedMessage {
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
     pub row: Option<String>,
+    /// The texts of the columns of `row` that stayed in the outbox, by the index of the column.
+    pub large_columns: Vec<(usize, Bytes)>,
     /// Why a value that stayed in the outbox is unavailable.
     pub missing: Option<String>,
     pub resolution: Resolution,
@@ -259,6 +261,7 @@ impl FromRow for ResolvedMessage {
             missing: headers.is_none().then(|| "its headers are not in the form that walpost writes".to_owned()),
             headers: headers.unwrap_or_default(),
             row: row.try_get(9)?,
+            large_columns: Vec::new(),
             resolution: if row.try_get::<_, &str>(10)? == "discard" {
                 Resolution::Discard
             } else {

@@ -139,6 +139,7 @@ fn work(message: &ParkedEntry) -> ResolvedMessage {
         value: aside.value,
         headers: aside.headers,
         row: aside.row,
+        large_columns: Vec::new(),
         missing: None,
         resolution: if message.resolution == Decision::Discard { Resolution::Discard } else { Resolution::Publish },
     }

@@ -165,7 +165,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let with_table = parked.scope().is_some_and(|scope| scope.is_table());
         let mut record = match (&parked.row, parked.topic, parked.value) {
             (Some(columns), _, None) if parked.headers.is_empty() => {
-                let (row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
+                let (mut row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
+                for (index, text) in parked.large_columns {
+                    row.set_text(index, &text);
+                }
                 match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
                     RouteResult::Publish(record) => record,
                     RouteResult::Skip(_) if with_table => return Ok(None),

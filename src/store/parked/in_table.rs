@@ -8,7 +8,6 @@ use tokio_postgres::Client;
 
 use super::ResolvedMessage;
 use crate::names::quote_ident;
-use crate::pgoutput::StoredText;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
 use crate::sql::fill;
@@ -45,20 +44,32 @@ pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> 
         message.missing =
             Some("where its value is kept cannot be read: it was parked by another version of walpost".to_owned());
     }
-    for column in columns.into_iter().flatten() {
+    for (index, column) in columns.into_iter().flatten().enumerate() {
         let Some(text) = column.get_mut(2) else { continue };
         let Some(reference) = reference::from_json(text) else { continue };
-        match read(client, &reference).await? {
-            Ok(value) if reference.type_oid == BYTEA_OID => *text = format!("\\x{}", hex::encode(value)).into(),
-            Ok(value) => *text = serde_json::json!(StoredText::of(Some(&value))),
+        let value = match read(client, &reference).await? {
+            Ok(value) if reference.type_oid == BYTEA_OID => bytea_text(&value),
+            Ok(value) => value,
             Err(why) => {
                 message.missing = Some(why);
                 return Ok(());
             }
-        }
+        };
+        // The value stays out of the JSON. This thread also sends the status updates to Postgres, and escaping and
+        // parsing hundreds of megabytes would delay them.
+        *text = serde_json::Value::Null;
+        message.large_columns.push((index, value));
     }
     message.row = Some(json.to_string());
     Ok(())
+}
+
+/// A `bytea` as the stream carries it.
+fn bytea_text(value: &[u8]) -> Bytes {
+    let mut text = hex::encode_prefixed(value).into_bytes();
+    // `0x` becomes `\x`.
+    text[0] = b'\\';
+    text.into()
 }
 
 /// Null stands in place of what a row has left in the outbox.
