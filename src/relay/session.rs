@@ -44,6 +44,8 @@ pub use tables::{KnownTable, KnownTables};
 const FRAMES_PER_TURN: usize = 512;
 /// The longest wait for the tasks that share the loop's thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
+/// A status update that is this late means that the loop itself did not run.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 
 type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
 
@@ -165,7 +167,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 // A stop has a deadline: the sooner it is known, the more time is left.
                 () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "told to stop"),
                 // Feedback keeps the session alive, whatever Kafka does.
-                _ = feedback.tick() => self.send_feedback().await?,
+                due = feedback.tick() => self.send_feedback(due).await?,
                 // Deliveries open the window and move the watermark, so they come before new rows.
                 () = self.publisher.sink.woken(), if reports_at.is_none() => {}
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
@@ -375,8 +377,11 @@ impl<'a, S: Transport> Session<'a, S> {
         Ok(())
     }
 
-    async fn send_feedback(&mut self) -> Result<(), StreamError> {
+    async fn send_feedback(&mut self, due: Instant) -> Result<(), StreamError> {
         let now = Instant::now();
+        if now - due >= SUSPENDED_AFTER {
+            self.on_suspended(now - due, now);
+        }
         self.gate.expire(now);
         // The reply lets an idle slot advance: it is the position up to which there was nothing for us. While reading is
         // paused it would go unread.
@@ -386,6 +391,17 @@ impl<'a, S: Transport> Session<'a, S> {
         self.server.on_status_sent(reply_requested, now);
         self.report_state(now);
         Ok(())
+    }
+
+    /// The loop has not run for `pause`. Kafka could not be heard in that time, so the time does not count as a stall.
+    fn on_suspended(&mut self, pause: Duration, now: Instant) {
+        tracing::warn!(
+            "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large row; \
+             Postgres closes the replication connection if such a pause exceeds wal_sender_timeout",
+            pause.as_secs()
+        );
+        self.publisher.last_delivery = now.min(self.publisher.last_delivery + pause);
+        self.reporter.discount(pause, now);
     }
 
     fn report_state(&mut self, now: Instant) {

@@ -68,6 +68,13 @@ impl StateReporter {
         self.warn_of_retained_wal(state, now);
     }
 
+    /// Does not count `pause` as time that the oldest record has waited for Kafka.
+    pub(super) fn discount(&mut self, pause: Duration, now: Instant) {
+        if let Some((_, began, _)) = &mut self.oldest {
+            *began = now.min(*began + pause);
+        }
+    }
+
     /// Postgres retains WAL while nothing is confirmed. Logs how much, and what limits it.
     fn warn_of_retained_wal(&mut self, state: State, now: Instant) {
         let holding = matches!(state, State::Stalled | State::WaitingForTopic | State::Stopped);
