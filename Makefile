@@ -1,15 +1,15 @@
 # `make demo` and `make test` install what they need on Debian and Ubuntu, and name what is missing elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit test postgres end-to-end packages packaging examples torture torture-short fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit test postgres on-servers end-to-end packaging examples torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18
 
-# Tests of the rules and the loop that need no server, beside the unit tests.
-serverless := --test tidy
 fuzzed := any_ no_bytes no_text no_request no_file the_watermark_is every_token every_position what_is_printed
-# A test waits for real servers more than it computes; more at once make each other slow on two cores.
-jobs ?= 2
-waiting ?= 6
+
+# How many tests on real servers run at once. .config/nextest.toml keeps the heavy ones apart.
+jobs ?= $(shell echo $$((4 * $$(nproc))))
+nextest = "$$(scripts/deps nextest)" nextest run --locked --test-threads $(jobs)
+target = $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 
 # Of `make torture`. Once, or each mention would be another second.
 SEED ?= $(shell date +%s)
@@ -33,12 +33,13 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 	@scripts/package deb
 	@scripts/package release
 
-check: lint unit ## formatting, lints, documentation, unit tests; no servers
+check: lint unit ## formatting, lints, documentation, unit tests and the simulation; no servers
 
 lint:
 	cargo fmt --check
 	cargo clippy --locked --all-targets --features simulation -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
+	scripts/lint-scripts
 
 # What is checked. `make deny checks=advisories` looks up known holes, which takes the network.
 checks ?= licenses bans sources
@@ -46,32 +47,33 @@ deny: ## licences and origin of every dependency, by cargo-deny
 	$$(scripts/deps deny) --log-level error --locked check --hide-inclusion-graph $(checks)
 
 unit:
-	cargo test --locked --lib --bins $(serverless)
+	cargo test --locked --lib --bins --test tidy
 	cargo test --locked --features simulation --test simulation
 	cargo test --locked --doc
 
 test-deps:
 	@scripts/deps examples
 	@scripts/deps browser
+	@scripts/deps nextest >/dev/null
 
-test: test-deps programs unit packages postgres end-to-end torture-short ## every test, on real servers
+# Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
+test: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
+test: test-deps programs ## every test, on real servers
+	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
+	@$(MAKE) --no-print-directory unit postgres on-servers
+	@sort -u $(WALPOST_TEST_SKIPPED)
 
-# Our side of the wire and every statement of sql/, on every major version. The SQL tests run one at a time: they share a
-# server, whose slots, walsenders and transactions are visible in every database.
+# The wire protocol and every statement of sql/, on every major version.
 postgres:
 	cargo test --locked --test wire --test sql --no-run
-	@set -e; for major in $(majors); do \
-	  echo "Postgres $$major"; \
-	  export WALPOST_TEST_POSTGRES_BIN=$$(scripts/stack bindir $$major); \
-	  scripts/stack with-postgres $$major cargo test --locked --quiet --test sql -- --test-threads=1; \
-	  cargo test --locked --quiet --test wire -- --test-threads=$(jobs); \
-	done
+	printf '%s\n' $(majors) | xargs -n 1 -P $$(nproc) scripts/test-postgres
 
-end-to-end:
-	cargo test --locked --test end_to_end -- --test-threads=$(waiting)
+# The built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
+on-servers:
+	$(nextest) --test end_to_end --test torture --test packaging
 
-packages:
-	cargo test --locked --test packaging
+end-to-end: programs ## the end-to-end tests, or those whose name contains a text (only=kafka::outage)
+	$(nextest) --test end_to_end $(only)
 
 packaging: ## every way to install, with the binary as it is handed out, and the Helm chart; builds for minutes the first time
 	cargo test --locked --no-default-features --features vendored --test packaging -- --include-ignored
@@ -92,10 +94,6 @@ examples: programs ## every example, also those that take minutes to build
 
 pictures: programs ## the page in every state, into docs/states; needs Chromium
 	cargo test --locked --test end_to_end -- --ignored pictures::
-
-# Two minutes with a fixed seed; it prints the seed.
-torture-short:
-	cargo test --locked --test torture -- --nocapture
 
 torture: programs ## faults at random, for MINUTES (10), chosen by SEED (the time)
 	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row

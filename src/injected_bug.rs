@@ -56,6 +56,10 @@ bugs! {
     SignsOffEarly,
     /// A relay that takes the slot over does not wait for the requests of its last holder.
     TakesOverAtOnce,
+    /// The wait for the requests of the slot's last holder ends with the session in which it began.
+    ForgetsTheWaitOnReconnect,
+    /// A relay that stops during that wait tells the next holder that there is nothing to wait for.
+    SignsOffForTheLastHolder,
     /// What a topic holds already is published again.
     ReadsNothingBack,
     /// Where a topic holds something, the next row counts as there.

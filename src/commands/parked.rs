@@ -240,3 +240,34 @@ fn text_of(bytes: &[u8]) -> Json {
         Err(_) => format!("\\x{}", hex::encode(bytes)).into(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed(count: u64) -> String {
+        let entry = ParkedEntry {
+            id: 7,
+            state: "parked".into(),
+            topic: Some("orders".into()),
+            key: Some(b"k".to_vec()),
+            message_id: "m".into(),
+            reason: "null_payload".into(),
+            error: String::new(),
+            attempts: count as i32,
+            value_bytes: 0,
+            parked_at: String::new(),
+            age_seconds: 0.0,
+            behind: count,
+        };
+        let mut out = Vec::new();
+        list(&[entry], &["walpost".into()], &AdminCommands::new(&Config::default()), false, &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn the_list_uses_the_singular_for_one_and_the_plural_for_more() {
+        assert!(listed(1).contains(", 1 further attempt, 1 message behind it\n"), "{}", listed(1));
+        assert!(listed(2).contains(", 2 further attempts, 2 messages behind it\n"), "{}", listed(2));
+    }
+}

@@ -118,6 +118,10 @@ fn librdkafka() -> Value {
 }
 
 #[cfg(test)]
+#[path = "../../tests/support/skip.rs"]
+mod skip;
+
+#[cfg(test)]
 mod tests {
     use std::io::Write as _;
     use std::process::{Command, Stdio};
@@ -143,7 +147,7 @@ print(json.dumps([[error.message for error in validator.iter_errors(file)] for f
             import.is_ok_and(|output| output.status.success())
         };
         let Some(python) = ["/usr/bin/python3", "python3"].into_iter().find(has_it) else {
-            println!("left out, because there is no Python with jsonschema (python3-jsonschema): the schema's test");
+            skip::skip("no Python with jsonschema is installed (package python3-jsonschema)");
             return None;
         };
         let in_json = |toml: &T| {

@@ -137,6 +137,8 @@ impl ResumeState {
         // Before we sign on: after that the checkpoint no longer names the previous holder.
         if quiet && !injected_bug!(TakesOverAtOnce) {
             self.quiet_until = Some(taken.now + QUIET);
+        } else if injected_bug!(ForgetsTheWaitOnReconnect) {
+            self.quiet_until = None;
         }
         self.epoch = Some(taken.epoch);
         let before = self.memory.take().filter(|_| taken.same_history);

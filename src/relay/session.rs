@@ -109,8 +109,8 @@ impl<'a, S: Transport> Session<'a, S> {
         let received = stream.received().max(publisher.parking.flushed);
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight, be they ours or those of the previous holder.
-            let sign_off =
-                publisher.sink.nothing_in_flight() && gate.quiet_until.is_none() || injected_bug!(SignsOffEarly);
+            let waited = gate.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
+            let sign_off = publisher.sink.nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
         } else {
             // Another relay may take the slot from here on.

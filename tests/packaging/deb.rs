@@ -4,11 +4,11 @@
 use std::fs;
 use std::process::Command;
 
-use super::copy::Copy;
-use super::{package, said, there_is};
+use super::container::Container;
+use super::{package, said, skip, there_is};
 
 #[test]
-fn installs_starts_nothing_and_leaves_nothing_behind() {
+fn the_package_installs_without_starting_and_purges_completely() {
     if !there_is("dpkg-deb", "the Debian package") || !there_is("dpkg-shlibdeps", "the Debian package") {
         return;
     }
@@ -35,19 +35,18 @@ fn installs_starts_nothing_and_leaves_nothing_behind() {
     }
     assert!(files.lines().all(|line| line.contains(" root/root ")), "{files}");
 
-    let Some(copy) = Copy::boot(folder.path()) else {
-        println!("left out, because it takes root, mounts and systemd: installing the package and running its service");
-        return;
+    let Some(container) = Container::boot(folder.path()) else {
+        return skip("installing the package and running its service needs root, mounts and systemd");
     };
     let run = |script: &str| {
-        let output = copy.run(script);
+        let output = container.run(script);
         let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{script}\n{said}\n{errors}");
         said.trim().to_owned()
     };
     let traces = "find /etc /run /usr /var -name '*walpost*' ! -path '/var/cache/man/*'; getent passwd walpost || true";
     let before = run(traces);
-    copy.write("/tmp/walpost.deb", &fs::read(deb).expect("the package"));
+    container.write("/tmp/walpost.deb", &fs::read(deb).expect("the package"));
     run("dpkg --no-triggers --install /tmp/walpost.deb && rm /tmp/walpost.deb");
     assert_eq!(run("walpost version"), format!("walpost {version}"));
     assert_eq!(run("systemctl is-enabled walpost || systemctl is-active walpost || true"), "disabled\ninactive");

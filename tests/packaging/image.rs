@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use super::{output, repository, said};
+use super::{output, repository, said, skip};
 
 /// `$1` is the file system. Docker, too, brings /proc and the names of hosts.
 const IN_THE_IMAGE: &str = r#"
@@ -28,8 +28,7 @@ fn walpost_runs_on_the_image_s_file_system() {
     let run =
         |script: &str| output(Command::new("unshare").args(["--mount", "bash", "-c", script, "image"]).arg(&root));
     if !run("mount --bind \"$1\" \"$1\"").status.success() {
-        println!("left out, because it takes root and mounts: walpost on the image's file system");
-        return;
+        return skip("running walpost on the image's file system needs root and mounts");
     }
     let ran = run(IN_THE_IMAGE);
     let said = String::from_utf8_lossy(&ran.stdout);

@@ -1,19 +1,22 @@
-//! Ways to install walpost, each tried: what packages hold, installing and removing one, the unit, the chart. They
-//! use the binary that cargo built for the tests, so that no release build is needed.
+//! Each way to install walpost is tried: the contents of the packages, installing and removing one, the systemd unit
+//! and the chart. These tests use the binary that cargo built for the tests, so they need no release build.
 //!
-//! What a machine cannot do is left out, with a line that says so: installing takes root, who does it in a copy of
-//! the machine's file system that is gone afterwards.
+//! Installing needs root, and happens in a temporary container made from this machine's file system.
 
 mod binary;
 mod chart;
-mod copy;
+mod container;
 mod deb;
 mod image;
 mod release;
 mod shell;
+#[path = "../support/skip.rs"]
+mod skip;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+
+use skip::skip;
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -45,12 +48,12 @@ fn output(command: &mut Command) -> Output {
     command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"))
 }
 
-/// Whether there is such a program; else says which test does without it.
-fn there_is(program: &str, left_out: &str) -> bool {
+/// Whether the program is installed. If it is not, the test is skipped.
+fn there_is(program: &str, purpose: &str) -> bool {
     let found =
         Command::new("sh").args(["-c", "command -v \"$0\"", program]).output().is_ok_and(|o| o.status.success());
     if !found {
-        println!("left out, because there is no {program}: {left_out}");
+        skip(&format!("{program} is not installed, and is needed for {purpose}"));
     }
     found
 }

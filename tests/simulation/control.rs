@@ -73,14 +73,14 @@ enum Task {
     SignOff,
 }
 
-enum Over {
+enum ConnectionEnd {
     Finished,
     Lost,
 }
 
 impl Worker {
     async fn run(mut self) {
-        while let Over::Lost = self.serve().await {
+        while let ConnectionEnd::Lost = self.serve().await {
             if self.events.is_closed() {
                 return;
             }
@@ -111,7 +111,7 @@ impl Worker {
         let _ = self.events.send(event);
     }
 
-    async fn serve(&mut self) -> Over {
+    async fn serve(&mut self) -> ConnectionEnd {
         while let Ok(order) = self.orders.try_recv() {
             self.take(order);
         }
@@ -119,7 +119,7 @@ impl Worker {
             Ok(true) => {}
             Ok(false) => {
                 self.tell(ControlEvent::CheckpointLost("another server".to_owned()));
-                return Over::Finished;
+                return ConnectionEnd::Finished;
             }
             Err(over) => return over,
         }
@@ -129,10 +129,10 @@ impl Worker {
         loop {
             let order = tokio::select! {
                 biased;
-                _ = self.server.wait_for(|server| *server != Server::Up) => return Over::Lost,
+                _ = self.server.wait_for(|server| *server != Server::Up) => return ConnectionEnd::Lost,
                 order = self.orders.recv() => order,
             };
-            let Some(order) = order else { return Over::Finished };
+            let Some(order) = order else { return ConnectionEnd::Finished };
             self.take(order);
             while let Ok(order) = self.orders.try_recv() {
                 self.take(order);
@@ -143,7 +143,7 @@ impl Worker {
         }
     }
 
-    async fn is_same_server(&self) -> Result<bool, Over> {
+    async fn is_same_server(&self) -> Result<bool, ConnectionEnd> {
         let look =
             |state: &mut State| (state.identity(), state.postgres.record.as_ref().map(|record| record.confirmed_lsn));
         let (now, found) = self.commit(look).await?;
@@ -169,7 +169,7 @@ impl Worker {
         });
     }
 
-    async fn run_pending(&mut self) -> Result<(), Over> {
+    async fn run_pending(&mut self) -> Result<(), ConnectionEnd> {
         if let Some(lsn) = self.wanted {
             self.record(lsn).await?;
         }
@@ -179,7 +179,7 @@ impl Worker {
                 Task::SignOff => {
                     let holder = self.holder.clone();
                     let _ = statement(&self.world, move |state| state.sign(epoch, &holder, false)).await;
-                    return Err(Over::Finished);
+                    return Err(ConnectionEnd::Finished);
                 }
                 Task::Park(asides) => {
                     let count = asides.len() as u64;
@@ -188,7 +188,7 @@ impl Worker {
                     let parked = self.commit(move |state| state.park(&asides, epoch, &holder)).await?;
                     let Some((added, flushed)) = parked else {
                         self.tell(ControlEvent::CheckpointLost("too late".to_owned()));
-                        return Err(Over::Finished);
+                        return Err(ConnectionEnd::Finished);
                     };
                     self.uncertain = before || added.messages < count;
                     ControlEvent::Parked { added, flushed }
@@ -198,7 +198,7 @@ impl Worker {
                     ControlEvent::PublicationUnchanged
                 }
                 Task::FindResolved => {
-                    let found = self.commit(|state| state.shelf.work()).await?;
+                    let found = self.commit(|state| state.parked.work()).await?;
                     if !found.is_empty() {
                         let what: Vec<_> =
                             found.iter().map(|work| (work.message_id.clone(), work.resolution)).collect();
@@ -217,14 +217,14 @@ impl Worker {
             self.tell(event);
         }
         if self.uncertain {
-            let size = self.commit(|state| state.shelf.size()).await?;
+            let size = self.commit(|state| state.parked.size()).await?;
             self.uncertain = false;
             self.tell(ControlEvent::ParkedSize(size));
         }
         Ok(())
     }
 
-    async fn record(&mut self, lsn: Lsn) -> Result<(), Over> {
+    async fn record(&mut self, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let epoch = self.epoch;
         let recorded = self.commit(move |state| state.record(lsn, epoch)).await?;
         self.wanted = None;
@@ -251,17 +251,20 @@ impl Worker {
     }
 
     /// A statement whose connection may be lost before it, or after it with its answer.
-    async fn commit<T: Send + 'static>(&self, work: impl FnOnce(&mut State) -> T + Send + 'static) -> Result<T, Over> {
+    async fn commit<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut State) -> T + Send + 'static,
+    ) -> Result<T, ConnectionEnd> {
         let (lost, before) = {
             let mut state = self.world.lock();
             let odds = state.plan.odds.record_lost;
-            (state.happens(odds), state.dice.percent(50))
+            (state.happens(odds), state.rng.percent(50))
         };
         if lost && before {
-            return Err(Over::Lost);
+            return Err(ConnectionEnd::Lost);
         }
-        let answer = statement(&self.world, work).await.ok_or(Over::Lost)?;
-        if lost { Err(Over::Lost) } else { Ok(answer) }
+        let answer = statement(&self.world, work).await.ok_or(ConnectionEnd::Lost)?;
+        if lost { Err(ConnectionEnd::Lost) } else { Ok(answer) }
     }
 }
 
@@ -276,7 +279,7 @@ pub async fn statement<T: Send + 'static>(
     let (takes, blocked_until) = {
         let mut state = world.lock();
         let range = if state.calm { 0..=5 } else { state.plan.sql_delay.clone() };
-        (state.dice.delay(range), state.postgres.blocked_until)
+        (state.rng.delay(range), state.postgres.blocked_until)
     };
     tokio::spawn(async move {
         let at = (Instant::now() + takes).max(blocked_until);

@@ -13,7 +13,7 @@ pub async fn write(world: Shared) {
     let (total, mut left) = {
         let mut state = world.lock();
         let total = state.plan.transactions;
-        let backlog = if state.dice.percent(30) { state.dice.below(total) } else { 0 };
+        let backlog = if state.rng.percent(30) { state.rng.below(total) } else { 0 };
         for _ in 0..backlog {
             state.write();
         }
@@ -23,7 +23,7 @@ pub async fn write(world: Shared) {
         let pause = {
             let mut state = world.lock();
             let between = state.plan.chaos.as_millis() as u64 / (total + 1);
-            if state.dice.percent(40) { Duration::ZERO } else { state.dice.millis(0..=between * 3) }
+            if state.rng.percent(40) { Duration::ZERO } else { state.rng.millis(0..=between * 3) }
         };
         if !pause.is_zero() {
             world.pass(pause).await;
@@ -47,15 +47,15 @@ pub async fn write(world: Shared) {
     }
 }
 
-/// Some relays begin with settings that give no row a legal topic, until somebody mends them.
-pub async fn mend_topic(world: Shared) {
+/// Some relays begin with settings that give no row a legal topic, until somebody fixes them.
+pub async fn fix_topic(world: Shared) {
     let until = {
         let mut state = world.lock();
         let most = state.plan.chaos.as_millis() as u64;
         state.topic_dice.millis(0..=most)
     };
     world.pass(until).await;
-    world.lock().mend_topic();
+    world.lock().fix_topic();
 }
 
 /// Lets faults happen until there are none any more.
@@ -64,7 +64,7 @@ pub async fn happen(world: Shared) {
         let pause = {
             let mut state = world.lock();
             let between = state.plan.between_faults.clone();
-            state.dice.millis(between)
+            state.rng.millis(between)
         };
         world.pass(pause).await;
         let fault = {
@@ -72,8 +72,8 @@ pub async fn happen(world: Shared) {
             if state.calm || state.plan.faults.is_empty() {
                 return;
             }
-            let State { plan, dice, .. } = &mut *state;
-            *dice.pick(&plan.faults)
+            let State { plan, rng, .. } = &mut *state;
+            *rng.pick(&plan.faults)
         };
         match fault {
             Fault::RestartPostgres => restart(&world).await,
@@ -113,12 +113,12 @@ async fn restart(world: &Shared) {
         if state.postgres.holder.take().is_some() && !unheard {
             state.violated("the server's shutdown had to wait for a relay");
         }
-        if state.plan.old_postgres && state.dice.percent(60) {
+        if state.plan.old_postgres && state.rng.percent(60) {
             state.slot_goes_back();
         } else {
             state.postgres.on_disk = state.postgres.confirmed;
         }
-        state.dice.delay(100..=4_000)
+        state.rng.delay(100..=4_000)
     };
     come_back(world, pause).await;
 }
@@ -131,7 +131,7 @@ async fn kill(world: &Shared, loss: Loss) {
         state.postgres.holder = None;
         state.slot_goes_back();
         if loss != Loss::None {
-            let lost = state.dice.within(0..=3_000);
+            let lost = state.rng.within(0..=3_000);
             let end = walpost::units::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
             state.lose_log(end, loss == Loss::WithTimeline);
             if loss == Loss::Silent {
@@ -140,7 +140,7 @@ async fn kill(world: &Shared, loss: Loss) {
             }
         }
         // An epoch is named after the second in which it begins.
-        state.dice.delay(1_500..=6_000)
+        state.rng.delay(1_500..=6_000)
     };
     come_back(world, pause).await;
 }
@@ -153,20 +153,20 @@ async fn come_back(world: &Shared, pause: Duration) {
 
 /// A process stands still for a while, and goes on without knowing.
 async fn freeze(world: &Shared) {
-    let (fate, time) = {
+    let (kill_switch, time) = {
         let mut state = world.lock();
         let Some(number) = state.any_relay() else { return };
-        let time = state.dice.delay(100..=70_000);
+        let time = state.rng.delay(100..=70_000);
         state.note(|| format!("relay {number}: is frozen for {time:?}"));
         let relay = &mut state.relays[number];
         relay.was_frozen = true;
-        (relay.fate.clone(), time)
+        (relay.kill_switch.clone(), time)
     };
-    fate.freeze_until(Instant::now() + time);
+    kill_switch.freeze_until(Instant::now() + time);
     let world = world.clone();
     tokio::spawn(async move {
         world.pass(time).await;
-        fate.wake();
+        kill_switch.wake();
         world.kafka_work.notify_one();
     });
 }
@@ -174,23 +174,23 @@ async fn freeze(world: &Shared) {
 impl State {
     /// A transaction commits.
     fn write(&mut self) {
-        let State { plan, dice, log, .. } = self;
-        if dice.percent(30) {
+        let State { plan, rng, log, .. } = self;
+        if rng.percent(30) {
             // Others write, now and then more than makes an idle position worth a record.
-            log.grow(if dice.percent(10) { 2 << 20 } else { dice.within(1..=5_000) });
+            log.grow(if rng.percent(10) { 2 << 20 } else { rng.within(1..=5_000) });
         }
-        if plan.old_postgres && dice.percent(30) {
+        if plan.old_postgres && rng.percent(30) {
             log.commit_empty();
         }
-        log.commit(plan, dice);
-        if dice.percent(10) {
+        log.commit(plan, rng);
+        if rng.percent(10) {
             // A checkpoint.
             self.postgres.on_disk = self.postgres.confirmed;
         }
     }
 
     /// Who starts from now on knows a legal topic for each row. The others are told to stop.
-    pub fn mend_topic(&mut self) {
+    pub fn fix_topic(&mut self) {
         if std::mem::replace(&mut self.names_topics, true) {
             return;
         }
@@ -203,7 +203,7 @@ impl State {
     /// A process that lives.
     fn any_relay(&mut self) -> Option<usize> {
         let alive: Vec<usize> = (0..self.relays.len()).filter(|number| self.relays[*number].alive).collect();
-        (!alive.is_empty()).then(|| *self.dice.pick(&alive))
+        (!alive.is_empty()).then(|| *self.rng.pick(&alive))
     }
 
     /// A producer that has something under way, if there is one.
@@ -213,7 +213,7 @@ impl State {
         };
         let of: Vec<usize> =
             self.kafka.producers.iter().enumerate().filter(|(_, producer)| busy(producer)).map(|(at, _)| at).collect();
-        (!of.is_empty()).then(|| *self.dice.pick(&of))
+        (!of.is_empty()).then(|| *self.rng.pick(&of))
     }
 
     fn go_wrong(&mut self, fault: Fault) {
@@ -237,15 +237,15 @@ impl State {
                 self.postgres.fingerprint += 1;
             }
             Fault::BlockRecord => {
-                let time = self.dice.delay(1_000..=70_000);
+                let time = self.rng.delay(1_000..=70_000);
                 self.note(|| format!("no statement ends for {time:?}"));
                 self.postgres.blocked_until = now + time;
             }
             Fault::KillRelay => {
                 let Some(relay) = self.any_relay() else { return };
-                let steps = self.dice.delay(0..=200).as_millis() as u64;
+                let steps = self.rng.delay(0..=200).as_millis() as u64;
                 self.note(|| format!("relay {relay}: is killed after {steps} steps"));
-                self.relays[relay].fate.kill_after(steps);
+                self.relays[relay].kill_switch.kill_after(steps);
             }
             Fault::StopRelay => {
                 let Some(relay) = self.any_relay() else { return };
@@ -255,7 +255,7 @@ impl State {
             Fault::FreezeBroker => self.freeze_broker(now),
             Fault::StopBroker => self.stop_broker(now),
             Fault::BreakLinks => {
-                let broker = self.dice.below(self.kafka.brokers.len() as u64) as usize;
+                let broker = self.rng.below(self.kafka.brokers.len() as u64) as usize;
                 for producer in 0..self.kafka.producers.len() {
                     self.break_link(producer, broker, now);
                 }

@@ -117,7 +117,7 @@ impl State {
         };
         // A process that is frozen is so with all its threads.
         let process = of.map(|producer| self.kafka.producers[producer].process);
-        if let Some(thaws_at) = process.and_then(|process| self.relays[process as usize].fate.frozen_until()) {
+        if let Some(thaws_at) = process.and_then(|process| self.relays[process as usize].kill_switch.frozen_until()) {
             return self.kafka.at(thaws_at, event);
         }
         match event {
@@ -144,7 +144,7 @@ impl State {
     /// How long a request, or an answer, is under way.
     fn kafka_delay(&mut self) -> Duration {
         let range = if self.calm { 0..=5 } else { self.plan.kafka_delay.clone() };
-        self.dice.delay(range)
+        self.rng.delay(range)
     }
 }
 

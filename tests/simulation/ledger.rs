@@ -10,7 +10,7 @@ use crate::log::{Kind, Log, Row, RowId};
 
 /// Who stored a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct By {
+pub struct RecordAuthor {
     pub process: u32,
     pub producer: u32,
     /// Of its token.
@@ -21,13 +21,13 @@ pub struct By {
 
 #[derive(Debug)]
 struct Stored {
-    by: By,
+    by: RecordAuthor,
     /// Its process was told that it is stored, and knows.
     told: bool,
 }
 
 #[derive(Debug, Default)]
-struct Fate {
+struct RowHistory {
     stored: Vec<Stored>,
     /// The broker has refused it for its own sake.
     refused: bool,
@@ -41,7 +41,7 @@ struct Fate {
 
 /// See the module.
 pub struct Ledger {
-    fates: Vec<Fate>,
+    histories: Vec<RowHistory>,
     /// Transactions before this one need not be looked at again.
     settled: usize,
     /// What relays do with poison; [`OnPoison::Skip`] once one has run that leaves it out.
@@ -53,51 +53,51 @@ pub struct Ledger {
 
 impl Ledger {
     pub fn new(policy: OnPoison) -> Ledger {
-        Ledger { fates: Vec::new(), settled: 0, policy, shelved: BTreeSet::new(), repeats: 0 }
+        Ledger { histories: Vec::new(), settled: 0, policy, shelved: BTreeSet::new(), repeats: 0 }
     }
 
-    fn fate(&mut self, row: RowId) -> &mut Fate {
-        if self.fates.len() <= row {
-            self.fates.resize_with(row + 1, Fate::default);
+    fn history(&mut self, row: RowId) -> &mut RowHistory {
+        if self.histories.len() <= row {
+            self.histories.resize_with(row + 1, RowHistory::default);
         }
-        &mut self.fates[row]
+        &mut self.histories[row]
     }
 
     fn has_arrived(&self, row: RowId) -> bool {
-        self.fates.get(row).is_some_and(|fate| !fate.stored.is_empty())
+        self.histories.get(row).is_some_and(|history| !history.stored.is_empty())
     }
 
     /// Whether Kafka has it, or need not have it.
     fn is_settled(&self, log: &Log, row: RowId) -> bool {
-        let fate = self.fates.get(row);
-        let is = |what: fn(&Fate) -> bool| fate.is_some_and(what);
+        let history = self.histories.get(row);
+        let is = |what: fn(&RowHistory) -> bool| history.is_some_and(what);
         let kind = log.rows[row].kind;
-        let skipped = self.policy == OnPoison::Skip && (kind == Kind::NoKey || is(|fate| fate.refused));
+        let skipped = self.policy == OnPoison::Skip && (kind == Kind::NoKey || is(|history| history.refused));
         match kind {
             Kind::Unwanted => true,
-            Kind::Plain => self.has_arrived(row) || is(|fate| fate.discarded) || self.shelved.contains(&row),
+            Kind::Plain => self.has_arrived(row) || is(|history| history.discarded) || self.shelved.contains(&row),
             Kind::NoKey | Kind::TooLarge | Kind::Invalid => {
-                skipped || is(|fate| fate.buried || fate.discarded) || self.shelved.contains(&row)
+                skipped || is(|history| history.buried || history.discarded) || self.shelved.contains(&row)
             }
         }
     }
 
     /// The broker has refused it alone, or named it.
     pub fn refused(&mut self, row: RowId) {
-        self.fate(row).refused = true;
+        self.history(row).refused = true;
     }
 
     pub fn buried(&mut self, row: RowId) {
-        self.fate(row).buried = true;
+        self.history(row).buried = true;
     }
 
     pub fn discarded(&mut self, row: RowId) {
-        self.fate(row).discarded = true;
+        self.history(row).discarded = true;
     }
 
     /// The row is in Kafka's log once more. `excused`: by a request that nobody waits for any more and that cannot be called
     /// back, or from the table, where it may be still when it is published.
-    pub fn stored(&mut self, log: &mut Log, row: RowId, by: By, excused: bool) -> Result<(), String> {
+    pub fn stored(&mut self, log: &mut Log, row: RowId, by: RecordAuthor, excused: bool) -> Result<(), String> {
         let Row { kind, lost_in, .. } = log.rows[row];
         if kind != Kind::Plain {
             return Err(format!("row {row} was published, which is {kind:?}"));
@@ -105,18 +105,18 @@ impl Ledger {
         if lost_in.is_some_and(|epoch| by.epoch > epoch) {
             return Err(format!("row {row} was published by a session that cannot have read it: {by:?}"));
         }
-        let fate = self.fate(row);
-        let first = fate.stored.is_empty();
+        let history = self.history(row);
+        let first = history.stored.is_empty();
         let same = |stored: &&Stored| stored.by.epoch == by.epoch && stored.by.streamed && !excused;
         if let Some(before) =
-            fate.stored.iter().filter(same).find(|stored| stored.told && stored.by.process == by.process)
+            history.stored.iter().filter(same).find(|stored| stored.told && stored.by.process == by.process)
         {
             return Err(format!("row {row} is repeated by a process that was told of it: {before:?}, and now {by:?}"));
         }
-        if fate.closed_in == Some(by.epoch) && !excused {
+        if history.closed_in == Some(by.epoch) && !excused {
             return Err(format!("row {row} is repeated although a relay ended in order after it: {by:?}"));
         }
-        fate.stored.push(Stored { by, told: false });
+        history.stored.push(Stored { by, told: false });
         if !first {
             self.repeats += 1;
         }
@@ -142,7 +142,7 @@ impl Ledger {
 
     /// Whether later rows of its key may arrive. One that is parked holds them.
     fn may_be_passed(&self, kind: Kind, row: RowId) -> bool {
-        let discarded = || self.fates.get(row).is_some_and(|fate| fate.discarded);
+        let discarded = || self.histories.get(row).is_some_and(|history| history.discarded);
         match kind {
             Kind::Plain => self.has_arrived(row) || discarded(),
             // Without a key there is no order.
@@ -153,7 +153,7 @@ impl Ledger {
 
     /// The relay was told that its producer has stored the row.
     pub fn told(&mut self, row: RowId, producer: u32) {
-        let stored = self.fate(row).stored.iter_mut().rev().find(|stored| stored.by.producer == producer);
+        let stored = self.history(row).stored.iter_mut().rev().find(|stored| stored.by.producer == producer);
         if let Some(stored) = stored {
             stored.told = true;
         }
@@ -161,16 +161,16 @@ impl Ledger {
 
     /// The process may repeat everything once: it has said why.
     pub fn forget(&mut self, process: u32) {
-        for stored in self.fates.iter_mut().flat_map(|fate| &mut fate.stored) {
+        for stored in self.histories.iter_mut().flat_map(|history| &mut history.stored) {
             stored.told &= stored.by.process != process;
         }
     }
 
     /// A relay has ended in order, with everything confirmed that lies before `confirmed`.
     pub fn close(&mut self, log: &Log, confirmed: Lsn, epoch: u64) {
-        for (row, fate) in self.fates.iter_mut().enumerate() {
-            if log.rows[row].exists() && log.rows[row].commit_lsn < confirmed && !fate.stored.is_empty() {
-                fate.closed_in = Some(epoch);
+        for (row, history) in self.histories.iter_mut().enumerate() {
+            if log.rows[row].exists() && log.rows[row].commit_lsn < confirmed && !history.stored.is_empty() {
+                history.closed_in = Some(epoch);
             }
         }
     }
@@ -178,9 +178,9 @@ impl Ledger {
     /// The server has lost some of what it had. What is left may all come again: even the epoch may be an earlier one.
     pub fn lose(&mut self) {
         self.settled = 0;
-        for fate in &mut self.fates {
-            fate.closed_in = None;
-            fate.stored.iter_mut().for_each(|stored| stored.told = false);
+        for history in &mut self.histories {
+            history.closed_in = None;
+            history.stored.iter_mut().for_each(|stored| stored.told = false);
         }
     }
 
@@ -214,6 +214,6 @@ impl Ledger {
 
     /// How often rows were stored.
     pub fn stored_count(&self) -> usize {
-        self.fates.iter().map(|fate| fate.stored.len()).sum()
+        self.histories.iter().map(|history| history.stored.len()).sum()
     }
 }

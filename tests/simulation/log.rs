@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use walpost::units::Lsn;
 
-use crate::dice::Dice;
 use crate::plan::Plan;
+use crate::rng::Rng;
 
 /// The number of a row over all histories of the log; its `message_id` is made of it.
 pub type RowId = usize;
@@ -86,23 +86,23 @@ impl Log {
     }
 
     /// A transaction commits that writes to the outbox.
-    pub fn commit(&mut self, plan: &Plan, dice: &mut Dice) {
-        let count = dice.within(1..=plan.rows_most);
+    pub fn commit(&mut self, plan: &Plan, rng: &mut Rng) {
+        let count = rng.within(1..=plan.rows_most);
         let first = self.rows.len();
         let commit_lsn = Lsn(self.end.0 + 100 * count);
         for ordinal in 0..count as u32 {
-            let kind = match dice.below(3) {
-                _ if dice.permille(plan.odds.unwanted) => Kind::Unwanted,
-                0 if dice.permille(plan.odds.poison) => Kind::NoKey,
-                1 if dice.permille(plan.odds.poison) => Kind::TooLarge,
-                2 if dice.permille(plan.odds.poison) => Kind::Invalid,
+            let kind = match rng.below(3) {
+                _ if rng.permille(plan.odds.unwanted) => Kind::Unwanted,
+                0 if rng.permille(plan.odds.poison) => Kind::NoKey,
+                1 if rng.permille(plan.odds.poison) => Kind::TooLarge,
+                2 if rng.permille(plan.odds.poison) => Kind::Invalid,
                 _ => Kind::Plain,
             };
-            let topic = dice.below(plan.topics.len() as u64) as usize;
-            let key = dice.below(plan.keys);
+            let topic = rng.below(plan.topics.len() as u64) as usize;
+            let key = rng.below(plan.keys);
             let bytes = match kind {
-                Kind::TooLarge => plan.limit_bytes + dice.within(0..=500) as usize,
-                _ => dice.within(1..=150) as usize,
+                Kind::TooLarge => plan.limit_bytes + rng.within(0..=500) as usize,
+                _ => rng.within(1..=150) as usize,
             };
             let row = self.rows.len();
             self.rows.push(Row { commit_lsn, ordinal, topic, key, kind, bytes, lost_in: None });

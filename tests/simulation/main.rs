@@ -2,30 +2,30 @@
 //! Kafka, in virtual time, with faults that a seed decides.
 //!
 //! ```text
-//!  plan      what a seed makes of the world          dice    its one source of chance
-//!  log       Postgres' log        ledger             what has become of each row, and whether that is right
-//!  postgres  slot and record      shelf              what is parked
-//!  walsender, control             the server's ends of the two connections
-//!  kafka/    brokers, and librdkafka in front of them
-//!  relay     one process after the other             mortal  which may die at any await point
-//!  faults    what goes wrong      run                one seed from beginning to end
+//!  plan       what a seed decides about the world      rng       the only source of randomness
+//!  log        the WAL of Postgres                      ledger    the history of each row, and the checks on it
+//!  postgres   the slot and the checkpoint              parked    the table of parked messages
+//!  walsender  the server's end of the stream           control   the server's end of the control connection
+//!  kafka/     the brokers and librdkafka               faults    the faults that are injected
+//!  relay      the relay processes                      killable  a process that can die at any await point
+//!  run        one seed from beginning to end
 //! ```
 //!
 //! `WALPOST_SIM_SEED=7` replays one seed and prints each step; `WALPOST_SIM_SEEDS=100000` runs so many, from
 //! `WALPOST_SIM_FROM` on. A failure names its seed and the command that replays it.
 
 mod control;
-mod dice;
+mod rng;
 mod faults;
 mod kafka;
 mod ledger;
 mod log;
-mod mortal;
+mod killable;
 mod plan;
 mod postgres;
 mod relay;
 mod run;
-mod shelf;
+mod parked;
 mod walsender;
 mod world;
 
@@ -74,14 +74,14 @@ fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) 
 
 /// Rare histories beyond the usual seeds: the first checkpoint is lost; a message is parked late; a stall ends by read-back.
 #[test]
-fn rare_seeds_keep_the_promises() {
+fn rare_seeds_keep_the_guarantees() {
     for seed in [43_293, 55_399, 149_851] {
         assert_eq!(run(seed, None, Trace::Off).broken, None, "seed {seed}");
     }
 }
 
 #[test]
-fn every_seed_keeps_the_promises() {
+fn every_seed_keeps_the_guarantees() {
     if let Some(seed) = number("WALPOST_SIM_SEED") {
         show_logs();
         assert_eq!(run(seed, None, Trace::Print).broken, None);
@@ -112,7 +112,7 @@ fn every_seed_keeps_the_promises() {
              every_seed -- --nocapture"
         );
     }
-    assert!(failures.is_empty(), "a promise is broken");
+    assert!(failures.is_empty(), "a guarantee is violated");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn each_injected_bug_is_found() {
 }
 
 #[test]
-fn a_seed_runs_again_as_it_ran_before() {
+fn a_seed_gives_the_same_history_twice() {
     for seed in 0..40 {
         let (once, again) = (run(seed, None, Trace::Keep(Vec::new())), run(seed, None, Trace::Keep(Vec::new())));
         assert!(once.trace.len() > 10, "seed {seed} does something");

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use walpost::config::OnPoison;
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 
-/// What goes wrong at a moment of its own. What goes wrong with a single request is in [`Odds`].
+/// What goes wrong at a moment of its own. What goes wrong with a single request is in [`FaultRates`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The replication connection is cut, after any byte.
@@ -57,7 +57,7 @@ pub enum Fault {
 
 /// How often, of a thousand, something goes wrong with one thing of its kind.
 #[derive(Clone, Debug, Default)]
-pub struct Odds {
+pub struct FaultRates {
     /// A row that can never be sent as it is.
     pub poison: u32,
     /// A row that is not to be published.
@@ -128,7 +128,7 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// Milliseconds between two of them.
     pub between_faults: RangeInclusive<u64>,
-    pub odds: Odds,
+    pub odds: FaultRates,
 }
 
 /// Each with how many of a hundred plans have it.
@@ -157,53 +157,53 @@ const FAULTS: [(Fault, u32); 21] = [
 ];
 
 impl Plan {
-    pub fn of(dice: &mut Dice) -> Plan {
-        let small = dice.percent(70);
-        let topics = (0..dice.within(1..=3)).map(|_| dice.within(1..=4) as u32).collect();
-        let kafka_delay = match dice.below(10) {
+    pub fn of(rng: &mut Rng) -> Plan {
+        let small = rng.percent(70);
+        let topics = (0..rng.within(1..=3)).map(|_| rng.within(1..=4) as u32).collect();
+        let kafka_delay = match rng.below(10) {
             0 => 1..=3_000,
             1..=4 => 1..=60,
             _ => 0..=8,
         };
-        let sql_delay = if dice.percent(15) { 1..=4_000 } else { 0..=20 };
-        let batch_bytes = *dice.pick(&[1, 400, 1_000]);
-        let window_messages = *dice.pick(&[1, 4, 10, 30, 1_000]);
-        let on_poison = match dice.below(20) {
+        let sql_delay = if rng.percent(15) { 1..=4_000 } else { 0..=20 };
+        let batch_bytes = *rng.pick(&[1, 400, 1_000]);
+        let window_messages = *rng.pick(&[1, 4, 10, 30, 1_000]);
+        let on_poison = match rng.below(20) {
             0..=2 => OnPoison::Stop,
             3..=7 => OnPoison::Skip,
             8..=10 => OnPoison::DeadLetter,
             _ => OnPoison::Park,
         };
         let faults =
-            FAULTS.iter().filter(|(_, chance)| dice.percent(*chance)).map(|(fault, _)| *fault).take(6).collect();
-        let between_faults = if dice.percent(50) { 200..=3_000 } else { 1_000..=12_000 };
+            FAULTS.iter().filter(|(_, chance)| rng.percent(*chance)).map(|(fault, _)| *fault).take(6).collect();
+        let between_faults = if rng.percent(50) { 200..=3_000 } else { 1_000..=12_000 };
         Plan {
-            chaos: dice.millis(4_000..=15_000),
-            transactions: if small { dice.within(3..=15) } else { dice.within(10..=40) },
-            rows_most: if small { dice.within(1..=4) } else { dice.within(1..=12) },
+            chaos: rng.millis(4_000..=15_000),
+            transactions: if small { rng.within(3..=15) } else { rng.within(10..=40) },
+            rows_most: if small { rng.within(1..=4) } else { rng.within(1..=12) },
             topics,
-            late_topics: dice.percent(8),
-            keys: dice.within(1..=5),
-            brokers: dice.within(1..=2) as u32,
+            late_topics: rng.percent(8),
+            keys: rng.within(1..=5),
+            brokers: rng.within(1..=2) as u32,
             window_messages,
-            window_bytes: if dice.percent(20) { 1_500 } else { 1 << 20 },
+            window_bytes: if rng.percent(20) { 1_500 } else { 1 << 20 },
             batch_bytes,
             limit_bytes: 1_600,
             kafka_delay,
             sql_delay,
-            pipe_bytes: *dice.pick(&[64, 300, 4_096, 1 << 16]),
-            standby: dice.percent(25),
+            pipe_bytes: *rng.pick(&[64, 300, 4_096, 1 << 16]),
+            standby: rng.percent(25),
             on_poison,
-            parks_routes: on_poison == OnPoison::Park && dice.percent(40),
+            parks_routes: on_poison == OnPoison::Park && rng.percent(40),
             // With less room than the window is wide a relay may stop before anything is parked.
-            parked_most: *dice.pick(&[window_messages, window_messages * 3, 100_000]) as u64,
-            read_back: dice.percent(75),
-            broker_names_culprit: dice.percent(50),
-            old_postgres: dice.percent(40),
-            shutdown_timeout: if dice.percent(30) { dice.millis(0..=2_000) } else { Duration::from_secs(25) },
+            parked_most: *rng.pick(&[window_messages, window_messages * 3, 100_000]) as u64,
+            read_back: rng.percent(75),
+            broker_names_culprit: rng.percent(50),
+            old_postgres: rng.percent(40),
+            shutdown_timeout: if rng.percent(30) { rng.millis(0..=2_000) } else { Duration::from_secs(25) },
             faults,
             between_faults,
-            odds: Odds::of(dice),
+            odds: FaultRates::of(rng),
         }
     }
 
@@ -212,14 +212,14 @@ impl Plan {
     }
 }
 
-impl Odds {
-    fn of(dice: &mut Dice) -> Odds {
+impl FaultRates {
+    fn of(rng: &mut Rng) -> FaultRates {
         let mut some = |plans: u32, least: u64, most: u64| {
-            let chosen = dice.percent(plans);
-            let odds = dice.within(least..=most) as u32;
+            let chosen = rng.percent(plans);
+            let odds = rng.within(least..=most) as u32;
             if chosen { odds } else { 0 }
         };
-        Odds {
+        FaultRates {
             poison: some(35, 5, 80),
             unwanted: some(15, 20, 200),
             retried: some(25, 20, 300),

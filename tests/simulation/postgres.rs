@@ -186,6 +186,9 @@ impl State {
         if !on && under_way > 0 {
             self.violated(format!("{holder} signs off, and {under_way} requests of it are under way"));
         }
+        if !on && process.is_some_and(|process| self.relays[process as usize].must_wait()) {
+            self.violated(format!("{holder} signs off while requests of the slot's last holder may still arrive"));
+        }
         let (state, holder) = match on {
             true => (RecordState::Streaming, Some(holder.to_owned())),
             false => (RecordState::SignedOff, None),

@@ -23,10 +23,12 @@ use walpost::status::{State as RelayState, Telemetry};
 use walpost::store::checkpoint::ReplacedCheckpoint;
 use walpost::units::Lsn;
 
+use walpost::store::checkpoint::CheckpointState as RecordState;
+
 use crate::control::{self, statement};
-use crate::kafka::client::Scripted;
+use crate::kafka::client::ScriptedKafka;
+use crate::killable::KillSwitch;
 use crate::log::RowId;
-use crate::mortal::Fate;
 use crate::postgres::{Inspection, SLOT};
 use crate::walsender::{self, WalsenderHandle};
 use crate::world::{Server, Shared};
@@ -34,6 +36,7 @@ use crate::world::{Server, Shared};
 const NAME: &str = "orders";
 /// As in the real one.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
+const TAKE_OVER_WAIT: Duration = Duration::from_secs(5);
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
 const BLOCKED_EVERY: Duration = Duration::from_secs(5);
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
@@ -41,7 +44,7 @@ const SERVER_STOPPING: Duration = Duration::from_secs(1);
 /// What the world knows of a process.
 pub struct Relay {
     pub telemetry: Arc<Telemetry>,
-    pub fate: Arc<Fate>,
+    pub kill_switch: Arc<KillSwitch>,
     pub stop: watch::Sender<bool>,
     pub alive: bool,
     /// Was stopped for a while, and knew nothing of it.
@@ -49,11 +52,19 @@ pub struct Relay {
     /// Of its newest connection.
     pub reins: Option<Arc<WalsenderHandle>>,
     pub said_goodbye: bool,
+    /// It took the slot from a relay that did not sign off, and may neither send nor sign off before this time.
+    pub must_wait_until: Option<Instant>,
     /// Its newest session, counted over all processes.
     pub session: u64,
     pub streams: bool,
     pub window: Window,
     pub delivered_at: Instant,
+}
+
+impl Relay {
+    pub fn must_wait(&self) -> bool {
+        self.must_wait_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 /// Tickets of a session, as far as they can be seen from outside.
@@ -96,18 +107,19 @@ impl Window {
 }
 
 /// A new process, before its first step. Returns its number.
-pub fn new(world: &Shared, fate: &Arc<Fate>) -> (u32, watch::Receiver<bool>) {
+pub fn new(world: &Shared, kill_switch: &Arc<KillSwitch>) -> (u32, watch::Receiver<bool>) {
     let (stop, stopped) = watch::channel(false);
     let telemetry = Telemetry::new("simulated", &[]);
     let mut state = world.lock();
     state.relays.push(Relay {
         telemetry,
-        fate: fate.clone(),
+        kill_switch: kill_switch.clone(),
         stop,
         alive: true,
         was_frozen: false,
         reins: None,
         said_goodbye: false,
+        must_wait_until: None,
         session: 0,
         streams: false,
         window: Window::default(),
@@ -128,7 +140,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
         (Arc::new(config), state.relays[number as usize].telemetry.clone())
     };
     let mailbox = Arc::default();
-    let sink = KafkaSink::over(Box::new(Scripted::new(&world, number, &mailbox)), &config, mailbox);
+    let sink = KafkaSink::over(Box::new(ScriptedKafka::new(&world, number, &mailbox)), &config, mailbox);
     let mut sink = sink.expect("a sink over a script");
     sink.batch_every_backlog();
     let process = Process {
@@ -280,7 +292,7 @@ impl Process {
     fn next_pause(&mut self) -> Duration {
         let pause = self.pause;
         self.pause = (pause * 2).min(PAUSE.1);
-        pause + self.world.lock().dice.millis(0..=pause.as_millis() as u64)
+        pause + self.world.lock().rng.millis(0..=pause.as_millis() as u64)
     }
 
     /// False: told to stop meanwhile.
@@ -322,7 +334,7 @@ impl Process {
         if seeing.slot.active {
             return Err(StartBlocked::Standby);
         }
-        let pause = self.world.lock().dice.delay(0..=30);
+        let pause = self.world.lock().rng.delay(0..=30);
         self.world.pass(pause).await;
         if *self.world.server.borrow() != Server::Up {
             return Err(StartBlocked::Transient);
@@ -354,14 +366,19 @@ impl Process {
         };
         let (identity, record, now) = (&again.identity, again.record.as_ref(), Instant::now());
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
-        self.stumble()?;
         let holder = self.resume_state.holder().to_owned();
+        if record
+            .is_some_and(|record| record.state == RecordState::Streaming && record.holder.as_ref() != Some(&holder))
+        {
+            self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
+        }
+        self.stumble()?;
         let signing = holder.clone();
         statement(&self.world, move |state| state.sign(epoch, &signing, true)).await.ok_or(StartBlocked::Transient)?;
         self.stumble()?;
         let config = self.config.clone();
         let queues =
-            statement(&self.world, move |state| state.shelf.queues(&config)).await.ok_or(StartBlocked::Transient)?;
+            statement(&self.world, move |state| state.parked.queues(&config)).await.ok_or(StartBlocked::Transient)?;
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];

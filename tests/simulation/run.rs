@@ -13,9 +13,9 @@ use walpost::status::State as Said;
 
 use crate::faults;
 use crate::kafka;
-use crate::mortal::{Fate, Mortal};
+use crate::killable::{KillSwitch, Killable};
+use crate::parked;
 use crate::relay;
-use crate::shelf;
 use crate::world::{Server, Shared, State, Trace, World};
 
 /// What has to be over by then, once there are no faults any more.
@@ -75,8 +75,8 @@ async fn play(world: &Shared) {
     tokio::spawn(kafka::run(world.clone()));
     tokio::spawn(faults::write(world.clone()));
     tokio::spawn(faults::happen(world.clone()));
-    tokio::spawn(faults::mend_topic(world.clone()));
-    tokio::spawn(shelf::look_after(world.clone()));
+    tokio::spawn(faults::fix_topic(world.clone()));
+    tokio::spawn(parked::look_after(world.clone()));
     for _ in 0..=u32::from(standby) {
         spawn_local(seat(world.clone()));
     }
@@ -126,10 +126,10 @@ fn has_to_wait(world: &Shared) -> bool {
 /// One place for a relay: when it ends, another one starts.
 async fn seat(world: Shared) {
     loop {
-        let fate = Arc::new(Fate::default());
-        let (number, stopped) = relay::new(&world, &fate);
+        let kill_switch = Arc::new(KillSwitch::default());
+        let (number, stopped) = relay::new(&world, &kill_switch);
         let life = relay::live(world.clone(), number, stopped.clone());
-        let ended: Option<Option<DrainResult>> = Mortal::new(life, fate).await;
+        let ended: Option<Option<DrainResult>> = Killable::new(life, kill_switch).await;
         let pause = {
             let mut state = world.lock();
             state.note(|| format!("relay {number}: is gone: {ended:?}"));
@@ -139,13 +139,13 @@ async fn seat(world: Shared) {
                 state.note(|| format!("relay {number}: was killed"));
             }
             let range = if state.calm { 0..=1_000 } else { 0..=6_000 };
-            state.dice.delay(range)
+            state.rng.delay(range)
         };
         world.pass(pause).await;
     }
 }
 
-/// No fault from here on, and all that was wrong is mended.
+/// No fault from here on, and all that was wrong is fixed.
 async fn calm_down(world: &Shared) {
     {
         let mut state = world.lock();
@@ -160,11 +160,11 @@ async fn calm_down(world: &Shared) {
             topic.authorised = true;
             topic.partitions.iter_mut().for_each(|partition| partition.no_leader_until = None);
         }
-        let fates: Vec<_> = state.relays.iter().map(|relay| relay.fate.clone()).collect();
+        let fates: Vec<_> = state.relays.iter().map(|relay| relay.kill_switch.clone()).collect();
         drop(state);
-        for fate in fates {
-            fate.freeze_until(now);
-            fate.wake();
+        for kill_switch in fates {
+            kill_switch.freeze_until(now);
+            kill_switch.wake();
         }
     }
     world.kafka_work.notify_one();
@@ -237,7 +237,7 @@ impl State {
     /// What one relay says of itself must be true.
     fn look_at(&mut self, number: usize) {
         let relay = &self.relays[number];
-        if !relay.alive || relay.fate.frozen_until().is_some() {
+        if !relay.alive || relay.kill_switch.frozen_until().is_some() {
             return;
         }
         let status = relay.telemetry.status();
@@ -281,7 +281,7 @@ impl State {
         }
         let lag = self.log.end.bytes_since(self.postgres.confirmed);
         let all = self.log.transactions.last().is_none_or(|last| last.end_lsn <= self.postgres.confirmed);
-        let all = all && self.shelf.is_empty();
+        let all = all && self.parked.is_empty();
         all && lag <= LAG_BYTES_MOST && status.in_flight.messages == Some(0) && self.ledger.missing(&self.log).is_none()
     }
 

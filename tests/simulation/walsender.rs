@@ -52,8 +52,8 @@ pub fn start(world: &Shared, relay: u32, from: Lsn) -> DuplexStream {
     let held = &mut state.relays[relay as usize];
     (held.reins, held.said_goodbye) = (Some(reins.clone()), false);
     // So many bytes pass, if that is how this connection ends.
-    let cuts = state.plan.has(crate::plan::Fault::CutStream) && !state.calm && state.dice.percent(30);
-    let passes = if cuts { state.dice.within(0..=6_000) } else { u64::MAX };
+    let cuts = state.plan.has(crate::plan::Fault::CutStream) && !state.calm && state.rng.percent(30);
+    let passes = if cuts { state.rng.within(0..=6_000) } else { u64::MAX };
     drop(state);
     let sender = Sender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new() };
     tokio::spawn(sender.run(theirs, begin, reins));
@@ -73,7 +73,7 @@ struct Sender {
 }
 
 /// Why a connection is over on the server's side.
-enum Over {
+enum ConnectionEnd {
     Gone,
     TimedOut,
     Hung,
@@ -87,25 +87,25 @@ impl Sender {
         let reply = std::mem::take(&mut self.reply);
         let over = tokio::select! {
             biased;
-            () = reins.cut.notified() => Over::Gone,
-            () = reins.hang.notified() => Over::Hung,
-            _ = server.wait_for(|server| *server == Server::Down) => Over::Gone,
+            () = reins.cut.notified() => ConnectionEnd::Gone,
+            () = reins.hang.notified() => ConnectionEnd::Hung,
+            _ = server.wait_for(|server| *server == Server::Down) => ConnectionEnd::Gone,
             over = take_status(&world, relay, &mut reading, &reply) => over,
-            () = self.send(&mut writing, begin, &reply) => Over::Gone,
+            () = self.send(&mut writing, begin, &reply) => ConnectionEnd::Gone,
         };
         let end = match over {
-            Over::Gone => "ends",
-            Over::TimedOut => "is ended by the server, which heard nothing for long",
-            Over::Hung => "hangs",
+            ConnectionEnd::Gone => "ends",
+            ConnectionEnd::TimedOut => "is ended by the server, which heard nothing for long",
+            ConnectionEnd::Hung => "hangs",
         };
         world.lock().note(|| format!("relay {relay}: connection {} {end}", self.connection));
-        if let Over::Hung = over {
+        if let ConnectionEnd::Hung = over {
             world.pass(NOTICED_AFTER).await;
             drop((reading, writing));
             world.pass(SENDER_TIMEOUT - NOTICED_AFTER).await;
         } else {
             drop((reading, writing));
-            let pause = world.lock().dice.delay(0..=400);
+            let pause = world.lock().rng.delay(0..=400);
             world.pass(pause).await;
         }
         let mut state = world.lock();
@@ -164,7 +164,7 @@ impl Sender {
             let grown = self.sent < state.log.end;
             self.sent = self.sent.max(state.log.end);
             // Having decoded what is none of ours, it sometimes says so unasked.
-            let says = grown && state.dice.percent(30);
+            let says = grown && state.rng.percent(30);
             return says.then(|| (self.keepalive(state, false), Duration::ZERO));
         };
         let (commit_lsn, end_lsn, rows) = (transaction.commit_lsn, transaction.end_lsn, transaction.rows.clone());
@@ -176,10 +176,10 @@ impl Sender {
         put(&mut out, now, commit_lsn, &encode::begin(commit_lsn.0, committed, xid));
         for row in rows {
             let at = Lsn(commit_lsn.0 - 1);
-            if !std::mem::replace(told_table, true) || state.dice.percent(3) {
+            if !std::mem::replace(told_table, true) || state.rng.percent(3) {
                 put(&mut out, now, at, &encode::relation(&table()));
             }
-            if state.dice.percent(5) {
+            if state.rng.percent(5) {
                 // Also within a transaction; it tells of nothing new then.
                 let keepalive = self.keepalive(state, false);
                 out.extend(keepalive);
@@ -189,7 +189,7 @@ impl Sender {
         put(&mut out, now, end_lsn, &encode::commit(commit_lsn.0, end_lsn.0, committed));
         self.sent = end_lsn;
         state.postgres.told = state.postgres.told.max(end_lsn);
-        Some((out, state.dice.delay(0..=60)))
+        Some((out, state.rng.delay(0..=60)))
     }
 
     fn keepalive(&self, state: &mut State, reply_requested: bool) -> Vec<u8> {
@@ -203,7 +203,7 @@ impl Sender {
 
     /// What a relay hears of a server that shuts down: a word, or keepalives without a pause.
     fn last_words(&mut self, state: &mut State) -> (Vec<u8>, Duration) {
-        if state.dice.percent(50) {
+        if state.rng.percent(50) {
             let words = b"SFATAL\0VFATAL\0C57P01\0Mterminating connection due to administrator command\0\0";
             self.passes = 0;
             return (message(b'E', words), Duration::ZERO);
@@ -221,14 +221,14 @@ impl Sender {
 }
 
 /// Takes status frames until the relay ends the stream.
-async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStream>, reply: &Notify) -> Over {
+async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStream>, reply: &Notify) -> ConnectionEnd {
     let mut buffer = BytesMut::new();
     let mut heard_at = Instant::now();
     loop {
         match timeout_at(heard_at + SENDER_TIMEOUT, socket.read_buf(&mut buffer)).await {
             Ok(Ok(count)) if count > 0 => {}
-            Ok(_) => return Over::Gone,
-            Err(_) => return Over::TimedOut,
+            Ok(_) => return ConnectionEnd::Gone,
+            Err(_) => return ConnectionEnd::TimedOut,
         }
         while let Ok(Some(message)) = take_message(&mut buffer, MESSAGE_BYTES_MAX) {
             let mut body = message.body;
@@ -251,7 +251,7 @@ async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStr
                     world.lock().relays[relay as usize].said_goodbye = true;
                     reply.notify_one();
                 }
-                _ => return Over::Gone,
+                _ => return ConnectionEnd::Gone,
             }
         }
     }

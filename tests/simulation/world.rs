@@ -8,14 +8,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 use walpost::config::OnPoison;
 
-use crate::dice::Dice;
 use crate::kafka::Kafka;
 use crate::ledger::Ledger;
 use crate::log::Log;
+use crate::parked::ParkedTable;
 use crate::plan::Plan;
 use crate::postgres::Postgres;
 use crate::relay::Relay;
-use crate::shelf::ParkedTable;
+use crate::rng::Rng;
 
 /// See the module.
 pub struct World {
@@ -48,15 +48,15 @@ pub enum Trace {
 
 pub struct State {
     pub plan: Plan,
-    pub dice: Dice,
+    pub rng: Rng,
     pub log: Log,
     pub ledger: Ledger,
     pub postgres: Postgres,
-    pub shelf: ParkedTable,
+    pub parked: ParkedTable,
     pub kafka: Kafka,
     pub relays: Vec<Relay>,
     /// Of its own, so that a seed decides on everything else as it does without it.
-    pub topic_dice: Dice,
+    pub topic_dice: Rng,
     /// The settings give rows a legal topic.
     pub names_topics: bool,
     /// No fault happens any more.
@@ -70,14 +70,14 @@ pub struct State {
 
 impl World {
     pub fn new(seed: u64, trace: Trace) -> Shared {
-        let (mut dice, mut topic_dice) = (Dice::of(seed), Dice::of(!seed));
-        let plan = Plan::of(&mut dice);
+        let (mut rng, mut topic_dice) = (Rng::of(seed), Rng::of(!seed));
+        let plan = Plan::of(&mut rng);
         let now = Instant::now();
         let state = State {
             log: Log::new(&plan),
             ledger: Ledger::new(plan.on_poison),
             postgres: Postgres::new(now),
-            shelf: ParkedTable::default(),
+            parked: ParkedTable::default(),
             kafka: Kafka::new(&plan, now),
             relays: Vec::new(),
             // Only what is parked can wait for other settings.
@@ -89,7 +89,7 @@ impl World {
             backlog: seed.is_multiple_of(2),
             began: now,
             plan,
-            dice,
+            rng,
         };
         let (server, _) = watch::channel(Server::Up);
         Arc::new(World { state: Mutex::new(state), log_grown: Notify::new(), kafka_work: Notify::new(), server })
@@ -125,6 +125,6 @@ impl State {
 
     /// Of a thousand, while there are faults at all.
     pub fn happens(&mut self, permille: u32) -> bool {
-        !self.calm && self.dice.permille(permille)
+        !self.calm && self.rng.permille(permille)
     }
 }

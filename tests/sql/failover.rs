@@ -5,25 +5,25 @@ use walpost::commands::setup::SetupArgs;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 
-use super::place::*;
+use super::database::*;
 
 #[tokio::test]
 async fn a_slot_is_marked_for_failover_afterwards_where_the_version_can() {
-    let place = Place::new("failover").await;
-    place.setup(create_table()).await;
+    let database = TestDatabase::new("failover").await;
+    database.setup(create_table()).await;
     let options = SetupArgs { failover: true, ..SetupArgs::default() };
-    if place.version < slot::FAILOVER_SLOTS {
-        let refused = place.setup_fails(options).await;
+    if database.version < slot::FAILOVER_SLOTS {
+        let refused = database.setup_fails(options).await;
         assert!(refused.exit_code() == 78, "{refused:?}");
         assert!(refused.to_string().contains("walpost recover"), "{refused}");
-        return place.clean_up().await;
+        return database.clean_up().await;
     }
-    let connector = Connector::new(&place.settings().postgres).unwrap();
+    let connector = Connector::new(&database.settings().postgres).unwrap();
     let mut walsender = Connection::connect(&connector, "test").await.unwrap();
-    walsender.simple_query(&format!("ALTER_REPLICATION_SLOT {} (FAILOVER false)", place.slot)).await.unwrap();
+    walsender.simple_query(&format!("ALTER_REPLICATION_SLOT {} (FAILOVER false)", database.slot)).await.unwrap();
     drop(walsender);
-    let said = place.setup(options).await;
+    let said = database.setup(options).await;
     assert!(said.contains("is copied to standbys") && said.contains("sync_replication_slots = on"), "{said}");
-    assert!(slot::facts(&place.client, &place.slot).await.unwrap().unwrap().failover);
-    place.clean_up().await;
+    assert!(slot::facts(&database.client, &database.slot).await.unwrap().unwrap().failover);
+    database.clean_up().await;
 }

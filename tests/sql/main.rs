@@ -4,9 +4,9 @@
 mod catalog;
 mod doctor;
 mod failover;
-mod place;
+mod database;
 mod parked;
-mod record;
+mod checkpoint;
 mod recovery;
 mod setup;
 mod shards;

@@ -7,7 +7,7 @@ use walpost::store::parking::reference::{self, ValueReference};
 use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
 use walpost::units::Lsn;
 
-use super::place::*;
+use super::database::*;
 
 fn aside(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool) -> ParkedMessage {
     ParkedMessage {
@@ -29,44 +29,44 @@ fn unit(key: &'static str) -> OrderingScope {
     OrderingScope { topic: "orders".into(), key: Bytes::from_static(key.as_bytes()) }
 }
 
-async fn lot(place: &Place) -> ParkedStore {
-    place.set_up().await;
-    let system_identifier = place.identity().await.system_identifier;
-    ParkedStore { slot: place.slot.clone(), system_identifier, epoch: 7, holder: None }
+async fn store(database: &TestDatabase) -> ParkedStore {
+    database.set_up().await;
+    let system_identifier = database.identity().await.system_identifier;
+    ParkedStore { slot: database.slot.clone(), system_identifier, epoch: 7, holder: None }
 }
 
 #[tokio::test]
 async fn what_is_parked_twice_is_there_once_and_queues_have_heads() {
-    let place = Place::new("parked").await;
-    let lot = lot(&place).await;
+    let database = TestDatabase::new("parked").await;
+    let store = store(&database).await;
     let asides = [aside(100, 1, "a", true), aside(100, 2, "a", false), aside(90, 0, "b", true)];
-    let (added, flushed) = lot.park(&place.client, &asides).await.unwrap();
+    let (added, flushed) = store.park(&database.client, &asides).await.unwrap();
     assert_eq!((added.messages, added.bytes), (3, 21));
     assert!(flushed > Lsn::INVALID);
-    let (again, _) = lot.park(&place.client, &asides).await.unwrap();
+    let (again, _) = store.park(&database.client, &asides).await.unwrap();
     assert_eq!(again.messages, 0);
     // The same place in another history is another row.
     let mut other = aside(100, 1, "a", true);
     other.message_id = Some("another".into());
-    assert_eq!(lot.park(&place.client, &[other]).await.unwrap().0.messages, 1);
+    assert_eq!(store.park(&database.client, &[other]).await.unwrap().0.messages, 1);
 
-    let queues = lot.load(&place.client).await.unwrap();
+    let queues = store.load(&database.client).await.unwrap();
     assert_eq!((queues.messages(), queues.bytes(), queues.scopes()), (4, 28, 2));
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let at = |commit_lsn, ordinal| StreamPosition { commit_lsn: Lsn(commit_lsn), ordinal };
     assert!(queues.holds(&topic, Some(&key), at(100, 2)) && !queues.holds(&topic, Some(&key), at(100, 0)));
     // After a restore the positions of the old server mean nothing.
-    let elsewhere = ParkedStore { system_identifier: "1".into(), ..lot.clone() };
-    assert!(elsewhere.load(&place.client).await.unwrap().holds(&topic, Some(&key), at(1, 0)));
-    let others = ParkedStore { slot: "other".into(), ..lot };
-    assert!(others.load(&place.client).await.unwrap().is_empty());
-    place.clean_up().await;
+    let elsewhere = ParkedStore { system_identifier: "1".into(), ..store.clone() };
+    assert!(elsewhere.load(&database.client).await.unwrap().holds(&topic, Some(&key), at(1, 0)));
+    let others = ParkedStore { slot: "other".into(), ..store };
+    assert!(others.load(&database.client).await.unwrap().is_empty());
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person() {
-    let place = Place::new("parked_work").await;
-    let lot = lot(&place).await;
+    let database = TestDatabase::new("parked_work").await;
+    let store = store(&database).await;
     let mut keyless = aside(50, 0, "", true);
     keyless.key = None;
     let asides = [
@@ -77,20 +77,20 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
         aside(100, 1, "b", true),
         keyless,
     ];
-    lot.park(&place.client, &asides).await.unwrap();
+    store.park(&database.client, &asides).await.unwrap();
     let lsns =
         |work: &[parked::ResolvedMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
-    assert_eq!(lsns(&lot.resolved(&place.client).await.unwrap()), [0; 0]);
+    assert_eq!(lsns(&store.resolved(&database.client).await.unwrap()), [0; 0]);
 
-    let slots = [lot.slot.clone()];
-    let listed = parked::list(&place.client, &slots, false, 100).await.unwrap();
+    let slots = [store.slot.clone()];
+    let listed = parked::list(&database.client, &slots, false, 100).await.unwrap();
     assert_eq!(listed.iter().map(|message| message.behind).collect::<Vec<_>>(), [2, 2, 0, 0]);
     assert_eq!(listed[0].error, "a\u{fffd}b");
     let id = |key: &str| listed.iter().find(|message| message.message_id == key).unwrap().id;
     let first = id("a-100-0");
-    assert_eq!(parked::wish(&place.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
-    assert_eq!(parked::wish(&place.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
-    let work = lot.resolved(&place.client).await.unwrap();
+    assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
+    assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
+    let work = store.resolved(&database.client).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
     assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (Resolution::Publish, 7, Some(unit("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
@@ -102,36 +102,36 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
         failed: vec![(work[1].id, "invalid_record".into(), "no".into())],
         scopes: vec![unit("a")],
     };
-    let (gone, empty) = lot.settle(&place.client, &outcome).await.unwrap();
+    let (gone, empty) = store.settle(&database.client, &outcome).await.unwrap();
     assert_eq!((gone.messages, gone.bytes, empty), (1, 7, vec![]));
-    let shown = parked::show(&place.client, &slots, work[1].id).await.unwrap().unwrap();
+    let shown = parked::show(&database.client, &slots, work[1].id).await.unwrap().unwrap();
     assert_eq!((shown.message.state.as_str(), shown.message.attempts), ("parked", 1));
-    assert!(parked::show(&place.client, &slots, first).await.unwrap().is_none());
+    assert!(parked::show(&database.client, &slots, first).await.unwrap().is_none());
 
-    let all = parked::wish(&place.client, &slots, "discard", &[], true).await.unwrap();
+    let all = parked::wish(&database.client, &slots, "discard", &[], true).await.unwrap();
     assert_eq!(all.len(), 4, "those that wait behind are no decision");
-    let work = lot.resolved(&place.client).await.unwrap();
+    let work = store.resolved(&database.client).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
     assert_eq!(work.iter().filter(|work| work.resolution == Resolution::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
     let outcome = RetryOutcome { done, failed: vec![], scopes: vec![unit("a"), unit("b")] };
-    let (gone, mut empty) = lot.settle(&place.client, &outcome).await.unwrap();
+    let (gone, mut empty) = store.settle(&database.client, &outcome).await.unwrap();
     empty.sort_by(|one, other| one.key.cmp(&other.key));
     assert_eq!((gone.messages, empty), (5, vec![unit("a"), unit("b")]));
-    assert!(lot.load(&place.client).await.unwrap().is_empty());
-    place.clean_up().await;
+    assert!(store.load(&database.client).await.unwrap().is_empty());
+    database.clean_up().await;
 }
 
 /// Named after nothing that exists, or not readable, a reference says so and the rest goes on.
 #[tokio::test]
 async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
-    let place = Place::new("parked_reference").await;
-    let (lot, table) = (lot(&place).await, "outbox_messages");
+    let database = TestDatabase::new("parked_reference").await;
+    let (store, table) = (store(&database).await, "outbox_messages");
     let insert = format!(
         "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'k', 'e', '{{\"n\": \"ü\"}}') \
          RETURNING message_id::text"
     );
-    let id: String = place.client.query_one(&insert, &[]).await.unwrap().get(0);
+    let id: String = database.client.query_one(&insert, &[]).await.unwrap().get(0);
     let reference = |table: &str, column: &str, id: &str| ValueReference {
         schema: "public".into(),
         table: table.into(),
@@ -155,12 +155,12 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
         let mut by_reference = aside(100 + number as u64, 0, "a", true);
         by_reference.value = None;
         by_reference.row = Some(reference::to_json(&reference).to_string());
-        lot.park(&place.client, &[by_reference]).await.unwrap();
-        parked::wish(&place.client, std::slice::from_ref(&place.slot), "retry", &[], true).await.unwrap();
-        let work = lot.resolved(&place.client).await.unwrap();
+        store.park(&database.client, &[by_reference]).await.unwrap();
+        parked::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true).await.unwrap();
+        let work = store.resolved(&database.client).await.unwrap();
         assert_eq!(work.len(), 1, "one value of the table at a time");
         let done = RetryOutcome { done: vec![work[0].id], ..RetryOutcome::default() };
-        lot.settle(&place.client, &done).await.unwrap();
+        store.settle(&database.client, &done).await.unwrap();
         found.push((work[0].value.clone(), work[0].missing.clone().unwrap_or_default()));
     }
     assert_eq!(found[0], (Some("{\"n\": \"ü\"}".into()), String::new()));
@@ -168,37 +168,37 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
     for (index, word) in [(1, "no row"), (2, "no_such"), (3, "no_such_table"), (4, "type")] {
         assert!(found[index].1.contains(word), "{}", found[index].1);
     }
-    place.clean_up().await;
+    database.clean_up().await;
 }
 
 /// The statement of a connection that was given up may be carried out late: what is confirmed by then is not parked again. Nor
 /// does a relay park anything whose successor has read what is parked.
 #[tokio::test]
 async fn what_is_confirmed_or_of_another_epoch_or_holder_is_not_parked_any_more() {
-    let place = Place::new("parked_late").await;
-    let lot = lot(&place).await;
-    place.begin().await;
-    let record = place.record().await;
-    let lot = ParkedStore { epoch: record.epoch, holder: Some("host 1".into()), ..lot };
-    assert!(place.recorder(record.epoch, "host 1").sign_on(&place.client, None).await.unwrap());
+    let database = TestDatabase::new("parked_late").await;
+    let store = store(&database).await;
+    database.begin().await;
+    let record = database.record().await;
+    let store = ParkedStore { epoch: record.epoch, holder: Some("host 1".into()), ..store };
+    assert!(database.recorder(record.epoch, "host 1").sign_on(&database.client, None).await.unwrap());
     let at = |lsn: u64| [aside(lsn, 0, "a", true)];
     let confirmed = record.confirmed_lsn.0;
-    assert_eq!(lot.park(&place.client, &at(confirmed)).await.unwrap().0.messages, 1);
-    assert_eq!(lot.park(&place.client, &at(confirmed - 1)).await.unwrap().0.messages, 0);
-    let others = ParkedStore { epoch: record.epoch + 1, ..lot.clone() };
-    let late = others.park(&place.client, &at(confirmed + 8)).await;
+    assert_eq!(store.park(&database.client, &at(confirmed)).await.unwrap().0.messages, 1);
+    assert_eq!(store.park(&database.client, &at(confirmed - 1)).await.unwrap().0.messages, 0);
+    let others = ParkedStore { epoch: record.epoch + 1, ..store.clone() };
+    let late = others.park(&database.client, &at(confirmed + 8)).await;
     assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
-    assert!(place.recorder(record.epoch, "host 2").sign_on(&place.client, None).await.unwrap());
-    let late = lot.park(&place.client, &at(confirmed + 16)).await;
+    assert!(database.recorder(record.epoch, "host 2").sign_on(&database.client, None).await.unwrap());
+    let late = store.park(&database.client, &at(confirmed + 16)).await;
     assert!(matches!(late, Err(walpost::postgres::QueryError::Superseded(1))), "{late:?}");
-    assert_eq!(lot.load(&place.client).await.unwrap().messages(), 1);
-    place.clean_up().await;
+    assert_eq!(store.load(&database.client).await.unwrap().messages(), 1);
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_row_that_was_parked_as_it_is_moves_to_the_queue_that_is_told_for_it() {
-    let place = Place::new("placed").await;
-    let lot = lot(&place).await;
+    let database = TestDatabase::new("placed").await;
+    let store = store(&database).await;
     let row = |commit_lsn, topic: Option<&str>, row: &str| ParkedMessage {
         topic: topic.map(Into::into),
         value: None,
@@ -208,24 +208,24 @@ async fn a_row_that_was_parked_as_it_is_moves_to_the_queue_that_is_told_for_it()
     };
     let large = r#"[["k",25,"a"],["v",25,{"in_table":{"schema":"s","table":"t","column":"v","type_oid":25,"id_column":"i","id_type_oid":20,"id":"1","bytes":9}}]]"#;
     let asides = [row(100, None, large), row(110, Some("table 1"), "[]"), aside(120, 0, "a", false)];
-    lot.park(&place.client, &asides).await.unwrap();
+    store.park(&database.client, &asides).await.unwrap();
     let (topic, key) = ("orders".into(), Bytes::from_static(b"a"));
     let holds = async || {
-        let queues = lot.load(&place.client).await.unwrap();
+        let queues = store.load(&database.client).await.unwrap();
         queues.holds(&topic, Some(&key), StreamPosition { commit_lsn: Lsn(100), ordinal: 0 })
     };
     assert!(!holds().await);
     // Whoever has lost the slot changes nothing.
-    let lost = ParkedStore { holder: Some("another".into()), ..lot.clone() };
-    lost.place(&place.client, &mut 0, |_| Some(unit("a"))).await.unwrap();
+    let lost = ParkedStore { holder: Some("another".into()), ..store.clone() };
+    lost.place(&database.client, &mut 0, |_| Some(unit("a"))).await.unwrap();
     assert!(!holds().await);
     let (mut seen, mut asked) = (0, Vec::new());
     let tell = |row: &str| {
         asked.push(row.to_owned());
         Some(unit("a"))
     };
-    lot.place(&place.client, &mut seen, tell).await.unwrap();
+    store.place(&database.client, &mut seen, tell).await.unwrap();
     assert_eq!(asked, [r#"[["k",25,"a"],["v",25,null]]"#]);
     assert!(holds().await);
-    lot.place(&place.client, &mut seen, |_| unreachable!("all were seen")).await.unwrap();
+    store.place(&database.client, &mut seen, |_| unreachable!("all were seen")).await.unwrap();
 }

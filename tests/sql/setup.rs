@@ -6,237 +6,239 @@ use walpost::commands::setup::{Installable, PartitionBy, Setup, SetupArgs};
 use walpost::config::Preset;
 use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState};
 
-use super::place::*;
+use super::database::*;
 
 #[tokio::test]
 async fn setup_makes_everything_once_and_says_from_where_the_slot_streams() {
-    let place = Place::new("setup").await;
-    let said = place.setup(create_table()).await;
-    let at = place.slot_at().await.unwrap();
+    let database = TestDatabase::new("setup").await;
+    let said = database.setup(create_table()).await;
+    let at = database.slot_at().await.unwrap();
     assert!(said.contains(&format!("streams what commits from {at} on")), "{said}");
     assert!(said.contains("already are not published"), "{said}");
-    let record = place.record().await;
+    let record = database.record().await;
     assert_eq!(
         (record.confirmed_lsn, record.relay_name.as_str(), record.state),
         (at, "orders", CheckpointState::SignedOff)
     );
-    assert_eq!(record.table_oid, place.table().await.oid);
-    let published = catalog::publication(&place.client, place.version, "walpost", Some(&place.table().await)).await;
+    assert_eq!(record.table_oid, database.table().await.oid);
+    let published =
+        catalog::publication(&database.client, database.version, "walpost", Some(&database.table().await)).await;
     let published = published.unwrap().unwrap();
     assert!(published.inserts && published.via_root && published.surplus_operations().is_empty());
 
-    let said = place.setup(create_table()).await;
+    let said = database.setup(create_table()).await;
     assert!(said.lines().all(|line| line.contains("exists")), "{said}");
-    assert_eq!(place.record().await.epoch, record.epoch);
-    assert_eq!(place.slot_at().await, Some(at));
-    place.clean_up().await;
+    assert_eq!(database.record().await.epoch, record.epoch);
+    assert_eq!(database.slot_at().await, Some(at));
+    database.clean_up().await;
 }
 
 #[tokio::test]
-async fn setup_publishes_the_mapped_columns_only_and_takes_the_record_along_when_they_change() {
-    let place = Place::new("columns").await;
-    place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    place.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise text").await;
-    place.setup(SetupArgs::default()).await;
-    let mut settings = place.settings();
+async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they_change() {
+    let database = TestDatabase::new("columns").await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    database.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise text").await;
+    database.setup(SetupArgs::default()).await;
+    let mut settings = database.settings();
     settings.headers.columns.insert("tenant".into(), "tenant".into());
-    let epoch = place.record().await.epoch;
-    let recorder = place.recorder(epoch, "relay-1");
-    let before = place.fingerprint().await;
-    let (result, said) = place.setup_with(&settings, &SetupArgs::default()).await;
+    let epoch = database.record().await.epoch;
+    let recorder = database.recorder(epoch, "relay-1");
+    let before = database.fingerprint().await;
+    let (result, said) = database.setup_with(&settings, &SetupArgs::default()).await;
     result.unwrap();
-    let table = place.table().await;
-    let published = catalog::publication(&place.client, place.version, "walpost", Some(&table)).await.unwrap().unwrap();
-    if place.version >= catalog::COLUMN_LISTS {
+    let table = database.table().await;
+    let published =
+        catalog::publication(&database.client, database.version, "walpost", Some(&table)).await.unwrap().unwrap();
+    if database.version >= catalog::COLUMN_LISTS {
         assert!(said.contains("columns tenant of public.outbox_messages in publication walpost: created"), "{said}");
         assert_eq!(published.without(&["noise".into(), "tenant".into()]), ["noise"]);
-        assert_ne!(place.fingerprint().await, before);
+        assert_ne!(database.fingerprint().await, before);
     } else {
-        assert_eq!(place.fingerprint().await, before);
+        assert_eq!(database.fingerprint().await, before);
     }
-    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
-    place.clean_up().await;
+    assert_eq!(recorder.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn who_may_insert_into_a_table_of_setup_needs_no_further_right() {
-    let place = Place::new("inserts").await;
-    place.sql("DROP ROLE IF EXISTS walpost_sql_app; CREATE ROLE walpost_sql_app LOGIN PASSWORD 'x'; CREATE SCHEMA \"o'neil\"").await;
+    let database = TestDatabase::new("inserts").await;
+    database.sql("DROP ROLE IF EXISTS walpost_sql_app; CREATE ROLE walpost_sql_app LOGIN PASSWORD 'x'; CREATE SCHEMA \"o'neil\"").await;
     let tables = [
         ("\"o'neil\".by_day", Preset::Walpost, true, "'a', 'b', 'c', '1'"),
         ("laravel", Preset::Laravel, false, "'a', 'b', 'c', '1', gen_random_uuid()"),
     ];
     for (table, preset, by_day, values) in tables {
-        let mut settings = place.settings();
+        let mut settings = database.settings();
         settings.postgres.table = table.to_owned();
         settings.postgres.publication = format!("walpost_{by_day}");
         settings.preset = Some(preset);
         let install = if by_day { vec![Installable::Record] } else { Vec::new() };
         let options = SetupArgs { partition_by: by_day.then_some(PartitionBy::Day), install, ..create_table() };
-        let (result, said) = place.setup_with(&settings, &options).await;
+        let (result, said) = database.setup_with(&settings, &options).await;
         result.unwrap_or_else(|error| panic!("{error:?} after {said}"));
-        place
+        database
             .sql(&format!(
                 "GRANT USAGE ON SCHEMA \"o'neil\", public, walpost TO walpost_sql_app; GRANT INSERT ON {table} TO walpost_sql_app"
             ))
             .await;
         let columns = "aggregate_type, aggregate_id, event_type, payload";
         let columns = if by_day { columns.to_owned() } else { format!("{columns}, message_id") };
-        let app = place.as_role("walpost_sql_app").await;
+        let app = database.as_role("walpost_sql_app").await;
         app.batch_execute(&format!("INSERT INTO {table} ({columns}) VALUES ({values})")).await.unwrap();
         if by_day {
             app.batch_execute("SELECT walpost.record('a', 'b', 'c', '1')").await.unwrap();
         }
-        slot::drop(&place.client, &place.slot).await.unwrap();
-        place.sql("TRUNCATE walpost.checkpoint").await;
+        slot::drop(&database.client, &database.slot).await.unwrap();
+        database.sql("TRUNCATE walpost.checkpoint").await;
     }
-    place.sql("DROP OWNED BY walpost_sql_app; DROP ROLE walpost_sql_app").await;
+    database.sql("DROP OWNED BY walpost_sql_app; DROP ROLE walpost_sql_app").await;
 }
 
 #[tokio::test]
-async fn a_slot_without_a_record_is_taken_over_as_it_is() {
-    let place = Place::new("taken_over").await;
-    place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    place.sql("CREATE PUBLICATION walpost FOR TABLE outbox_messages").await;
-    let at = slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
-    place.insert().await;
-    let said = place.setup(SetupArgs::default()).await;
+async fn a_slot_without_a_checkpoint_is_taken_over_unchanged() {
+    let database = TestDatabase::new("taken_over").await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    database.sql("CREATE PUBLICATION walpost FOR TABLE outbox_messages").await;
+    let at = slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
+    database.insert().await;
+    let said = database.setup(SetupArgs::default()).await;
     assert!(said.contains(&format!("taken over as it is; it streams from {at}")), "{said}");
     assert!(said.contains("also publishes update, delete, truncate"), "{said}");
-    assert_eq!(place.record().await.confirmed_lsn, at);
-    place.clean_up().await;
+    assert_eq!(database.record().await.confirmed_lsn, at);
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_slot_older_than_its_publication_is_not_taken_over_silently() {
-    let place = Place::new("older").await;
-    place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    let at = slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
-    place.insert().await;
-    let error = place.setup_fails(SetupArgs::default()).await;
+    let database = TestDatabase::new("older").await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    let at = slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
+    database.insert().await;
+    let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.exit_code() == 100, "{error:?}");
-    let said = place.setup(accept_gap()).await;
+    let said = database.setup(accept_gap()).await;
     assert!(said.contains("at most 1"), "{said}");
-    assert!(place.slot_at().await.unwrap() > at);
-    assert_eq!(place.record().await.confirmed_lsn, place.slot_at().await.unwrap());
-    place.clean_up().await;
+    assert!(database.slot_at().await.unwrap() > at);
+    assert_eq!(database.record().await.confirmed_lsn, database.slot_at().await.unwrap());
+    database.clean_up().await;
 }
 
 #[tokio::test]
-async fn a_lost_slot_is_never_made_anew_without_a_word() {
-    let place = Place::new("lost").await;
-    place.setup(create_table()).await;
-    let record = place.record().await;
-    slot::drop(&place.client, &place.slot).await.unwrap();
-    place.insert().await;
-    place.insert().await;
-    let error = place.setup_fails(SetupArgs::default()).await;
+async fn a_lost_slot_is_never_recreated_silently() {
+    let database = TestDatabase::new("lost").await;
+    database.setup(create_table()).await;
+    let record = database.record().await;
+    slot::drop(&database.client, &database.slot).await.unwrap();
+    database.insert().await;
+    database.insert().await;
+    let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.exit_code() == 100, "{error:?}");
     assert!(error.to_string().contains("--accept-gap"), "{error}");
-    assert_eq!(place.slot_at().await, None);
-    let said = place.setup(accept_gap()).await;
+    assert_eq!(database.slot_at().await, None);
+    let said = database.setup(accept_gap()).await;
     assert!(said.contains("of the rows that are in public.outbox_messages now, at most 2"), "{said}");
     assert!(said.contains(&record.confirmed_lsn.to_string()), "{said}");
-    let after = place.record().await;
+    let after = database.record().await;
     assert!(after.epoch > record.epoch && after.confirmed_lsn > record.confirmed_lsn);
-    let said = place.setup(accept_gap()).await;
+    let said = database.setup(accept_gap()).await;
     assert!(said.contains("no gap to accept"), "{said}");
-    place.clean_up().await;
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_slot_that_was_moved_is_a_gap_until_it_is_accepted() {
-    let place = Place::new("moved").await;
-    place.setup(create_table()).await;
-    place.insert().await;
-    let moved = place.move_slot().await;
-    let error = place.setup_fails(SetupArgs::default()).await;
+    let database = TestDatabase::new("moved").await;
+    database.setup(create_table()).await;
+    database.insert().await;
+    let moved = database.move_slot().await;
+    let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.exit_code() == 100, "{error:?}");
-    place.setup(accept_gap()).await;
-    assert_eq!((place.slot_at().await, place.record().await.confirmed_lsn), (Some(moved), moved));
-    place.clean_up().await;
+    database.setup(accept_gap()).await;
+    assert_eq!((database.slot_at().await, database.record().await.confirmed_lsn), (Some(moved), moved));
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_publication_that_was_changed_is_accepted_where_it_is_and_one_made_anew_moves_the_slot() {
-    let place = Place::new("changed").await;
-    place.setup(create_table()).await;
-    let at = place.slot_at().await;
-    place.sql("ALTER PUBLICATION walpost SET (publish = 'insert, update')").await;
-    let error = place.setup_fails(SetupArgs::default()).await;
+    let database = TestDatabase::new("changed").await;
+    database.setup(create_table()).await;
+    let at = database.slot_at().await;
+    database.sql("ALTER PUBLICATION walpost SET (publish = 'insert, update')").await;
+    let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.to_string().contains("what is published was changed"), "{error}");
-    place.setup(accept_gap()).await;
-    assert_eq!(place.slot_at().await, at);
+    database.setup(accept_gap()).await;
+    assert_eq!(database.slot_at().await, at);
 
-    place.sql("DROP PUBLICATION walpost").await;
-    place.insert().await;
-    place.setup_fails(SetupArgs::default()).await;
-    place.setup(accept_gap()).await;
-    assert!(place.slot_at().await > at);
-    let recorder = place.recorder(place.record().await.epoch, "relay-1");
-    assert_eq!(recorder.record(&place.client, place.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
-    place.clean_up().await;
+    database.sql("DROP PUBLICATION walpost").await;
+    database.insert().await;
+    database.setup_fails(SetupArgs::default()).await;
+    database.setup(accept_gap()).await;
+    assert!(database.slot_at().await > at);
+    let recorder = database.recorder(database.record().await.epoch, "relay-1");
+    assert_eq!(recorder.record(&database.client, database.end_of_wal().await).await.unwrap(), CheckpointOutcome::Done);
+    database.clean_up().await;
 }
 
 #[tokio::test]
-async fn a_record_of_another_relay_is_refused_until_it_is_adopted() {
-    let place = Place::new("adopted").await;
-    place.setup(create_table()).await;
-    place.sql("UPDATE walpost.checkpoint SET relay_name = 'staging', kafka_cluster_id = 'kafka-a'").await;
-    let error = place.setup_fails(SetupArgs::default()).await;
+async fn a_checkpoint_of_another_relay_is_refused_until_it_is_adopted() {
+    let database = TestDatabase::new("adopted").await;
+    database.setup(create_table()).await;
+    database.sql("UPDATE walpost.checkpoint SET relay_name = 'staging', kafka_cluster_id = 'kafka-a'").await;
+    let error = database.setup_fails(SetupArgs::default()).await;
     assert!(error.exit_code() == 78 && error.to_string().contains("staging"), "{error:?}");
-    let epoch = place.record().await.epoch;
-    place.setup(SetupArgs { adopt: true, ..SetupArgs::default() }).await;
-    let record = place.record().await;
+    let epoch = database.record().await.epoch;
+    database.setup(SetupArgs { adopt: true, ..SetupArgs::default() }).await;
+    let record = database.record().await;
     assert_eq!((record.relay_name.as_str(), record.kafka_cluster_id, record.epoch), ("orders", None, epoch));
-    place.clean_up().await;
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn what_is_printed_touches_nothing_and_does_the_same_when_it_is_run() {
-    let place = Place::new("print").await;
+    let database = TestDatabase::new("print").await;
     let print = SetupArgs { print: true, grants: None, ..create_table() };
-    let printed = place.setup(print.clone()).await;
-    assert_eq!(place.slot_at().await, None);
-    assert_eq!(checkpoint::schema_version(&place.client).await.unwrap(), None);
-    let (tables, slot) = printed.split_once(&format!("-- slot {}", place.slot)).expect(&printed);
-    place.sql(tables).await;
-    place.sql(&format!("-- {slot}")).await;
-    let again = place.setup(print).await;
+    let printed = database.setup(print.clone()).await;
+    assert_eq!(database.slot_at().await, None);
+    assert_eq!(checkpoint::schema_version(&database.client).await.unwrap(), None);
+    let (tables, slot) = printed.split_once(&format!("-- slot {}", database.slot)).expect(&printed);
+    database.sql(tables).await;
+    database.sql(&format!("-- {slot}")).await;
+    let again = database.setup(print).await;
     assert!(again.lines().all(|line| line.is_empty() || line.starts_with("--")), "{again}");
     let mut unseen = Vec::new();
-    create_table().print_offline(&place.settings(), &mut unseen).unwrap();
+    create_table().print_offline(&database.settings(), &mut unseen).unwrap();
     let unseen = String::from_utf8(unseen).unwrap();
     for part in ["CREATE TABLE", "CREATE SCHEMA", "CREATE PUBLICATION", "pg_create_logical_replication_slot"] {
         assert!(printed.contains(part) && unseen.contains(part), "{part}");
     }
-    place.clean_up().await;
+    database.clean_up().await;
 }
 
 #[tokio::test]
 async fn a_role_that_may_not_make_the_publication_is_told_what_it_needs() {
-    let place = Place::new("unprivileged").await;
-    place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    place
+    let database = TestDatabase::new("unprivileged").await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    database
         .sql("DROP ROLE IF EXISTS walpost_sql_replica; CREATE ROLE walpost_sql_replica LOGIN REPLICATION PASSWORD 'x'")
         .await;
-    let client = place.as_role("walpost_sql_replica").await;
+    let client = database.as_role("walpost_sql_replica").await;
     let mut out = Vec::new();
     let error = Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
-        .one_slot(&place.settings(), None)
+        .one_slot(&database.settings(), None)
         .await
         .unwrap_err();
     assert_eq!(error.exit_code(), 77, "{error:?}");
     assert!(error.to_string().contains("--print"), "{error}");
-    assert_eq!(place.slot_at().await, None);
+    assert_eq!(database.slot_at().await, None);
     // With the publication made by its owner, the rest works, and says what is off.
-    place.sql(include_str!("../../sql/010_publication.sql")).await;
+    database.sql(include_str!("../../sql/010_publication.sql")).await;
     Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
-        .one_slot(&place.settings(), None)
+        .one_slot(&database.settings(), None)
         .await
         .unwrap();
     let said = String::from_utf8(out).unwrap();
     assert!(said.contains("gap detection is off"), "{said}");
-    assert!(place.slot_at().await.is_some());
-    place.clean_up().await;
+    assert!(database.slot_at().await.is_some());
+    database.clean_up().await;
 }

@@ -9,7 +9,7 @@ use walpost::store::shards::{Shard, ShardError, reopened};
 use walpost::table::recovery;
 use walpost::units::Lsn;
 
-use super::place::*;
+use super::database::*;
 
 const SHARDS: u32 = 3;
 
@@ -31,7 +31,7 @@ const KEYS: &[(&str, &str)] = &[
     ("bytea", "decode(md5(n::text), 'hex')"),
 ];
 
-impl Place {
+impl TestDatabase {
     async fn key_column(&self) -> ColumnFacts {
         self.table().await.columns.into_iter().find(|column| column.name == "Key").expect("a column of this name")
     }
@@ -55,58 +55,58 @@ impl Place {
 
 #[tokio::test]
 async fn every_row_passes_exactly_one_shard_whatever_its_key() {
-    let place = Place::new("shards").await;
-    if place.version < COLUMN_LISTS {
-        place.sql("CREATE TABLE outbox_messages (id bigint PRIMARY KEY, \"Key\" text)").await;
+    let database = TestDatabase::new("shards").await;
+    if database.version < COLUMN_LISTS {
+        database.sql("CREATE TABLE outbox_messages (id bigint PRIMARY KEY, \"Key\" text)").await;
         let filter = Shard::new(1, 0, SHARDS).unwrap().row_filter("Key", 25, "text").unwrap();
         let sql = format!("CREATE PUBLICATION p FOR TABLE outbox_messages WHERE ({filter})");
-        let error = place.client.batch_execute(&sql).await.unwrap_err();
+        let error = database.client.batch_execute(&sql).await.unwrap_err();
         assert_eq!(error.code().map(|code| code.code()), Some("42601"), "PostgreSQL 14 has no row filters");
         return;
     }
     for (key_type, key) in KEYS {
-        place.sql(&format!("CREATE TABLE outbox_messages (id bigint PRIMARY KEY, \"Key\" {key_type})")).await;
-        let column = place.key_column().await;
+        database.sql(&format!("CREATE TABLE outbox_messages (id bigint PRIMARY KEY, \"Key\" {key_type})")).await;
+        let column = database.key_column().await;
         let shards = Shard::all(1, SHARDS).unwrap();
         for shard in &shards {
             let name = quote_ident(&shard.publication("walpost").unwrap());
             let filter = shard.row_filter(&column.name, column.type_oid, &column.type_name).unwrap();
             let options = "publish = 'insert', publish_via_partition_root = true";
-            place
+            database
                 .sql(&format!(
                     "CREATE PUBLICATION {name} FOR TABLE outbox_messages (id) WHERE ({filter}) WITH ({options})"
                 ))
                 .await;
         }
-        slot::create(&place.client, place.version, &place.slot, WITHIN).await.unwrap();
-        place.sql(&format!("INSERT INTO outbox_messages SELECT n, {key} FROM generate_series(1, 200) n")).await;
-        place.sql("INSERT INTO outbox_messages VALUES (201, NULL)").await;
+        slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
+        database.sql(&format!("INSERT INTO outbox_messages SELECT n, {key} FROM generate_series(1, 200) n")).await;
+        database.sql("INSERT INTO outbox_messages VALUES (201, NULL)").await;
         let rows = if column.type_oid == 25 {
-            place.sql("INSERT INTO outbox_messages VALUES (202, '')").await;
+            database.sql("INSERT INTO outbox_messages VALUES (202, '')").await;
             202
         } else {
             201
         };
         let mut all = Vec::new();
         for shard in &shards {
-            let passed = place.passed(&shard.publication("walpost").unwrap()).await;
+            let passed = database.passed(&shard.publication("walpost").unwrap()).await;
             assert!(passed.len() > 20, "{key_type}: shard {} passes {} rows of {rows}", shard.index(), passed.len());
             assert_eq!(passed.contains(&201), shard.index() == 0, "{key_type}: a row without a key is shard 0's");
             all.extend(passed);
         }
         all.sort_unstable();
         assert_eq!(all, (1..=rows).collect::<Vec<i64>>(), "{key_type}");
-        slot::drop(&place.client, &place.slot).await.unwrap();
+        slot::drop(&database.client, &database.slot).await.unwrap();
         for shard in &shards {
-            place.sql(&format!("DROP PUBLICATION {}", shard.publication("walpost").unwrap())).await;
+            database.sql(&format!("DROP PUBLICATION {}", shard.publication("walpost").unwrap())).await;
         }
-        place.sql("DROP TABLE outbox_messages").await;
+        database.sql("DROP TABLE outbox_messages").await;
     }
 }
 
 #[tokio::test]
 async fn negative_hashes_belong_to_a_shard_too() {
-    let place = Place::new("shards_negative").await;
+    let database = TestDatabase::new("shards_negative").await;
     let shards = Shard::all(1, SHARDS).unwrap();
     let filters: Vec<String> = shards.iter().map(|shard| shard.row_filter("n", 23, "integer").unwrap()).collect();
     let times: Vec<String> = filters.iter().map(|filter| format!("({filter})::int")).collect();
@@ -115,7 +115,7 @@ async fn negative_hashes_belong_to_a_shard_too() {
          FROM generate_series(-2000, 2000) n",
         times.join(" + ")
     );
-    let counted = place.one(&sql).await;
+    let counted = database.one(&sql).await;
     let (negative, wrong) = counted.split_once(' ').unwrap();
     assert!(negative.parse::<u32>().unwrap() > 1000, "{counted}");
     assert_eq!(wrong, "0");
@@ -123,104 +123,107 @@ async fn negative_hashes_belong_to_a_shard_too() {
 
 #[tokio::test]
 async fn a_type_of_a_users_own_cannot_be_hashed_and_the_server_agrees() {
-    let place = Place::new("shards_type").await;
-    place
+    let database = TestDatabase::new("shards_type").await;
+    database
         .sql("CREATE DOMAIN key_name AS text; CREATE TABLE outbox_messages (id bigint PRIMARY KEY, \"Key\" key_name)")
         .await;
-    let column = place.key_column().await;
+    let column = database.key_column().await;
     let shard = Shard::new(1, 0, 2).unwrap();
     let refused = shard.row_filter(&column.name, column.type_oid, &column.type_name).unwrap_err();
     assert!(matches!(&refused, ShardError::KeyType { type_name, .. } if type_name.contains("key_name")), "{refused:?}");
-    if place.version >= COLUMN_LISTS {
+    if database.version >= COLUMN_LISTS {
         let sql = "CREATE PUBLICATION p FOR TABLE outbox_messages WHERE (hashtext(\"Key\") % 2 = 0)";
-        let error = place.client.batch_execute(sql).await.unwrap_err();
+        let error = database.client.batch_execute(sql).await.unwrap_err();
         assert_eq!(error.code().map(|code| code.code()), Some("0A000"), "{error:?}");
     }
 }
 
 /// Without a relay, so that what each slot has to send can be counted.
 #[tokio::test]
-async fn each_row_passes_one_division_and_the_next_one_waits_for_the_former_to_close() {
-    let place = Place::new("divide").await;
-    place.setup(create_table()).await;
+async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_former() {
+    let database = TestDatabase::new("divide").await;
+    database.setup(create_table()).await;
     let divide = |count| SetupArgs { shards: Some(count), ..SetupArgs::default() };
-    if place.version < COLUMN_LISTS {
-        let error = place.setup_fails(divide(2)).await;
+    if database.version < COLUMN_LISTS {
+        let error = database.setup_fails(divide(2)).await;
         assert!(error.exit_code() == 78 && error.to_string().contains("has no row filters"), "{error:?}");
-        return place.clean_up().await;
+        return database.clean_up().await;
     }
     let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) \
                   SELECT 'a', 'key ' || n, 'c' FROM generate_series(1, 20) n";
-    place.sql(insert).await;
-    let said = place.setup(divide(2)).await;
+    database.sql(insert).await;
+    let said = database.setup(divide(2)).await;
     assert!(said.contains("divided into 2 shards") && said.contains("start the relays"), "{said}");
-    place.sql("CREATE TABLE other (id int)").await;
-    let open = connect(&place.config).await;
+    database.sql("CREATE TABLE other (id int)").await;
+    let open = connect(&database.config).await;
     open.batch_execute("BEGIN; INSERT INTO other VALUES (1)").await.unwrap();
-    place.sql(insert).await;
+    database.sql(insert).await;
     open.batch_execute(&format!("{insert}; COMMIT")).await.unwrap();
 
-    let division = shard_layout::read(&place.client, &place.slot).await.unwrap();
+    let division = shard_layout::read(&database.client, &database.slot).await.unwrap();
     let mut shards = 0;
     for open in division.in_state(ShardState::Open) {
-        assert_eq!(division.duty(&open.slot), ShardTask::Wait { former: vec![place.slot.clone()] });
-        let sends = place.sends(&open.slot, &open.publication).await;
+        assert_eq!(division.duty(&open.slot), ShardTask::Wait { former: vec![database.slot.clone()] });
+        let sends = database.sends(&open.slot, &open.publication).await;
         assert!(sends > 0 && sends < 40, "{sends}");
         shards += sends;
     }
-    assert_eq!((place.sends(&place.slot, "walpost").await, shards), (20, 40));
-    assert_eq!(division.duty(&place.slot), ShardTask::Close);
-    let end = shard_layout::closes_at(&place.client, &place.slot).await.unwrap();
+    assert_eq!((database.sends(&database.slot, "walpost").await, shards), (20, 40));
+    assert_eq!(division.duty(&database.slot), ShardTask::Close);
+    let end = shard_layout::closes_at(&database.client, &database.slot).await.unwrap();
     assert!(
-        end.is_some() && end == shard_layout::closes_at(&place.client, &place.slot).await.unwrap(),
+        end.is_some() && end == shard_layout::closes_at(&database.client, &database.slot).await.unwrap(),
         "it holds still"
     );
     // A recovery of the slot that is closing has to know its rows.
-    let closing = catalog::publication(&place.client, place.version, "walpost", Some(&place.table().await)).await;
+    let closing =
+        catalog::publication(&database.client, database.version, "walpost", Some(&database.table().await)).await;
     assert_eq!(reopened(closing.unwrap().unwrap().row_filter().unwrap()), "true");
 
-    let error = place.setup_fails(divide(3)).await;
+    let error = database.setup_fails(divide(3)).await;
     assert!(error.exit_code() == 75 && error.to_string().contains("is not finished"), "{error:?}");
     // What a relay does when all is sent.
-    slot::drop(&place.client, &place.slot).await.unwrap();
-    walpost::store::checkpoint::end(&place.client, &place.slot).await.unwrap();
-    assert!(shard_layout::closed(&place.client, &place.slot).await.unwrap());
-    let said = place.setup(divide(2)).await;
+    slot::drop(&database.client, &database.slot).await.unwrap();
+    walpost::store::checkpoint::end(&database.client, &database.slot).await.unwrap();
+    assert!(shard_layout::closed(&database.client, &database.slot).await.unwrap());
+    let said = database.setup(divide(2)).await;
     assert!(said.contains("publication walpost: dropped") && said.contains("2 shards already"), "{said}");
     for shard in division.in_state(ShardState::Open) {
-        slot::drop(&place.client, &shard.slot).await.unwrap();
+        slot::drop(&database.client, &shard.slot).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn what_cannot_be_divided_is_refused_and_leaves_nothing_behind() {
-    let place = Place::new("undividable").await;
-    if place.version < COLUMN_LISTS {
+async fn a_table_that_cannot_be_sharded_is_refused_and_unchanged() {
+    let database = TestDatabase::new("undividable").await;
+    if database.version < COLUMN_LISTS {
         return;
     }
-    place.setup(create_table()).await;
-    place.sql("CREATE PUBLICATION walpost_1_1 FOR TABLE outbox_messages").await;
+    database.setup(create_table()).await;
+    database.sql("CREATE PUBLICATION walpost_1_1 FOR TABLE outbox_messages").await;
     let two = || SetupArgs { shards: Some(2), ..SetupArgs::default() };
-    let error = place.setup_fails(two()).await;
+    let error = database.setup_fails(two()).await;
     assert!(error.exit_code() == 78 && error.diagnosis.reason.contains("walpost_1_1"), "{error:?}");
-    place.sql("DROP PUBLICATION walpost_1_1; ALTER PUBLICATION walpost SET TABLE outbox_messages WHERE (id > 7)").await;
-    let error = place.setup_fails(two()).await;
+    database
+        .sql("DROP PUBLICATION walpost_1_1; ALTER PUBLICATION walpost SET TABLE outbox_messages WHERE (id > 7)")
+        .await;
+    let error = database.setup_fails(two()).await;
     assert!(error.exit_code() == 100, "a filter that somebody has set: {error:?}");
     let slots = "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database()";
-    assert_eq!(place.one(slots).await, "1");
-    assert_eq!(place.one("SELECT count(*)::text FROM pg_publication").await, "1");
-    place.clean_up().await;
+    assert_eq!(database.one(slots).await, "1");
+    assert_eq!(database.one("SELECT count(*)::text FROM pg_publication").await, "1");
+    database.clean_up().await;
 }
 
 /// A first division has nobody else who would publish what commits while it is made.
 #[tokio::test]
-async fn what_commits_while_an_outbox_is_first_divided_is_in_a_shard() {
-    let place = Place::new("first_division").await;
-    if place.version < COLUMN_LISTS {
+async fn rows_committed_during_the_first_sharding_are_in_a_shard() {
+    let database = TestDatabase::new("first_division").await;
+    if database.version < COLUMN_LISTS {
         return;
     }
-    place.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    let writer = connect(&place.config).await;
+    database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
+    let writer = connect(&database.config).await;
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let writing = tokio::spawn(async move {
         let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) \
@@ -231,30 +234,30 @@ async fn what_commits_while_an_outbox_is_first_divided_is_in_a_shard() {
         }
         begun
     });
-    place.setup(SetupArgs { shards: Some(2), ..SetupArgs::default() }).await;
+    database.setup(SetupArgs { shards: Some(2), ..SetupArgs::default() }).await;
     stop.send(()).unwrap();
     let begun = writing.await.unwrap();
     let (mut sent, mut from) = (0, Lsn::INVALID);
-    let division = shard_layout::read(&place.client, &place.slot).await.unwrap();
+    let division = shard_layout::read(&database.client, &database.slot).await.unwrap();
     for shard in &division.places {
-        sent += place.sends(&shard.slot, &shard.publication).await;
-        let slot = slot::facts(&place.client, &shard.slot).await.unwrap().unwrap();
+        sent += database.sends(&shard.slot, &shard.publication).await;
+        let slot = slot::facts(&database.client, &shard.slot).await.unwrap().unwrap();
         from = from.max(slot.confirmed_flush_lsn.unwrap());
-        slot::drop(&place.client, &shard.slot).await.unwrap();
+        slot::drop(&database.client, &shard.slot).await.unwrap();
     }
     let due = begun.iter().filter(|at| **at >= from).count() as i64;
     assert!(due > 0 && sent >= due, "{sent} rows are in the shards, and {due} committed after their slots were made");
 }
 
 #[tokio::test]
-async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work() {
-    let place = Place::new("left_over").await;
-    if place.version < COLUMN_LISTS {
+async fn setup_removes_an_old_shard_layout_but_not_during_resharding() {
+    let database = TestDatabase::new("left_over").await;
+    if database.version < COLUMN_LISTS {
         return;
     }
-    place.setup(create_table()).await;
-    walpost::store::steps::make_shards_table(&place.client).await.unwrap();
-    let left = format!("{}_1_0", place.slot);
+    database.setup(create_table()).await;
+    walpost::store::steps::make_shards_table(&database.client).await.unwrap();
+    let left = format!("{}_1_0", database.slot);
     let shard = ShardSlot {
         slot: left.clone(),
         publication: "walpost_1_0".into(),
@@ -264,15 +267,15 @@ async fn setup_removes_what_a_division_has_left_but_never_while_one_is_at_work()
         state: ShardState::Prepared,
         closes_at: None,
     };
-    shard_layout::prepare(&place.client, &place.slot, &shard).await.unwrap();
-    slot::create(&place.client, place.version, &left, WITHIN).await.unwrap();
-    let at_work = connect(&place.config).await;
-    assert_eq!(recovery::lock(&at_work, &place.slot).await.unwrap(), None);
-    place.setup(SetupArgs::default()).await;
-    assert!(slot::facts(&place.client, &left).await.unwrap().is_some(), "it was taken from a division at work");
-    recovery::unlock(&at_work, &place.slot).await.unwrap();
-    place.setup(SetupArgs::default()).await;
-    assert!(slot::facts(&place.client, &left).await.unwrap().is_none(), "it holds the log for ever");
-    assert_eq!(recovery::lock(&at_work, &place.slot).await.unwrap(), None, "setup has kept the lock");
-    place.clean_up().await;
+    shard_layout::prepare(&database.client, &database.slot, &shard).await.unwrap();
+    slot::create(&database.client, database.version, &left, WITHIN).await.unwrap();
+    let at_work = connect(&database.config).await;
+    assert_eq!(recovery::lock(&at_work, &database.slot).await.unwrap(), None);
+    database.setup(SetupArgs::default()).await;
+    assert!(slot::facts(&database.client, &left).await.unwrap().is_some(), "it was taken from a division at work");
+    recovery::unlock(&at_work, &database.slot).await.unwrap();
+    database.setup(SetupArgs::default()).await;
+    assert!(slot::facts(&database.client, &left).await.unwrap().is_none(), "it holds the log for ever");
+    assert_eq!(recovery::lock(&at_work, &database.slot).await.unwrap(), None, "setup has kept the lock");
+    database.clean_up().await;
 }

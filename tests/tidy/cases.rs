@@ -64,7 +64,7 @@ fn holds_test(source: &str, name: &str) -> bool {
 }
 
 #[test]
-fn the_rule_sees_what_it_must_see() {
+fn the_check_detects_known_violations() {
     let table = "| case | who |\n| --- | --- |\n| A1 | x | `src/a.rs::b`, `src/c.rs::d` |\n| K12 | y | none: no |\n";
     let read: Vec<_> = cases(table).map(|(number, case, cell)| (number, case, named_tests(cell))).collect();
     assert_eq!(read, [(3, "A1", vec![("src/a.rs", "b"), ("src/c.rs", "d")]), (4, "K12", vec![])]);

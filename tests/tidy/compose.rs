@@ -3,51 +3,59 @@
 
 use std::process::Command;
 
-use crate::yaml::{Yaml, parse};
+use yaml_rust2::{Yaml, YamlLoader};
+
 use crate::{File, root};
 
 fn compose() -> Yaml {
-    parse(&File::read("docker-compose.yml").text).unwrap_or_else(|error| panic!("docker-compose.yml: {error}"))
+    let documents = YamlLoader::load_from_str(&File::read("docker-compose.yml").text);
+    documents.unwrap_or_else(|error| panic!("docker-compose.yml: {error}")).remove(0)
+}
+
+/// The keys of a map or the items of a list, since Compose accepts either in most places.
+fn names(yaml: &Yaml) -> Vec<&str> {
+    match yaml {
+        Yaml::Hash(entries) => entries.keys().filter_map(Yaml::as_str).collect(),
+        Yaml::Array(items) => items.iter().filter_map(Yaml::as_str).collect(),
+        _ => Vec::new(),
+    }
 }
 
 #[test]
-fn the_services_are_whole_and_know_each_other() {
+fn the_services_are_complete_and_their_references_resolve() {
     let compose = compose();
-    let services = compose.at(&["services"]).expect("services");
-    let names = services.keys();
+    let services = &compose["services"];
     for wanted in ["postgres", "kafka", "walpost"] {
-        assert!(names.contains(&wanted), "no service {wanted}");
+        assert!(names(services).contains(&wanted), "no service {wanted}");
     }
-    for name in &names {
-        let service = services.at(&[name]).expect("listed");
-        let image = service.at(&["image"]).and_then(Yaml::text);
-        assert!(image.is_some() || service.at(&["build"]).is_some(), "{name} has neither an image nor a build");
+    for name in names(services) {
+        let service = &services[name];
+        let image = service["image"].as_str();
+        assert!(image.is_some() || !service["build"].is_badvalue(), "{name} has neither an image nor a build");
         if let Some((_, tag)) = image.map(|image| image.rsplit_once(':').expect("an image with a version")) {
             assert_ne!(tag, "latest", "{name}");
         }
-        for needed in service.at(&["depends_on"]).map(Yaml::keys).unwrap_or_default() {
-            assert!(names.contains(&needed), "{name} depends on {needed}, which is not a service");
-            if service.at(&["depends_on", needed, "condition"]).and_then(Yaml::text) == Some("service_healthy") {
-                assert!(services.at(&[needed, "healthcheck", "test"]).is_some(), "{needed} has no health check");
+        for needed in names(&service["depends_on"]) {
+            assert!(names(services).contains(&needed), "{name} depends on {needed}, which is not a service");
+            if service["depends_on"][needed]["condition"].as_str() == Some("service_healthy") {
+                assert!(!services[needed]["healthcheck"]["test"].is_badvalue(), "{needed} has no health check");
             }
         }
-        let volumes = service.at(&["volumes"]).map(Yaml::keys).unwrap_or_default();
-        for (from, _) in volumes.iter().filter_map(|volume| volume.split_once(':')) {
-            let named = compose.at(&["volumes", from]).is_some();
-            assert!(named || root().join(from).exists(), "{name}: {from} is neither a volume nor a file");
+        for (from, _) in names(&service["volumes"]).iter().filter_map(|volume| volume.split_once(':')) {
+            let is_volume = names(&compose["volumes"]).contains(&from);
+            assert!(is_volume || root().join(from).exists(), "{name}: {from} is neither a volume nor a file");
         }
     }
-    let command = services.at(&["postgres", "command"]).map(Yaml::keys).unwrap_or_default();
+    let command = names(&services["postgres"]["command"]);
     assert!(command.contains(&"wal_level=logical"), "Postgres would not decode: {command:?}");
 }
 
 #[test]
 fn walpost_accepts_its_settings() {
     let compose = compose();
-    let Some(Yaml::Map(environment)) = compose.at(&["services", "walpost", "environment"]) else {
-        panic!("the service walpost has no environment")
-    };
-    let variables = environment.iter().map(|(name, value)| (name.as_str(), value.text().expect("a plain value")));
+    let environment = compose["services"]["walpost"]["environment"].as_hash().expect("an environment");
+    let variables =
+        environment.iter().map(|(name, value)| (name.as_str().expect("a name"), value.as_str().expect("a string")));
     let output = Command::new(env!("CARGO_BIN_EXE_walpost"))
         .args(["config", "check"])
         .env_clear()
@@ -55,7 +63,7 @@ fn walpost_accepts_its_settings() {
         .output()
         .expect("the built binary");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let services = compose.at(&["services"]).expect("services").keys();
+    let services = names(&compose["services"]);
     for (name, value) in variables.filter(|(name, _)| name.ends_with("_URL") || name.ends_with("_BROKERS")) {
         let named = services.iter().any(|service| value.contains(&format!("{service}:")));
         assert!(named, "{name} names none of the services: {value}");
@@ -63,12 +71,12 @@ fn walpost_accepts_its_settings() {
 }
 
 #[test]
-fn walpost_has_no_more_rights_than_it_needs() {
+fn walpost_has_no_more_privileges_than_it_needs() {
     let compose = compose();
-    let walpost = |key| compose.at(&["services", "walpost", key]);
-    assert_eq!(walpost("read_only").and_then(Yaml::text), Some("true"));
-    assert_eq!(walpost("cap_drop").map(Yaml::keys), Some(vec!["ALL"]));
-    assert_eq!(walpost("security_opt").map(Yaml::keys), Some(vec!["no-new-privileges:true"]));
+    let walpost = &compose["services"]["walpost"];
+    assert_eq!(walpost["read_only"].as_bool(), Some(true));
+    assert_eq!(names(&walpost["cap_drop"]), ["ALL"]);
+    assert_eq!(names(&walpost["security_opt"]), ["no-new-privileges:true"]);
 }
 
 #[test]

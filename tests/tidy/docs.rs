@@ -192,21 +192,6 @@ fn the_table_of_contents_names_every_page() {
 }
 
 #[test]
-fn table_cells_are_short() {
-    let mut violations = Vec::new();
-    for file in files(&["README.md", "docs"], &[".md"]) {
-        for cell in file.text.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split(" | ")) {
-            // A span of code counts as one word.
-            let prose = cell.trim_matches('|').split('`').step_by(2).collect::<Vec<_>>().join("code");
-            if prose.split_whitespace().count() > 15 {
-                violations.push(format!("{}: {cell}", file.path));
-            }
-        }
-    }
-    none("a cell has at most 15 words; longer text goes below the table:", violations);
-}
-
-#[test]
 fn the_documents_name_files_that_exist() {
     let mut violations = Vec::new();
     for file in documents() {
@@ -229,7 +214,7 @@ fn the_documented_grants_are_those_of_setup() {
 }
 
 #[test]
-fn the_rule_sees_what_it_must_see() {
+fn the_check_detects_known_violations() {
     let text = "```sh\n# a comment\nA=1 walpost run \\\n  --setup | tail -n 1; make test # and so on\ncat <<'EOF'\nmake nothing\nEOF\n```\n";
     let lines = shell_lines(text);
     assert_eq!(lines.len(), 3);

@@ -136,7 +136,7 @@ fn items(list: &str) -> Vec<&str> {
 }
 
 #[test]
-fn the_rule_sees_what_it_must_see() {
+fn the_check_detects_known_violations() {
     let file = |text: &str| File { path: "src/units.rs".into(), text: text.into() };
     let seen = |text: &str| imports(&file(text)).into_iter().map(|(_, target)| target).collect::<Vec<_>>();
     assert_eq!(seen("use crate::postgres::socket::Socket;"), ["postgres::socket"]);

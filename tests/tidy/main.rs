@@ -1,11 +1,8 @@
-//! The house rules that a machine can check. A rule worth having is here; what is not here is taste.
+//! Rules of the repository that a machine can check, without servers.
 //!
-//! `imports`: modules point one way.  `sources`: form of the files.  `docs`: what the documents tell people to type.
-//! `cases`: the tests that the catalogue of field cases names.
-//! `chart`: the Helm chart, as far as it goes without helm.
-//! `monitoring`: alert rules, dashboard and runbook fit the metrics and each other.
-//! `dependencies`: where crates come from, their licences, and the reason for each.
-//! `compose`: docker-compose.yml, read with `yaml`, a reader for the part of that language that the file uses.
+//! `imports` checks the direction of imports, `sources` the source files, `docs` the commands and paths in the
+//! documents, `cases` and `schedule` the names of tests in other files, `chart` and `compose` the deployment files,
+//! `monitoring` the alert rules and the dashboard, and `dependencies` the reason for each crate.
 
 mod cases;
 mod chart;
@@ -14,8 +11,10 @@ mod dependencies;
 mod docs;
 mod imports;
 mod monitoring;
+mod schedule;
+#[path = "../support/skip.rs"]
+mod skip;
 mod sources;
-mod yaml;
 
 use std::fs;
 use std::path::{Path, PathBuf};

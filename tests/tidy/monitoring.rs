@@ -260,7 +260,7 @@ fn promtool() -> Option<String> {
     match output.status.code() {
         Some(0) => Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
         Some(2) => {
-            println!("the alert rules are not tried, because {}", said.trim());
+            crate::skip::skip(&format!("the alert rules need promtool: {}", said.trim()));
             None
         }
         _ => panic!("{said}"),
@@ -294,7 +294,7 @@ fn the_rules_fire_when_they_should_and_only_then() {
 }
 
 #[test]
-fn the_rule_sees_what_it_must_see() {
+fn the_check_detects_known_violations() {
     let metrics = metrics();
     let right = r#"sum by (state, job) (walpost_state{state=~"lost|gap", instance="a"}) > rate(walpost_publish_latency_seconds_bucket{le="1"}[5m])"#;
     assert_eq!(wrong_in(right, &metrics), Vec::<String>::new());

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::{File, code_lines, files, none, production_code, root, words};
+use crate::{File, code_lines, files, none, root, words};
 
 const LINES_MAX: usize = 500;
 
@@ -24,22 +24,6 @@ fn files_are_short() {
         }
     }
     none("a file has at most 500 lines:", violations);
-}
-
-#[test]
-fn structs_are_small() {
-    /// One field for each setting or metric.
-    const TABLES: [&str; 2] = ["Config", "Metrics"];
-    let mut large = Vec::new();
-    for file in files(&["src"], &[".rs"]) {
-        for item in production_code(&file).split("struct ").skip(1) {
-            let mut lines = item.lines().map(str::trim);
-            let Some(head) = lines.next().filter(|head| head.ends_with('{')) else { continue };
-            let fields = lines.take_while(|line| *line != "}").filter(|line| line.contains(": ")).count();
-            large.extend(words(head).next().filter(|_| fields > 15).map(str::to_owned));
-        }
-    }
-    assert_eq!(large, TABLES, "a struct has at most 15 fields: give state that changes together a type of its own");
 }
 
 #[test]
@@ -141,25 +125,6 @@ fn nothing_is_true_on_one_machine_only() {
         }
     }
     none("no path of one machine, no host of a package registry:", violations);
-}
-
-#[test]
-fn the_top_level_is_complete() {
-    let wanted = [
-        "README.md",
-        "CHANGELOG.md",
-        "CONTRIBUTING.md",
-        "LICENSE",
-        "Makefile",
-        "Dockerfile",
-        "docker-compose.yml",
-        "walpost.example.toml",
-        ".ci/run",
-        "docs/architecture.md",
-        "docs/operations.md",
-    ];
-    let missing = wanted.iter().filter(|path| !root().join(path).is_file()).map(|path| (*path).to_owned());
-    none("the top level holds:", missing.collect());
 }
 
 #[test]

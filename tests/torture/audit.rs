@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use crate::kit::{Arrival, Expected, Kafka, Report, Seen, Verifier};
+use crate::kit::{Arrival, ConsumedRecord, ExpectedRecord, Kafka, Report, Verifier};
 
 /// Repeats that arrive within this of each other are one burst: what a restarted relay sends again.
 const BURST_MILLIS: i64 = 1_000;
@@ -20,7 +20,7 @@ pub struct Audit {
     pub bursts: Vec<(i64, usize)>,
 }
 
-pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[Expected]) -> Audit {
+pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> Audit {
     let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic));
     let mut repeats = Vec::new();
     kafka.scan(topics, |seen| {
@@ -46,8 +46,8 @@ impl Audit {
 }
 
 /// Writes every fault, and for some of their keys all that was committed and all that arrived.
-pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str], expected: &[Expected]) {
-    let by_id: HashMap<&str, &Expected> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
+pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) {
+    let by_id: HashMap<&str, &ExpectedRecord> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
     let (mut text, mut keys) = (String::new(), BTreeSet::new());
     for (name, list) in audit.faults() {
         let _ = writeln!(text, "{name}: {}", list.len());
@@ -60,7 +60,7 @@ pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str]
         }
     }
     let chosen: BTreeSet<_> = keys.into_iter().take(KEYS_MAX).collect();
-    let mut arrived: BTreeMap<(String, String), Vec<Seen>> = BTreeMap::new();
+    let mut arrived: BTreeMap<(String, String), Vec<ConsumedRecord>> = BTreeMap::new();
     kafka.scan(topics, |seen| {
         let key = String::from_utf8_lossy(seen.key.as_deref().unwrap_or_default()).into_owned();
         let of = (seen.topic.clone(), key);

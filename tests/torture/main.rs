@@ -1,17 +1,18 @@
-//! Torture: the built binary under load, two relays, a real Postgres and three real brokers, and every few seconds
-//! another fault, chosen by a seeded source. Afterwards everything heals, the relays catch up unaided, and every row that
-//! was committed is compared with every record that arrived.
+//! The torture test runs two relays under load against a real Postgres and three real brokers, and injects a seeded
+//! random fault every few seconds. Afterwards every component is restored, the relays catch up on their own, and every
+//! committed row is compared with every record that arrived.
 //!
-//! `make torture` runs it (`make torture SEED=7 MINUTES=30`); `make test` runs two minutes of it with a fixed seed. With
-//! FAULTS=kills processes die and nothing else happens, with FAULTS=limits the topics' limit falls again and again; with READ_BACK=false the relays do not read the topics back. What
-//! happened is in the folder `torture` of the target directory: `report.md`, `diary.log`, the logs of all processes in
-//! `logs`, and, where rows are not as they must be, `evidence.txt`.
+//! `make torture SEED=7 MINUTES=30` runs it, and `make test` runs two minutes of it with a fixed seed. `FAULTS=kills`
+//! only kills processes, `FAULTS=limits` repeatedly lowers the topics' size limit, and `READ_BACK=false` keeps the
+//! relays from reading the topics back. The folder `torture` in the target directory has `report.md`, `events.log`, the
+//! logs of all processes and, if a row is wrong, `evidence.txt`.
 //!
-//! `plan` chooses, `lanes` carries out, `arena` has the servers and relays, `audit` compares, `report` tells.
+//! `plan` chooses the faults, `lanes` injects them, `cluster` has the servers and relays, `audit` compares, and
+//! `report` writes the result.
 
-mod arena;
+mod cluster;
 mod audit;
-mod diary;
+mod event_log;
 #[path = "../end_to_end/kit/mod.rs"]
 mod kit;
 mod lanes;
@@ -22,11 +23,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use arena::Arena;
-use diary::Diary;
-use kit::{Load, Workload, pace, seconds};
+use cluster::Cluster;
+use event_log::EventLog;
+use kit::{IdleTimer, RunningWorkload, Workload, pace, seconds};
 use lanes::Lanes;
-use plan::{Mix, Plan};
+use plan::{FaultMix, Plan};
 
 /// Of the run that belongs to `make test`.
 const SEED: u64 = 20_260_729;
@@ -41,14 +42,14 @@ const AT_ONCE: Duration = Duration::from_millis(500);
 /// For rows to flow again after a kill; then the next one comes all the same.
 const FLOWS_WITHIN: Duration = seconds(45);
 
-/// For what is broken to heal, once no more is broken: a broker has to come back and to copy what it missed.
-const HEAL_WITHIN: Duration = seconds(300);
+/// For all components to be restored after the last fault. Like the next limit, it counts only idle time.
+const RESTORE_WITHIN: Duration = seconds(300);
 
 /// For the relays to deliver what is left, unaided.
 const CATCH_UP_WITHIN: Duration = seconds(180);
 
 #[test]
-fn no_row_is_lost_swapped_or_invented_whatever_fails_at_once() {
+fn no_row_is_lost_reordered_or_invented_under_random_faults() {
     let seed = setting("SEED", SEED);
     let minutes = setting("MINUTES", MINUTES);
     let report = std::env::var("REPORT").map_or_else(|_| folder().join("report.md"), PathBuf::from);
@@ -56,78 +57,78 @@ fn no_row_is_lost_swapped_or_invented_whatever_fails_at_once() {
     let _ = fs::remove_dir_all(&logs);
     let _ = fs::remove_file(folder().join("evidence.txt"));
     fs::create_dir_all(&logs).expect("a folder for the logs");
-    let mut diary = Diary::open(&folder().join("diary.log"));
+    let mut event_log = EventLog::open(&folder().join("events.log"));
     let mix = match setting("FAULTS", "all".to_owned()).as_str() {
-        "all" => Mix::All,
-        "kills" => Mix::Kills,
-        "limits" => Mix::Limits,
+        "all" => FaultMix::All,
+        "kills" => FaultMix::Kills,
+        "limits" => FaultMix::Limits,
         other => panic!("FAULTS={other} is not understood"),
     };
     let read_back = setting("READ_BACK", true);
-    diary.note(&format!("SEED={seed} MINUTES={minutes} FAULTS={mix:?} READ_BACK={read_back}"));
-    let arena = Arena::build(logs, diary, read_back);
-    torture(seed, mix, Duration::from_secs_f64(minutes * 60.0), arena, &report);
+    event_log.note(&format!("SEED={seed} MINUTES={minutes} FAULTS={mix:?} READ_BACK={read_back}"));
+    let cluster = Cluster::build(logs, event_log, read_back);
+    torture(seed, mix, Duration::from_secs_f64(minutes * 60.0), cluster, &report);
 }
 
-fn torture(seed: u64, mix: Mix, duration: Duration, mut arena: Arena, report: &Path) {
+fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, report: &Path) {
     // Some 500 rows a second, so that half an hour of them can be kept: many small transactions, a few large ones.
-    let small = arena.scene.workload().transactions_per_second(30).filler_bytes(120);
-    let large = arena.scene.workload().writers(1).largest_transaction(1_500).transactions_per_second(1);
-    arena.create_topics(&small, 6);
-    arena.create_topics(&large, 2);
+    let small = cluster.fixture.workload().transactions_per_second(30).filler_bytes(120);
+    let large = cluster.fixture.workload().writers(1).largest_transaction(1_500).transactions_per_second(1);
+    cluster.create_topics(&small, 6);
+    cluster.create_topics(&large, 2);
     let workloads = [small, large];
-    (0..2).for_each(|index| arena.start_relay(index));
-    kit::wait_for(seconds(60), "a relay that streams", || arena.leader().is_some());
+    (0..2).for_each(|index| cluster.start_relay(index));
+    kit::wait_for(seconds(60), "a relay that streams", || cluster.leader().is_some());
     let loads = workloads.each_ref().map(Workload::start);
-    arena.begin_measuring();
+    cluster.begin_measuring();
 
     let mut lanes = Lanes::new();
     let began = Instant::now();
     let mut next_at = began;
     let mut plan = Plan::new(seed, mix).peekable();
     while began.elapsed() < duration {
-        assert!(loads.iter().all(Load::is_running), "a writer has failed; it says why above");
-        turn(&mut arena, &mut lanes);
+        assert!(loads.iter().all(RunningWorkload::is_running), "a writer has failed; it says why above");
+        turn(&mut cluster, &mut lanes);
         let gap = plan.peek().map_or(TURN, |planned| planned.gap);
         // A relay that is killed before it has delivered anything shows nothing.
-        let flows = mix != Mix::Kills || gap < AT_ONCE || arena.progress.moved_at > next_at;
+        let flows = mix != FaultMix::Kills || gap < AT_ONCE || cluster.progress.moved_at > next_at;
         if lanes.has_room() && Instant::now() >= next_at + gap && (flows || next_at.elapsed() > FLOWS_WITHIN) {
             next_at = Instant::now();
             lanes.choose(plan.next().expect("a plan without an end").fault);
         }
     }
     let tortured = began.elapsed();
-    arena.diary.note("no more faults: what is broken heals");
+    cluster.event_log.note("no more faults: all components are restored");
     lanes.give_up_waiting();
-    let healing = Instant::now();
+    let (restoring, idle) = (Instant::now(), IdleTimer::start());
     while !lanes.is_quiet() {
-        assert!(healing.elapsed() < HEAL_WITHIN, "what was broken did not heal within {HEAL_WITHIN:?}");
-        turn(&mut arena, &mut lanes);
+        assert!(idle.elapsed() < RESTORE_WITHIN, "the components were not restored within {RESTORE_WITHIN:?}");
+        turn(&mut cluster, &mut lanes);
     }
-    let healed_in = healing.elapsed();
-    let mut expected: Vec<_> = loads.into_iter().flat_map(Load::stop).collect();
-    expected.extend(arena.all_new());
-    arena.diary.note(&format!("{} rows were committed; the relays catch up", expected.len()));
-    let caught_up_in = catch_up(&mut arena, &mut lanes);
-    end_relays(&mut arena, caught_up_in.is_some());
+    let restored_in = restoring.elapsed();
+    let mut expected: Vec<_> = loads.into_iter().flat_map(RunningWorkload::stop).collect();
+    expected.extend(cluster.all_new());
+    cluster.event_log.note(&format!("{} rows were committed; the relays catch up", expected.len()));
+    let caught_up_in = catch_up(&mut cluster, &mut lanes);
+    end_relays(&mut cluster, caught_up_in.is_some());
 
-    let topics = arena.topic_names();
-    let audit = audit::audit(&arena.kafka, &topics, &expected);
+    let topics = cluster.topic_names();
+    let audit = audit::audit(&cluster.kafka, &topics, &expected);
     if !audit.is_good() {
-        audit::write_evidence(&folder().join("evidence.txt"), &audit, &arena.kafka, &topics, &expected);
+        audit::write_evidence(&folder().join("evidence.txt"), &audit, &cluster.kafka, &topics, &expected);
     }
-    let (progress, findings) = (&arena.progress, &arena.diary.findings);
-    let run = report::Run {
+    let (progress, findings) = (&cluster.progress, &cluster.event_log.findings);
+    let run = report::RunSummary {
         seed,
         mix,
-        read_back: arena.read_back,
+        read_back: cluster.read_back,
         tortured,
-        healed_in,
+        restored_in,
         caught_up_in,
         struck: &lanes.struck,
         audit: &audit,
-        seconds_at: &|millis| arena.diary.seconds_at_millis(millis),
-        standstill: (progress.standstill.0, arena.diary.seconds_at(progress.standstill.1)),
+        seconds_at: &|millis| cluster.event_log.seconds_at_millis(millis),
+        standstill: (progress.standstill.0, cluster.event_log.seconds_at(progress.standstill.1)),
         memory_peak: progress.memory_peak,
         starts: progress.starts,
         shutdown_longest: progress.shutdown_longest,
@@ -141,44 +142,45 @@ fn torture(seed: u64, mix: Mix, duration: Duration, mut arena: Arena, report: &P
     audit.report.assert_at_least_once();
 }
 
-fn turn(arena: &mut Arena, lanes: &mut Lanes) {
+fn turn(cluster: &mut Cluster, lanes: &mut Lanes) {
     let began = Instant::now();
-    lanes.advance(arena);
-    arena.look();
+    lanes.advance(cluster);
+    cluster.look();
     pace(began + TURN);
 }
 
 /// How long the relays need until everything that was committed before now is confirmed; None: too long.
-fn catch_up(arena: &mut Arena, lanes: &mut Lanes) -> Option<Duration> {
+fn catch_up(cluster: &mut Cluster, lanes: &mut Lanes) -> Option<Duration> {
     let began = Instant::now();
-    let sql = arena.scene.sql();
+    let sql = cluster.fixture.sql();
     let written = sql.value("select pg_current_wal_insert_lsn()");
     // Something behind it: a position is confirmed at once only where rows were delivered.
-    let behind = arena.scene.workload().rows(10);
-    behind.topics().iter().for_each(|topic| arena.kafka.create_topic(topic, 1, &[]));
+    let behind = cluster.fixture.workload().rows(10);
+    behind.topics().iter().for_each(|topic| cluster.kafka.create_topic(topic, 1, &[]));
     behind.run();
-    let slot = &arena.scene.name;
+    let slot = &cluster.fixture.name;
     let confirmed =
         format!("select confirmed_flush_lsn > '{written}' from pg_replication_slots where slot_name = '{slot}'");
-    while began.elapsed() < CATCH_UP_WITHIN {
+    let idle = IdleTimer::start();
+    while idle.elapsed() < CATCH_UP_WITHIN {
         if sql.is_true(&confirmed) {
             return Some(began.elapsed());
         }
-        turn(arena, lanes);
+        turn(cluster, lanes);
     }
     None
 }
 
 /// In good order, or, where they did not catch up, by force: a fresh one then shows what was stuck and what is lost.
-fn end_relays(arena: &mut Arena, good: bool) {
+fn end_relays(cluster: &mut Cluster, good: bool) {
     for index in 0..2 {
-        arena.signal_relay(index, if good { libc::SIGTERM } else { libc::SIGKILL });
+        cluster.signal_relay(index, if good { libc::SIGTERM } else { libc::SIGKILL });
     }
-    kit::wait_for(seconds(60), "the relays' end", || (0..2).all(|index| arena.relay_has_ended(index)));
-    (0..2).for_each(|index| arena.bury(index, good));
+    kit::wait_for(seconds(60), "the relays' end", || (0..2).all(|index| cluster.relay_has_ended(index)));
+    (0..2).for_each(|index| cluster.collect_relay(index, good));
     if !good {
-        arena.diary.finding(format!("the relays did not catch up within {CATCH_UP_WITHIN:?} of the last healing"));
-        arena.scene.catch_up(seconds(180));
+        cluster.event_log.finding(format!("the relays did not catch up within {CATCH_UP_WITHIN:?} of the last fault"));
+        cluster.fixture.catch_up(seconds(180));
     }
 }
 

@@ -12,11 +12,11 @@ pub const LIMIT_BYTES_MIN: u64 = 1_500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    Relay(OfRelay),
+    Relay(RelayFault),
     /// Of the brokers the one with this number, from 0.
-    Broker(usize, OfBroker),
-    Postgres(OfPostgres),
-    Line(Line, OfLine),
+    Broker(usize, BrokerFault),
+    Postgres(PostgresFault),
+    NetworkLink(NetworkLink, NetworkFault),
     /// `max.message.bytes` of the topics, below a batch and above a row.
     LowerLimit {
         bytes: u64,
@@ -28,7 +28,7 @@ pub enum Fault {
 
 /// Of the active relay, if not said otherwise. `away`: until it is started again; `lasting`: until it goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OfRelay {
+pub enum RelayFault {
     Kill {
         away: Duration,
     },
@@ -49,14 +49,14 @@ pub enum OfRelay {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OfBroker {
+pub enum BrokerFault {
     Kill { away: Duration },
     Stop { away: Duration },
     Freeze { lasting: Duration },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OfPostgres {
+pub enum PostgresFault {
     /// SIGKILL of the walsender: Postgres ends all sessions and recovers.
     Crash,
     /// SIGKILL of every process of the server.
@@ -74,7 +74,7 @@ pub enum OfPostgres {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Line {
+pub enum NetworkLink {
     /// Between the active relay and Postgres.
     Postgres,
     /// Between both relays and all brokers, or one of them.
@@ -83,7 +83,7 @@ pub enum Line {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OfLine {
+pub enum NetworkFault {
     Cut,
     Freeze { lasting: Duration },
     Slow { delay: Duration, lasting: Duration },
@@ -93,26 +93,28 @@ impl Fault {
     /// For counting: which fault of which part.
     pub fn name(&self) -> &'static str {
         match self {
-            Fault::Relay(OfRelay::Kill { .. }) => "kill -9 of the active relay",
-            Fault::Relay(OfRelay::KillStandby { .. }) => "kill -9 of the standby",
-            Fault::Relay(OfRelay::Stop { .. }) => "SIGTERM of the active relay",
-            Fault::Relay(OfRelay::Freeze { .. }) => "SIGSTOP of the active relay",
-            Fault::Relay(OfRelay::FreezeAndCut { .. }) => "SIGSTOP of the active relay, its walsender terminated",
-            Fault::Broker(_, OfBroker::Kill { .. }) => "kill -9 of a broker",
-            Fault::Broker(_, OfBroker::Stop { .. }) => "restart of a broker",
-            Fault::Broker(_, OfBroker::Freeze { .. }) => "SIGSTOP of a broker",
-            Fault::Postgres(OfPostgres::Crash) => "kill -9 of the walsender (crash restart)",
-            Fault::Postgres(OfPostgres::Kill { .. }) => "kill -9 of Postgres",
-            Fault::Postgres(OfPostgres::Restart { how: Stop::Immediate, .. }) => "restart of Postgres, immediate",
-            Fault::Postgres(OfPostgres::Restart { .. }) => "restart of Postgres, fast",
-            Fault::Postgres(OfPostgres::TerminateWalsender) => "pg_terminate_backend of the walsender",
-            Fault::Postgres(OfPostgres::FreezeWalsender { .. }) => "SIGSTOP of the walsender",
-            Fault::Line(Line::Postgres, OfLine::Cut) => "connections to Postgres cut",
-            Fault::Line(Line::Postgres, OfLine::Freeze { .. }) => "connections to Postgres frozen",
-            Fault::Line(Line::Postgres, OfLine::Slow { .. }) => "connections to Postgres slowed down",
-            Fault::Line(_, OfLine::Cut) => "connections to Kafka cut",
-            Fault::Line(_, OfLine::Freeze { .. }) => "connections to Kafka frozen",
-            Fault::Line(_, OfLine::Slow { .. }) => "connections to Kafka slowed down",
+            Fault::Relay(RelayFault::Kill { .. }) => "kill -9 of the active relay",
+            Fault::Relay(RelayFault::KillStandby { .. }) => "kill -9 of the standby",
+            Fault::Relay(RelayFault::Stop { .. }) => "SIGTERM of the active relay",
+            Fault::Relay(RelayFault::Freeze { .. }) => "SIGSTOP of the active relay",
+            Fault::Relay(RelayFault::FreezeAndCut { .. }) => "SIGSTOP of the active relay, its walsender terminated",
+            Fault::Broker(_, BrokerFault::Kill { .. }) => "kill -9 of a broker",
+            Fault::Broker(_, BrokerFault::Stop { .. }) => "restart of a broker",
+            Fault::Broker(_, BrokerFault::Freeze { .. }) => "SIGSTOP of a broker",
+            Fault::Postgres(PostgresFault::Crash) => "kill -9 of the walsender (crash restart)",
+            Fault::Postgres(PostgresFault::Kill { .. }) => "kill -9 of Postgres",
+            Fault::Postgres(PostgresFault::Restart { how: Stop::Immediate, .. }) => "restart of Postgres, immediate",
+            Fault::Postgres(PostgresFault::Restart { .. }) => "restart of Postgres, fast",
+            Fault::Postgres(PostgresFault::TerminateWalsender) => "pg_terminate_backend of the walsender",
+            Fault::Postgres(PostgresFault::FreezeWalsender { .. }) => "SIGSTOP of the walsender",
+            Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Cut) => "connections to Postgres cut",
+            Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Freeze { .. }) => "connections to Postgres frozen",
+            Fault::NetworkLink(NetworkLink::Postgres, NetworkFault::Slow { .. }) => {
+                "connections to Postgres slowed down"
+            }
+            Fault::NetworkLink(_, NetworkFault::Cut) => "connections to Kafka cut",
+            Fault::NetworkLink(_, NetworkFault::Freeze { .. }) => "connections to Kafka frozen",
+            Fault::NetworkLink(_, NetworkFault::Slow { .. }) => "connections to Kafka slowed down",
             Fault::LowerLimit { .. } => "topics' limit below a batch",
             Fault::NewTopics => "rows for topics that come into being",
         }
@@ -121,28 +123,28 @@ impl Fault {
     /// Whether a process dies without a word.
     pub fn is_kill(&self) -> bool {
         match self {
-            Fault::Relay(fault) => matches!(fault, OfRelay::Kill { .. } | OfRelay::KillStandby { .. }),
-            Fault::Broker(_, fault) => matches!(fault, OfBroker::Kill { .. }),
-            Fault::Postgres(fault) => matches!(fault, OfPostgres::Crash | OfPostgres::Kill { .. }),
-            Fault::Line(..) | Fault::LowerLimit { .. } | Fault::NewTopics => false,
+            Fault::Relay(fault) => matches!(fault, RelayFault::Kill { .. } | RelayFault::KillStandby { .. }),
+            Fault::Broker(_, fault) => matches!(fault, BrokerFault::Kill { .. }),
+            Fault::Postgres(fault) => matches!(fault, PostgresFault::Crash | PostgresFault::Kill { .. }),
+            Fault::NetworkLink(..) | Fault::LowerLimit { .. } | Fault::NewTopics => false,
         }
     }
 
     pub fn is_kill_of_the_active_relay(&self) -> bool {
-        matches!(self, Fault::Relay(OfRelay::Kill { .. }))
+        matches!(self, Fault::Relay(RelayFault::Kill { .. }))
     }
 }
 
 /// A fault, and how long to wait before it is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     pub gap: Duration,
     pub fault: Fault,
 }
 
 /// What is chosen from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mix {
+pub enum FaultMix {
     All,
     /// Processes die, one or several at once, as soon as rows flow again after those before; and nothing else happens.
     Kills,
@@ -153,22 +155,22 @@ pub enum Mix {
 
 pub struct Plan {
     random: Random,
-    mix: Mix,
+    mix: FaultMix,
     chosen: u64,
 }
 
 impl Plan {
-    pub fn new(seed: u64, mix: Mix) -> Plan {
+    pub fn new(seed: u64, mix: FaultMix) -> Plan {
         Plan { random: Random::new(seed), mix, chosen: 0 }
     }
 
-    /// Every few seconds; one in four right behind the one before; now and then a pause in which all may heal.
+    /// Every few seconds; one in four right behind the one before; now and then a pause in which everything can recover.
     fn gap(&mut self) -> Duration {
         self.chosen += 1;
         match self.random.below(4) {
-            0..2 if self.mix == Mix::Kills => self.between(0, 300),
-            _ if self.mix == Mix::Kills => self.between(500, 2_500),
-            _ if self.mix == Mix::Limits => self.between(2_000, 3_000),
+            0..2 if self.mix == FaultMix::Kills => self.between(0, 300),
+            _ if self.mix == FaultMix::Kills => self.between(500, 2_500),
+            _ if self.mix == FaultMix::Limits => self.between(2_000, 3_000),
             _ if self.chosen.is_multiple_of(12) => self.between(12_000, 18_000),
             0 => self.between(0, 300),
             _ => self.between(1_000, 6_000),
@@ -198,28 +200,28 @@ impl Plan {
         self.random.below(BROKERS as u64) as usize
     }
 
-    fn line(&mut self) -> Line {
+    fn line(&mut self) -> NetworkLink {
         match self.random.below(4) {
-            0..2 => Line::Postgres,
-            2 => Line::Kafka,
-            _ => Line::Broker(self.broker()),
+            0..2 => NetworkLink::Postgres,
+            2 => NetworkLink::Kafka,
+            _ => NetworkLink::Broker(self.broker()),
         }
     }
 
     fn fault(&mut self) -> Fault {
         match self.random.below(100) {
-            of if self.mix == Mix::Kills => self.kill(of),
-            _ if self.mix == Mix::Limits && self.chosen.is_multiple_of(2) => {
-                Fault::Relay(OfRelay::Stop { away: Duration::ZERO })
+            of if self.mix == FaultMix::Kills => self.kill(of),
+            _ if self.mix == FaultMix::Limits && self.chosen.is_multiple_of(2) => {
+                Fault::Relay(RelayFault::Stop { away: Duration::ZERO })
             }
-            _ if self.mix == Mix::Limits => {
+            _ if self.mix == FaultMix::Limits => {
                 let bytes = LIMIT_BYTES_MIN + self.random.below(3_000);
                 Fault::LowerLimit { bytes, lasting: self.between(1_000, 2_000) }
             }
             0..35 => Fault::Relay(self.of_relay()),
             35..48 => Fault::Broker(self.broker(), self.of_broker()),
             48..71 => Fault::Postgres(self.of_postgres()),
-            71..88 => Fault::Line(self.line(), self.of_line()),
+            71..88 => Fault::NetworkLink(self.line(), self.of_line()),
             88..96 => {
                 let bytes = LIMIT_BYTES_MIN + self.random.below(5_000);
                 Fault::LowerLimit { bytes, lasting: self.between(5_000, 25_000) }
@@ -232,66 +234,66 @@ impl Plan {
     fn kill(&mut self, of: u64) -> Fault {
         let away = self.between(0, 1_500);
         match of {
-            0..50 => Fault::Relay(OfRelay::Kill { away }),
-            50..62 => Fault::Relay(OfRelay::KillStandby { away }),
-            62..82 => Fault::Postgres(OfPostgres::Crash),
-            82..93 => Fault::Postgres(OfPostgres::Kill { away }),
-            _ => Fault::Broker(self.broker(), OfBroker::Kill { away }),
+            0..50 => Fault::Relay(RelayFault::Kill { away }),
+            50..62 => Fault::Relay(RelayFault::KillStandby { away }),
+            62..82 => Fault::Postgres(PostgresFault::Crash),
+            82..93 => Fault::Postgres(PostgresFault::Kill { away }),
+            _ => Fault::Broker(self.broker(), BrokerFault::Kill { away }),
         }
     }
 
-    fn of_relay(&mut self) -> OfRelay {
+    fn of_relay(&mut self) -> RelayFault {
         match self.random.below(37) {
-            0..13 => OfRelay::Kill { away: self.away() },
-            13..16 => OfRelay::KillStandby { away: self.away() },
-            16..24 => OfRelay::Stop { away: self.away() },
-            24..31 => OfRelay::Freeze { lasting: self.lasting() },
-            _ => OfRelay::FreezeAndCut { lasting: self.lasting() },
+            0..13 => RelayFault::Kill { away: self.away() },
+            13..16 => RelayFault::KillStandby { away: self.away() },
+            16..24 => RelayFault::Stop { away: self.away() },
+            24..31 => RelayFault::Freeze { lasting: self.lasting() },
+            _ => RelayFault::FreezeAndCut { lasting: self.lasting() },
         }
     }
 
-    fn of_broker(&mut self) -> OfBroker {
+    fn of_broker(&mut self) -> BrokerFault {
         match self.random.below(3) {
-            0 => OfBroker::Kill { away: self.away() },
-            1 => OfBroker::Stop { away: self.away() },
-            _ => OfBroker::Freeze { lasting: self.lasting() },
+            0 => BrokerFault::Kill { away: self.away() },
+            1 => BrokerFault::Stop { away: self.away() },
+            _ => BrokerFault::Freeze { lasting: self.lasting() },
         }
     }
 
-    fn of_postgres(&mut self) -> OfPostgres {
+    fn of_postgres(&mut self) -> PostgresFault {
         match self.random.below(24) {
-            0..5 => OfPostgres::Crash,
-            5..7 => OfPostgres::Kill { away: self.away() },
-            7..10 => OfPostgres::Restart { how: Stop::Fast, away: self.away() },
-            10..13 => OfPostgres::Restart { how: Stop::Immediate, away: self.away() },
-            13..19 => OfPostgres::TerminateWalsender,
-            _ => OfPostgres::FreezeWalsender { lasting: self.lasting() },
+            0..5 => PostgresFault::Crash,
+            5..7 => PostgresFault::Kill { away: self.away() },
+            7..10 => PostgresFault::Restart { how: Stop::Fast, away: self.away() },
+            10..13 => PostgresFault::Restart { how: Stop::Immediate, away: self.away() },
+            13..19 => PostgresFault::TerminateWalsender,
+            _ => PostgresFault::FreezeWalsender { lasting: self.lasting() },
         }
     }
 
-    fn of_line(&mut self) -> OfLine {
+    fn of_line(&mut self) -> NetworkFault {
         match self.random.below(6) {
-            0..2 => OfLine::Cut,
-            2..5 => OfLine::Freeze { lasting: self.lasting() },
-            _ => OfLine::Slow { delay: self.between(10, 300), lasting: self.lasting() },
+            0..2 => NetworkFault::Cut,
+            2..5 => NetworkFault::Freeze { lasting: self.lasting() },
+            _ => NetworkFault::Slow { delay: self.between(10, 300), lasting: self.lasting() },
         }
     }
 }
 
 impl Iterator for Plan {
-    type Item = Planned;
+    type Item = PlannedFault;
 
-    fn next(&mut self) -> Option<Planned> {
-        Some(Planned { gap: self.gap(), fault: self.fault() })
+    fn next(&mut self) -> Option<PlannedFault> {
+        Some(PlannedFault { gap: self.gap(), fault: self.fault() })
     }
 }
 
 #[test]
 fn the_same_seed_chooses_the_same_faults() {
-    let plan = |seed| Plan::new(seed, Mix::All).take(1_000).collect::<Vec<_>>();
+    let plan = |seed| Plan::new(seed, FaultMix::All).take(1_000).collect::<Vec<_>>();
     assert_eq!(plan(7), plan(7));
     assert_ne!(plan(7), plan(8));
-    assert!(Plan::new(7, Mix::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
+    assert!(Plan::new(7, FaultMix::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
     let names: std::collections::BTreeSet<_> = plan(7).iter().map(|planned| planned.fault.name()).collect();
     assert_eq!(names.len(), 22, "{names:?}");
 }

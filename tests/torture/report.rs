@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use crate::audit::Audit;
 use crate::kit::{MAJOR, repository};
-use crate::plan::{Fault, Mix};
+use crate::plan::{Fault, FaultMix};
 
-pub struct Run<'a> {
+pub struct RunSummary<'a> {
     pub seed: u64,
-    pub mix: Mix,
+    pub mix: FaultMix,
     pub read_back: bool,
     /// Between the first fault and the last.
     pub tortured: Duration,
-    pub healed_in: Duration,
+    pub restored_in: Duration,
     /// From the end of the load and of all faults until every row was confirmed. None: never.
     pub caught_up_in: Option<Duration>,
     pub struck: &'a [Fault],
@@ -34,7 +34,7 @@ pub struct Run<'a> {
     pub findings: &'a [String],
 }
 
-impl Run<'_> {
+impl RunSummary<'_> {
     pub fn write(&self, path: &Path) {
         fs::write(path, self.text()).expect("a file for the report");
     }
@@ -56,13 +56,13 @@ impl Run<'_> {
         line("servers", format!("Postgres {MAJOR}, three brokers (replication 3, min.insync.replicas 2), two relays"));
         line("read back", if self.read_back { "yes" } else { "no" }.to_owned());
         let mix = match self.mix {
-            Mix::All => "all faults",
-            Mix::Kills => "kills alone",
-            Mix::Limits => "falling limits alone",
+            FaultMix::All => "all faults",
+            FaultMix::Kills => "kills alone",
+            FaultMix::Limits => "falling limits alone",
         };
         line("chosen from", mix.to_owned());
         line("tortured for", format!("{:.0} s", self.tortured.as_secs_f64()));
-        line("healed after", format!("{:.1} s", self.healed_in.as_secs_f64()));
+        line("restored after", format!("{:.1} s", self.restored_in.as_secs_f64()));
         let caught_up = self.caught_up_in.map(|took| format!("{:.1} s", took.as_secs_f64()));
         line("caught up after", caught_up.unwrap_or("**never**".to_owned()));
         line("rows committed", report.expected.to_string());

@@ -43,7 +43,7 @@ async fn check(server: &Server, table: &[(&str, &str)]) {
 }
 
 #[tokio::test]
-async fn who_is_let_in_and_who_is_told_why_not() {
+async fn each_authentication_method_logs_in_or_names_the_cause() {
     let server = Server::start(&["ssl=on"]).await;
     let passfile = server.path("pgpass");
     fs::write(&passfile, format!("# ours\n127.0.0.1:{}:shop:passfile:a\\:b\\\\c\n", server.port)).unwrap();
@@ -316,7 +316,7 @@ async fn a_pooler_that_swallows_the_settings_of_a_session_is_refused() {
 
 /// The statement between the marks of code runs as it is printed, and is all that was missing.
 #[tokio::test]
-async fn the_remedy_for_a_closed_door_opens_it() {
+async fn the_printed_pg_hba_line_admits_the_relay() {
     let server = Server::start(&["ssl=off"]).await;
     let owner = server.session("user=super dbname=postgres").await.unwrap();
     let cases = [
@@ -338,7 +338,7 @@ async fn the_remedy_for_a_closed_door_opens_it() {
 }
 
 #[tokio::test]
-async fn what_is_missing_or_unfit_is_told_apart() {
+async fn a_missing_slot_and_an_unfit_server_give_different_errors() {
     let server = Server::start(&["ssl=off", "wal_level=replica"]).await;
     let start = |slot: &'static str| {
         let connection = server.connection("");

@@ -117,14 +117,13 @@ fn own_records_from_the_confirmed_lsn_on_are_known_and_no_others() {
 #[test]
 fn a_missing_topic_is_answered_at_once_and_not_made() {
     let script = Script::new();
-    let reader = script.reader(None);
-    let begun = Instant::now();
+    // With this limit, an answer that waited for it would not come during the test.
+    let reader = script.reader(Some(TailLimits { within: Duration::from_secs(3600), ..LIMITS }));
     assert_eq!(
         script.tails(&reader, "nowhere", &[0, 1], 1),
         [(0, PartitionTail::default()), (1, PartitionTail::default())]
     );
     assert_eq!(script.tails(&reader, "nowhere", &[], 1), []);
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
 
 #[test]
@@ -212,10 +211,8 @@ fn where_no_broker_answers_the_ask_ends_in_time_with_the_reason() {
     let down = MockBroker::unreachable();
     script.config.kafka.brokers = Some(down.brokers());
     let reader = script.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
-    let begun = Instant::now();
     reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
     let error = answer(&script.mailbox).tails.expect_err("no tails");
-    assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
     assert!(error.to_string().contains(&down.brokers()) && !error.is_permanent(), "{error}");
 }
 

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use super::programs::{Jvm, java_as};
+use super::jvm::{Jvm, java_as};
 use super::proxy::Proxy;
-use super::run::{self, Process, free_port, new_dir};
+use super::run::{self, Process, free_port};
 use super::wait::{seconds, wait_for};
 
 pub struct Broker {
@@ -23,14 +23,16 @@ pub struct Broker {
     home: PathBuf,
     heap: String,
     jvm: Jvm,
+    /// An option of Java that makes it read or write an archive of the broker's classes.
+    pub(super) class_archive: Option<String>,
     /// Starts that the log told of before the newest one.
     starts: usize,
     process: Option<Process>,
 }
 
 impl Broker {
-    /// With a folder and ports of its own, not yet configured.
-    pub fn new(id: usize, heap: &str, jvm: Jvm, proxied: bool, classpath: &str) -> Broker {
+    /// A broker in the folder `home`, with ports of its own, that is not configured yet.
+    pub fn new(id: usize, home: PathBuf, heap: &str, jvm: Jvm, proxied: bool, classpath: &str) -> Broker {
         Broker {
             id,
             port: free_port(),
@@ -38,9 +40,10 @@ impl Broker {
             controller_port: free_port(),
             proxy: proxied.then(|| Proxy::before(free_port())),
             classpath: classpath.to_owned(),
-            home: new_dir("kafka"),
+            home,
             heap: heap.to_owned(),
             jvm,
+            class_archive: None,
             starts: 0,
             process: None,
         }
@@ -75,7 +78,7 @@ impl Broker {
         self.starts = self.starts_in_log();
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a server log");
         let mut command = java_as(self.jvm, &self.heap, &self.classpath);
-        command.arg("kafka.Kafka").arg(self.properties_path());
+        command.args(&self.class_archive).arg("kafka.Kafka").arg(self.properties_path());
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("a log")).stderr(log);
         self.process = Some(Process::spawn("Kafka", &mut command));
     }
@@ -103,6 +106,13 @@ impl Broker {
 
     pub fn pid(&self) -> i32 {
         self.process.as_ref().expect("a running Kafka").pid()
+    }
+
+    /// Lets it run until the end of the whole run, for the use of other tests.
+    pub(super) fn share(mut self) {
+        self.process.take().expect("a running Kafka").share();
+        // Its folder must stay.
+        std::mem::forget(self);
     }
 
     /// Asks for a clean stop, as an operator does it, and returns at once.

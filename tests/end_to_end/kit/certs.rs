@@ -7,7 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::run::new_dir;
 
-pub struct Authority {
+pub struct CertificateAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     /// The authority's certificate, for `sslrootcert` and `ssl.ca.location`.
     pub path: PathBuf,
@@ -23,8 +23,8 @@ pub struct Certificate {
     pub key_path: PathBuf,
 }
 
-impl Authority {
-    pub fn new(name: &str) -> Authority {
+impl CertificateAuthority {
+    pub fn new(name: &str) -> CertificateAuthority {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters without names");
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -32,7 +32,7 @@ impl Authority {
         let issuer = CertifiedIssuer::self_signed(params, key).expect("an authority");
         let path = new_dir("authority").join("ca.pem");
         fs::write(&path, issuer.pem()).expect("writing the authority's certificate");
-        Authority { issuer, path }
+        CertificateAuthority { issuer, path }
     }
 
     pub fn pem(&self) -> String {

@@ -88,7 +88,7 @@ impl Postgres {
         };
         sql.value(start);
         let backup = self.home.join(format!("backup-{}", super::run::unique()));
-        // Files may vanish meanwhile; what the log holds of them mends that.
+        // Files may vanish meanwhile; replaying the WAL makes up for that.
         Command::new("cp").arg("-a").arg(&self.data).arg(&backup).output().expect("cp");
         let label = sql.value(stop);
         for name in NOT_COPIED {

@@ -4,19 +4,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::run::new_dir;
+use super::skip::skip;
 
 pub struct Disk {
     path: PathBuf,
 }
 
 impl Disk {
-    /// None where nothing may be mounted; says so, because the test is left out then.
+    /// None if this machine does not allow mounting, in which case the test is skipped.
     pub fn new(size: &str) -> Option<Disk> {
         let path = new_dir("disk");
         if mount(&["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"], &path) {
             return Some(Disk { path });
         }
-        println!("left out: no tmpfs may be mounted here, so no disk can be made full (it takes CAP_SYS_ADMIN)");
+        skip("a full disk needs a tmpfs, and mounting one needs CAP_SYS_ADMIN");
         None
     }
 

@@ -1,7 +1,6 @@
-//! A real Apache Kafka: one broker that is its own controller, or several of them. Tests that do no harm to it share one
-//! per run and keep apart by topic names; a fault test starts its own.
+//! A real Apache Kafka cluster, and the administrative requests that tests make of it. A test that harms the brokers
+//! starts its own cluster, and all others share one.
 
-use std::process::Stdio;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -14,162 +13,27 @@ use rdkafka::metadata::MetadataPartition;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use super::broker::Broker;
-use super::certs::{Authority, Certificate};
-use super::programs::{Jvm, java, java_as, kafka_classpath, kafka_classpath_of};
+use super::jvm::java;
+use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
 use super::sql::block_on;
 use super::wait::{seconds, wait_for};
 
-/// A user of the TLS listener.
-pub const SCRAM_USER: &str = "relay";
-pub const SCRAM_PASSWORD: &str = "correct horse; battery staple";
-
-/// Properties with which a user of the TLS listener may do only what was granted, and the plain one everything.
-pub const AUTHORIZER: &str = "\
-authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
-super.users=User:ANONYMOUS";
-
-/// A Kafka that is described and not yet started.
-pub struct KafkaBuilder {
-    brokers: usize,
-    heap: &'static str,
-    jvm: Jvm,
-    classpath: String,
-    proxied: bool,
-    properties: Vec<String>,
-    secure: Option<(Certificate, String)>,
-    cluster_id: &'static str,
-    advertised_host: &'static str,
-}
-
-const CLUSTER_ID: &str = "d2FscG9zdC10ZXN0LTAwMQ";
-
-impl KafkaBuilder {
-    /// So many brokers, each of them a controller too; topics get a replica on each of up to three.
-    pub fn brokers(mut self, count: usize) -> Self {
-        self.brokers = count;
-        self
-    }
-
-    /// The most that each broker's heap may grow to, as Java writes it.
-    pub fn heap(mut self, heap: &'static str) -> Self {
-        self.heap = heap;
-        self
-    }
-
-    /// How each broker's Java is set: without it, to start quickly.
-    pub fn jvm(mut self, jvm: Jvm) -> Self {
-        self.jvm = jvm;
-        self
-    }
-
-    /// Another release of Apache Kafka, fetched on first use.
-    pub fn version(mut self, version: &str) -> Self {
-        self.classpath = kafka_classpath_of(version);
-        self
-    }
-
-    /// Puts a [`super::Proxy`] before each broker; see [`Kafka::proxied_bootstrap`].
-    pub fn proxied(mut self) -> Self {
-        self.proxied = true;
-        self
-    }
-
-    /// A line for server.properties; later lines win.
-    pub fn property(mut self, line: &str) -> Self {
-        self.properties.push(line.to_owned());
-        self
-    }
-
-    /// Adds a listener with TLS and SASL/SCRAM-SHA-256 for [`SCRAM_USER`]; see [`Kafka::secure_bootstrap`].
-    pub fn secure(mut self, certificate: Certificate, authority: &Authority) -> Self {
-        self.secure = Some((certificate, authority.pem()));
-        self
-    }
-
-    /// All of the kit have the same id without it.
-    pub fn cluster_id(mut self, id: &'static str) -> Self {
-        self.cluster_id = id;
-        self
-    }
-
-    /// Clients are led to its plain listener by this name; only those that resolve it find it.
-    pub fn advertised_host(mut self, host: &'static str) -> Self {
-        self.advertised_host = host;
-        self
-    }
-
-    pub fn start(self) -> Kafka {
-        let brokers = (1..=self.brokers).map(|id| Broker::new(id, self.heap, self.jvm, self.proxied, &self.classpath));
-        let mut kafka = Kafka { brokers: brokers.collect() };
-        for broker in &kafka.brokers {
-            broker.write("server.properties", &self.server_properties(broker, &kafka.brokers));
-        }
-        kafka.format(self.cluster_id, self.secure.is_some());
-        kafka.start();
-        kafka
-    }
-
-    fn server_properties(&self, broker: &Broker, all: &[Broker]) -> String {
-        let mut listeners = format!("PLAINTEXT://127.0.0.1:{}", broker.port);
-        let mut tls = String::new();
-        if let Some((certificate, authority_pem)) = &self.secure {
-            // One file with the key first, then the chain, is what Kafka calls a PEM key store.
-            let keystore = broker.write("keystore.pem", &format!("{}{}", certificate.key_pem, certificate.chain_pem));
-            let truststore = broker.write("truststore.pem", authority_pem);
-            listeners += &format!(",SECURE://localhost:{}", broker.secure_port);
-            tls = format!(
-                "ssl.keystore.type=PEM\nssl.keystore.location={}\nssl.truststore.type=PEM\nssl.truststore.location={}\n\
-                 sasl.enabled.mechanisms=SCRAM-SHA-256\n\
-                 listener.name.secure.scram-sha-256.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;\n",
-                keystore.display(),
-                truststore.display()
-            );
-        }
-        let mut advertised =
-            listeners.replace("PLAINTEXT://127.0.0.1", &format!("PLAINTEXT://{}", self.advertised_host));
-        if let Some(proxy) = &broker.proxy {
-            listeners += &format!(",PROXIED://127.0.0.1:{}", proxy.upstream);
-            advertised += &format!(",PROXIED://127.0.0.1:{}", proxy.port);
-        }
-        let (id, controller_port, replicas) = (broker.id, broker.controller_port, all.len().min(REPLICAS_MAX));
-        let voters: Vec<String> =
-            all.iter().map(|voter| format!("{}@127.0.0.1:{}", voter.id, voter.controller_port)).collect();
-        format!(
-            "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={}\n\
-             listeners={listeners},CONTROLLER://127.0.0.1:{controller_port}\nadvertised.listeners={advertised}\n\
-             controller.listener.names=CONTROLLER\ninter.broker.listener.name=PLAINTEXT\n\
-             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:PLAINTEXT,SECURE:SASL_SSL\n\
-             log.dirs={}\ndefault.replication.factor={replicas}\n{COMMON_PROPERTIES}{tls}{}\n",
-            voters.join(","),
-            broker.data_path().display(),
-            self.properties.join("\n")
-        )
-    }
-}
-
-const REPLICAS_MAX: usize = 3;
-
-/// Small brokers, quick to start and to stop. Four partitions, so that partitions matter.
-const COMMON_PROPERTIES: &str = "\
-num.partitions=4
-offsets.topic.num.partitions=1
-offsets.topic.replication.factor=1
-transaction.state.log.replication.factor=1
-transaction.state.log.min.isr=1
-share.coordinator.state.topic.replication.factor=1
-share.coordinator.state.topic.min.isr=1
-group.initial.rebalance.delay.ms=0
-log.cleaner.enable=false
-";
-
 pub struct Kafka {
-    brokers: Vec<Broker>,
+    pub(super) brokers: Vec<Broker>,
 }
 
 impl Kafka {
-    /// The broker that tests share. It lives until the janitor ends it.
+    /// The broker that all tests of a run share. They must do it no harm, and must use topic names of their own.
     pub fn shared() -> &'static Kafka {
-        static SHARED: LazyLock<Kafka> = LazyLock::new(Kafka::start_own);
+        static SHARED: LazyLock<Kafka> = LazyLock::new(|| Kafka::builder().heap("1g").start_shared("kafka"));
+        &SHARED
+    }
+
+    /// A shared broker that does not create topics on demand.
+    pub fn shared_without_auto_create() -> &'static Kafka {
+        static SHARED: LazyLock<Kafka> = LazyLock::new(|| {
+            Kafka::builder().property("auto.create.topics.enable=false").start_shared("kafka-without-auto-create")
+        });
         &SHARED
     }
 
@@ -179,17 +43,7 @@ impl Kafka {
     }
 
     pub fn builder() -> KafkaBuilder {
-        KafkaBuilder {
-            brokers: 1,
-            heap: "512m",
-            jvm: Jvm::Quick,
-            classpath: kafka_classpath().to_owned(),
-            proxied: false,
-            properties: Vec::new(),
-            secure: None,
-            cluster_id: CLUSTER_ID,
-            advertised_host: "127.0.0.1",
-        }
+        KafkaBuilder::default()
     }
 
     pub fn brokers(&self) -> &[Broker] {
@@ -218,25 +72,6 @@ impl Kafka {
     fn addresses(&self, host: &str, port: impl Fn(&Broker) -> u16) -> String {
         let addresses: Vec<String> = self.brokers.iter().map(|broker| format!("{host}:{}", port(broker))).collect();
         addresses.join(",")
-    }
-
-    fn format(&self, cluster_id: &str, secure: bool) {
-        let format = |broker: &Broker| {
-            let mut command = java_as(Jvm::Quick, "128m", &broker.classpath);
-            command.args(["kafka.tools.StorageTool", "format", "-t", cluster_id, "-c"]);
-            command.arg(broker.properties_path());
-            if secure {
-                command.arg("--add-scram");
-                command.arg(format!("SCRAM-SHA-256=[name={SCRAM_USER},password=\"{SCRAM_PASSWORD}\"]"));
-            }
-            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("java")
-        };
-        let formatting: Vec<_> = self.brokers.iter().map(format).collect();
-        for child in formatting {
-            let output = child.wait_with_output().expect("java");
-            let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "formatting Kafka's storage failed: {said}");
-        }
     }
 
     /// Starts it, or starts it again after a stop, and returns when it serves.
@@ -356,7 +191,7 @@ impl Kafka {
         assert!(cut.elements().iter().all(|part| part.error().is_ok()), "cutting {topic}: {cut:?}");
     }
 
-    /// Grants [`SCRAM_USER`] an operation on a topic. The broker needs an authorizer: see [`AUTHORIZER`].
+    /// Grants [`SCRAM_USER`] an operation on a topic. The broker needs an authorizer: see [`super::AUTHORIZER`].
     #[track_caller]
     pub fn allow(&self, operation: &str, topic: &str) {
         let mut command = java("128m");

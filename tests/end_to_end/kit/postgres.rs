@@ -1,21 +1,22 @@
 //! A real Postgres of a test's own: data directory, port, settings, and every way to stop it.
 
-use std::collections::HashMap;
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use super::certs::Certificate;
+use super::clock::IdleTimer;
 use super::programs::postgres_bindir;
 use super::proxy::Proxy;
 use super::run::{self, Process, free_port, new_dir};
+use super::shared;
 use super::sql::Sql;
-use super::wait::{seconds, wait_for};
+use super::wait::{seconds, wait_count, wait_for};
 
 /// How a Postgres is asked to stop, as `pg_ctl stop -m` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,12 +170,12 @@ impl Postgres {
         self.sql(name)
     }
 
-    /// Asks for a stop as `pg_ctl stop -m` does, and returns how long it took.
+    /// Asks for a stop as `pg_ctl stop -m` does, and returns for how long the stop was idle: see [`IdleTimer`].
     #[track_caller]
-    pub fn stop(&mut self, how: Stop, bound: Duration) -> Duration {
-        let asked = Instant::now();
+    pub fn stop(&mut self, how: Stop, patience: Duration) -> Duration {
+        let asked = IdleTimer::start();
         self.ask_to_stop(how);
-        self.process.take().expect("a running Postgres").wait_exit(bound);
+        self.process.take().expect("a running Postgres").wait_exit(patience);
         asked.elapsed()
     }
 
@@ -247,6 +248,20 @@ impl Postgres {
         rows.first()?.first()?.as_ref()?.parse().ok()
     }
 
+    /// Waits until the relay has sent status updates over a span of `duration`, and fails if its walsender changes
+    /// meanwhile. A duration above `wal_sender_timeout` shows that the relay keeps its session alive.
+    #[track_caller]
+    pub fn wait_feedback(&self, slot: &str, duration: Duration) {
+        let (sql, pid) = (self.sql("postgres"), self.walsender(slot).expect("a walsender"));
+        let since = sql.value("select now()");
+        let span = format!(
+            "select greatest(0, extract(epoch from reply_time - '{since}'))::int from pg_stat_replication where pid = {pid}"
+        );
+        wait_count(seconds(30), "seconds of status updates", duration.as_secs(), || {
+            sql.optional(&span).expect("the replication connection stays open").parse().expect("a number")
+        });
+    }
+
     /// To the walsender that serves a slot.
     #[track_caller]
     pub fn signal_walsender(&self, slot: &str, signal: i32) {
@@ -293,32 +308,25 @@ fn is_alive(pid: i32) -> bool {
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with(['Z', 'X']))
 }
 
-/// initdb takes a second or two, a copy of its result next to nothing: one template per major version and run.
+/// initdb takes a second or two and a copy of its result next to nothing, so each run has one template per major version.
 fn copy_template(major: u32, to: &Path) {
-    static TEMPLATES: LazyLock<Mutex<HashMap<u32, PathBuf>>> = LazyLock::new(Mutex::default);
-    let template = {
-        let mut templates = TEMPLATES.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        templates.entry(major).or_insert_with(|| initdb(major)).clone()
-    };
-    checked(Command::new("cp").arg("-a").arg(template).arg(to));
-}
-
-fn initdb(major: u32) -> PathBuf {
-    let home = new_dir(&format!("template-{major}"));
-    give_to_server_user(&home);
-    let data = home.join("data");
-    checked(as_server_user(&postgres_bindir(major).join("initdb")).arg("-D").arg(&data).args([
-        "-U",
-        "postgres",
-        "-A",
-        "trust",
-        "-E",
-        "UTF8",
-        "--locale=C",
-        "--no-instructions",
-        "--no-sync",
-    ]));
-    data
+    let template = shared::once_per_run(&format!("postgres-{major}"), |home| {
+        give_to_server_user(home);
+        let mut initdb = as_server_user(&postgres_bindir(major).join("initdb"));
+        initdb.arg("-D").arg(home.join("data"));
+        checked(initdb.args([
+            "-U",
+            "postgres",
+            "-A",
+            "trust",
+            "-E",
+            "UTF8",
+            "--locale=C",
+            "--no-instructions",
+            "--no-sync",
+        ]));
+    });
+    checked(Command::new("cp").arg("-a").arg(template.join("data")).arg(to));
 }
 
 /// Postgres refuses to run as root: root's servers run as `postgres`, or as `nobody`.
@@ -369,7 +377,11 @@ pub(super) fn append(path: &Path, text: &str) {
 #[track_caller]
 pub(super) fn checked(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+    );
 }
 
 /// Whether anything listens on a loopback port.

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, Mutex};
 
+use super::postgres::checked;
+use super::run::new_dir;
+
 /// Every major version of Postgres that walpost supports.
 pub const MAJORS: [u32; 5] = [14, 15, 16, 17, 18];
 
@@ -31,6 +34,14 @@ pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Compiles `NAME.c` of this folder, and returns the value for `LD_PRELOAD`.
+pub fn preloaded_library(name: &str) -> String {
+    let library = new_dir(name).join("library.so");
+    let source = repository().join(format!("tests/end_to_end/kit/{name}.c"));
+    checked(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(source).arg("-ldl"));
+    library.to_str().expect("a plain path").to_owned()
+}
+
 fn stack(arguments: &[&str]) -> String {
     let output = Command::new(repository().join("scripts/stack"))
         .args(arguments)
@@ -39,46 +50,4 @@ fn stack(arguments: &[&str]) -> String {
         .expect("scripts/stack and bash");
     assert!(output.status.success(), "scripts/stack {arguments:?} failed; it says why above");
     String::from_utf8(output.stdout).expect("a path").trim().to_owned()
-}
-
-/// How Java is set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Jvm {
-    /// To start quickly rather than to run fast for long.
-    Quick,
-    /// As Kafka's own start script sets it, and with its whole heap from the start.
-    Lasting,
-}
-
-impl Jvm {
-    fn flags(self) -> &'static [&'static str] {
-        match self {
-            Jvm::Quick => &["-XX:TieredStopAtLevel=1", "-Xshare:auto", "-XX:+UseSerialGC"],
-            Jvm::Lasting => &[
-                "-server",
-                "-XX:+UseG1GC",
-                "-XX:MaxGCPauseMillis=20",
-                "-XX:InitiatingHeapOccupancyPercent=35",
-                "-XX:+ExplicitGCInvokesConcurrent",
-            ],
-        }
-    }
-}
-
-/// A Java program out of Kafka's jars, set to start quickly.
-pub fn java(heap: &str) -> Command {
-    java_as(Jvm::Quick, heap, kafka_classpath())
-}
-
-/// A Java program out of Kafka's jars.
-pub fn java_as(jvm: Jvm, heap: &str, classpath: &str) -> Command {
-    let mut command = Command::new("java");
-    command.args(jvm.flags()).arg(format!("-Xmx{heap}"));
-    if jvm == Jvm::Lasting {
-        command.arg(format!("-Xms{heap}"));
-    }
-    command
-        .arg(format!("-Dlog4j2.configurationFile={}", repository().join("scripts/kafka/log4j2.properties").display()))
-        .args(["-cp", classpath]);
-    command
 }

@@ -19,11 +19,11 @@ pub struct Proxy {
     pub port: u16,
     /// The server's port, at first.
     pub upstream: u16,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct ProxyState {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -44,7 +44,7 @@ impl Proxy {
     pub fn before(upstream: u16) -> Proxy {
         let listener = TcpListener::bind(("127.0.0.1", super::run::free_port())).expect("a free port");
         let port = listener.local_addr().expect("an address").port();
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(ProxyState::default());
         shared.lock().upstream = upstream;
         let accepting = Arc::clone(&shared);
         spawn(move || {
@@ -105,7 +105,7 @@ impl Drop for Proxy {
     }
 }
 
-impl Shared {
+impl ProxyState {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
@@ -141,7 +141,7 @@ impl Shared {
     }
 }
 
-fn serve(shared: &Arc<Shared>, client: TcpStream) -> Option<()> {
+fn serve(shared: &Arc<ProxyState>, client: TcpStream) -> Option<()> {
     let connection = shared.register(None, &client)?;
     let server = shared.gate(connection).and_then(|_| {
         let upstream = shared.lock().upstream;
@@ -164,13 +164,13 @@ fn serve(shared: &Arc<Shared>, client: TcpStream) -> Option<()> {
 }
 
 /// Until one side ends, which the other is told, or something fails, which ends both.
-fn copy(shared: &Shared, connection: u64, mut from: TcpStream, mut to: TcpStream) {
+fn copy(shared: &ProxyState, connection: u64, mut from: TcpStream, mut to: TcpStream) {
     if pass(shared, connection, &mut from, &mut to).is_err() {
         shared.finish(connection);
     }
 }
 
-fn pass(shared: &Shared, connection: u64, from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
+fn pass(shared: &ProxyState, connection: u64, from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = from.read(&mut buffer)?;

@@ -8,13 +8,13 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
 
+use super::jvm::java;
 use super::kafka::Kafka;
-use super::programs::java;
 use super::wait::{seconds, wait_some};
 
 /// A record as a consumer sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Seen {
+pub struct ConsumedRecord {
     /// Empty where the client does not tell it (the second one).
     pub topic: String,
     pub partition: i32,
@@ -26,7 +26,7 @@ pub struct Seen {
     pub timestamp: i64,
 }
 
-impl Seen {
+impl ConsumedRecord {
     /// A header's text, None when it is absent or null.
     pub fn header(&self, name: &str) -> Option<String> {
         let (_, value) = self.headers.iter().find(|(header, _)| header == name)?;
@@ -36,7 +36,7 @@ impl Seen {
 
 impl Kafka {
     /// Every record of these topics up to their ends as of now, partition by partition, in offset order within each.
-    pub fn read(&self, topics: &[&str]) -> Vec<Seen> {
+    pub fn read(&self, topics: &[&str]) -> Vec<ConsumedRecord> {
         let mut all = Vec::new();
         self.scan(topics, |seen| all.push(seen));
         all.sort_by(|a, b| (&a.topic, a.partition, a.offset).cmp(&(&b.topic, b.partition, b.offset)));
@@ -45,7 +45,7 @@ impl Kafka {
 
     /// Shows every record of these topics up to their ends as of now, in offset order within a partition, without
     /// keeping it. A topic that does not exist has no records.
-    pub fn scan(&self, topics: &[&str], mut show: impl FnMut(Seen)) {
+    pub fn scan(&self, topics: &[&str], mut show: impl FnMut(ConsumedRecord)) {
         let mut config = self.client_config();
         config.set("group.id", "walpost-tests").set("enable.auto.commit", "false");
         config.set("allow.auto.create.topics", "false").set("fetch.wait.max.ms", "50");
@@ -97,7 +97,7 @@ impl Kafka {
     }
 
     /// Reads `count` records of these topics with Kafka's own console consumer. It does not tell topic and time.
-    pub fn read_with_second_client(&self, topics: &[&str], count: usize) -> Vec<Seen> {
+    pub fn read_with_second_client(&self, topics: &[&str], count: usize) -> Vec<ConsumedRecord> {
         // Separators that no test's key, value or header contains.
         const FIELD: &str = "\u{1}\u{2}";
         const HEADER: &str = "\u{1}\u{3}";
@@ -133,7 +133,7 @@ impl Kafka {
                 let (name, value) = header.split_once(':').unwrap_or_else(|| panic!("no header in {header:?}"));
                 (name.to_owned(), bytes(value))
             });
-            Seen {
+            ConsumedRecord {
                 topic: String::new(),
                 partition: number(partition, "Partition:") as i32,
                 offset: number(offset, "Offset:"),
@@ -143,7 +143,7 @@ impl Kafka {
                 timestamp: -1,
             }
         };
-        let records: Vec<Seen> = text.split_terminator(RECORD).map(record).collect();
+        let records: Vec<ConsumedRecord> = text.split_terminator(RECORD).map(record).collect();
         assert_eq!(records.len(), count, "records that the console consumer got; it says: {errors}");
         records
     }
@@ -160,11 +160,11 @@ fn watermarks(consumer: &BaseConsumer, topic: &str, partition: i32) -> (i64, i64
     wait_some(seconds(120), "a partition's leader", || consumer.fetch_watermarks(topic, partition, seconds(5)).ok())
 }
 
-fn seen(message: &impl Message) -> Seen {
+fn seen(message: &impl Message) -> ConsumedRecord {
     let headers = message.headers().map(|headers| {
         headers.iter().map(|header| (header.key.to_owned(), header.value.map(<[u8]>::to_vec))).collect()
     });
-    Seen {
+    ConsumedRecord {
         topic: message.topic().to_owned(),
         partition: message.partition(),
         offset: message.offset(),

@@ -1,9 +1,9 @@
-//! One run of this test binary: its folder, its ports, and the janitor that ends every server and removes every file
-//! when the run is over, however it ends.
+//! The resources of one test process: its folder, its ports, and the janitor that stops every server and removes every
+//! file when the process ends, however it ends.
 //!
-//! The janitor is a shell in a session of its own that reads from a pipe of ours. The kernel closes the pipe when this
-//! process is gone, also by SIGKILL; then the janitor kills what was named to it and removes the folder. A parent-death
-//! signal would not do: it fires when the *thread* that started the process ends, and each test is a thread.
+//! The janitor is a shell in its own session that reads from a pipe. The kernel closes the pipe when this process is
+//! gone, even after SIGKILL. The janitor then kills the process groups that were named to it and removes the folder. A
+//! parent-death signal would not do, because it fires when the *thread* that started the child ends.
 
 use std::fs;
 use std::io::Write;
@@ -16,11 +16,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use super::shared;
 use super::wait::wait_some;
 
 /// The folder of this run. Everybody may enter it, because root's Postgres runs as somebody else.
 pub fn dir() -> &'static Path {
-    &RUN.dir
+    &TEST_PROCESS.dir
 }
 
 /// A folder inside the run's folder that nobody had before.
@@ -30,30 +31,30 @@ pub fn new_dir(name: &str) -> PathBuf {
     dir
 }
 
-/// A number that this run gave to nobody else.
+/// A number that no other call in this run returns. The numbers of one process ascend.
 pub fn unique() -> u32 {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
+    const PER_PROCESS: u32 = 1_000_000;
+    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| AtomicU32::new(shared::next("processes") * PER_PROCESS + 1));
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A free port on loopback, below the range from which the kernel takes source ports, so that it stays free while a
-/// server is down and up again.
+/// A free port on loopback that no other test of this run gets. It lies below the range from which the kernel takes
+/// source ports, so it stays free while a server restarts.
 pub fn free_port() -> u16 {
-    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| AtomicU32::new(std::process::id().wrapping_mul(97)));
     (0..1000)
-        .map(|_| 20_000 + (NEXT.fetch_add(1, Ordering::Relaxed) % 10_000) as u16)
+        .map(|_| 20_000 + (shared::next_port_index() % 10_000) as u16)
         .find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())
         .expect("a free port on loopback")
 }
 
-struct Run {
+struct TestProcess {
     dir: PathBuf,
     janitor: Mutex<ChildStdin>,
     /// Never waited for: it outlives this process.
     _janitor_process: Child,
 }
 
-static RUN: LazyLock<Run> = LazyLock::new(|| {
+static TEST_PROCESS: LazyLock<TestProcess> = LazyLock::new(|| {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970").as_millis();
     let dir = std::env::temp_dir().join(format!("walpost-test-{}-{now}", std::process::id()));
     fs::create_dir_all(&dir).expect("a folder for the run");
@@ -78,17 +79,17 @@ static RUN: LazyLock<Run> = LazyLock::new(|| {
         .expect("a shell for the janitor");
     let mut pipe = janitor.stdin.take().expect("the janitor's pipe");
     writeln!(pipe, "{}", dir.display()).expect("a living janitor");
-    Run { dir, janitor: Mutex::new(pipe), _janitor_process: janitor }
+    TestProcess { dir, janitor: Mutex::new(pipe), _janitor_process: janitor }
 });
 
 /// A process group to end at the end, or one with a minus before it that has ended: its number may be used again.
 fn tell_janitor(word: &str) {
-    let mut janitor = RUN.janitor.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut janitor = TEST_PROCESS.janitor.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     writeln!(janitor, "{word}").expect("a living janitor");
 }
 
 /// In a session of its own: a signal to the tests' process group (Ctrl-C) does not reach it.
-fn own_session(command: &mut Command) -> &mut Command {
+pub(super) fn own_session(command: &mut Command) -> &mut Command {
     // SAFETY: setsid is async-signal-safe and touches nothing of ours.
     unsafe {
         command.pre_exec(|| {
@@ -107,7 +108,7 @@ pub struct Process {
 
 impl Process {
     pub fn spawn(name: &str, command: &mut Command) -> Process {
-        let _ = &RUN.dir;
+        let _ = &TEST_PROCESS.dir;
         command.process_group(0);
         let child = command.spawn().unwrap_or_else(|error| panic!("{name} could not be started: {error}"));
         let pid = child.id() as i32;
@@ -117,6 +118,13 @@ impl Process {
 
     pub fn pid(&self) -> i32 {
         self.pid
+    }
+
+    /// Lets it run until the end of the whole run, for the use of other tests.
+    pub fn share(self) {
+        shared::kill_at_end(self.pid);
+        tell_janitor(&format!("-{}", self.pid));
+        std::mem::forget(self);
     }
 
     /// Its exit code once it has ended; a signal counts as 128 and the signal's number, as in a shell.
@@ -147,9 +155,9 @@ impl Process {
         }
     }
 
-    pub fn wait_exit(&self, bound: Duration) -> i32 {
+    pub fn wait_exit(&self, patience: Duration) -> i32 {
         let what = format!("the end of {}", self.name);
-        wait_some(bound, &what, || self.exit_code())
+        wait_some(patience, &what, || self.exit_code())
     }
 }
 

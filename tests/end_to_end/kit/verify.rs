@@ -4,14 +4,14 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use super::murmur2;
-use super::read::Seen;
+use super::read::ConsumedRecord;
 
 /// The origin that a polling relay of the tests gives its records.
 pub const POLLER: &str = "poller";
 
 /// A committed row, as its record must look.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedRecord {
     pub id: String,
     pub topic: String,
     pub key: String,
@@ -44,7 +44,7 @@ pub struct Report {
 }
 
 /// `seen` must be in offset order within each partition; `partitions` are the topic's.
-pub fn verify(expected: &[Expected], seen: &[Seen], partitions: impl Fn(&str) -> i32) -> Report {
+pub fn verify(expected: &[ExpectedRecord], seen: &[ConsumedRecord], partitions: impl Fn(&str) -> i32) -> Report {
     let mut verifier = Verifier::new(expected, partitions);
     for record in seen {
         verifier.see(record);
@@ -62,8 +62,8 @@ pub enum Arrival {
 
 /// [`verify`] for records that are not kept: shown one by one, in offset order within each partition.
 pub struct Verifier<'a, P> {
-    expected: &'a [Expected],
-    by_id: HashMap<&'a str, &'a Expected>,
+    expected: &'a [ExpectedRecord],
+    by_id: HashMap<&'a str, &'a ExpectedRecord>,
     partitions: P,
     partition_counts: HashMap<&'a str, i32>,
     arrived: HashSet<&'a str>,
@@ -77,8 +77,8 @@ pub struct Verifier<'a, P> {
 }
 
 impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
-    pub fn new(expected: &'a [Expected], partitions: P) -> Self {
-        let by_id: HashMap<&str, &Expected> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
+    pub fn new(expected: &'a [ExpectedRecord], partitions: P) -> Self {
+        let by_id: HashMap<&str, &ExpectedRecord> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
         assert_eq!(by_id.len(), expected.len(), "the workload gave an id twice");
         Verifier {
             expected,
@@ -99,7 +99,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
         Verifier { shards, ..self }
     }
 
-    pub fn see(&mut self, record: &Seen) -> Arrival {
+    pub fn see(&mut self, record: &ConsumedRecord) -> Arrival {
         let report = &mut self.report;
         report.seen += 1;
         let id = record.header("id").unwrap_or_default();
@@ -121,7 +121,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
         if origin.is_some() {
             self.partly.insert(row.transaction);
         }
-        // What is healed comes after what was published since. Nothing else may come late.
+        // What is recovered comes after what was published since. Nothing else may come late.
         if origin.as_deref() == Some("recover") {
             return Arrival::First;
         }
@@ -193,7 +193,7 @@ fn token_fault(mut positions: Vec<(u64, u32)>, shards: usize, partly: bool) -> O
         .then(|| format!("ordinals do not count from 0: {:?}", positions.iter().map(|p| p.1).collect::<Vec<_>>()))
 }
 
-fn faults(row: &Expected, record: &Seen, partitions: i32) -> String {
+fn faults(row: &ExpectedRecord, record: &ConsumedRecord, partitions: i32) -> String {
     let mut faults = Vec::new();
     let text = |bytes: &Option<Vec<u8>>| bytes.as_ref().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     // The second client does not tell the topic.
@@ -230,7 +230,7 @@ fn faults(row: &Expected, record: &Seen, partitions: i32) -> String {
     faults.join("; ")
 }
 
-fn place(record: &Seen) -> String {
+fn place(record: &ConsumedRecord) -> String {
     let id = record.header("id").unwrap_or_else(|| "without id".into());
     format!("{id} at {}/{}@{}", record.topic, record.partition, record.offset)
 }

@@ -1,34 +1,60 @@
-//! Waiting, always for a state and always with a bound. The only file in the tests that sleeps.
+//! Waiting for a state. This is the only file of the end-to-end tests that sleeps.
+//!
+//! The `patience` of a wait is measured by an [`IdleTimer`], so a wait fails when progress has stopped, and not because
+//! the relay or a server is still working. Every duration that the kit takes for a wait has this meaning.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Between two looks: short at first, then a fixed part of the time that has passed. A look may cost a process a connection, and
-/// tests share the machine.
+use super::clock::IdleTimer;
+
+/// The pause between two polls is short at first and grows with the wait, because a poll may cost a connection.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LAST_PAUSE: Duration = Duration::from_millis(250);
 
-/// Waits until `condition` holds. Panics with `what` when it does not within `bound`.
+/// Ends a wait during which something keeps working without ever reaching the state, such as a process that spins.
+const LIVELOCK_AFTER: Duration = Duration::from_secs(15 * 60);
+
+/// Waits until `condition` holds.
 #[track_caller]
-pub fn wait_for(bound: Duration, what: &str, mut condition: impl FnMut() -> bool) {
-    wait_some(bound, what, || condition().then_some(()));
+pub fn wait_for(patience: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+    wait_some(patience, what, || condition().then_some(()));
 }
 
-/// Waits until `look` sees something, and returns it.
+/// Waits until `poll` returns a value.
 #[track_caller]
-pub fn wait_some<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
+pub fn wait_some<T>(patience: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let (began, idle) = (Instant::now(), IdleTimer::start());
     loop {
-        if let Some(seen) = look() {
-            return seen;
+        // Read before the poll, so that a wait never fails without one more poll after its patience has run out.
+        let (waited, was_idle) = (began.elapsed(), idle.elapsed());
+        if let Some(value) = poll() {
+            return value;
         }
-        let waited = began.elapsed();
-        assert!(waited < bound, "waited {bound:?} in vain for {what}");
+        assert!(
+            was_idle < patience,
+            "waited {waited:.0?} for {what}, and nothing was working for {was_idle:?} of that"
+        );
+        assert!(waited < LIVELOCK_AFTER, "waited {waited:.0?} for {what}, while something kept working");
         thread::sleep((waited / 20).clamp(FIRST_PAUSE, LAST_PAUSE));
     }
 }
 
-/// Keeps looking for `duration` that `invariant` holds: for outages that must last, and for things that must not happen.
+/// Waits until `count` reaches `target`. The patience begins again whenever the count grows.
+#[track_caller]
+pub fn wait_count(patience: Duration, what: &str, target: u64, mut count: impl FnMut() -> u64) {
+    let mut highest = count();
+    while highest < target {
+        let what = format!("{target} {what}, of which there are {highest}");
+        highest = wait_some(patience, &what, || {
+            thread::sleep(2 * FIRST_PAUSE);
+            Some(count()).filter(|now| *now > highest)
+        });
+    }
+}
+
+/// Checks `invariant` repeatedly for `duration` of real time. This is for a fault that must outlast one of the product's
+/// timers, and for something that must not happen when such a timer expires.
 #[track_caller]
 pub fn hold(duration: Duration, what: &str, mut invariant: impl FnMut() -> bool) {
     let end = Instant::now() + duration;
@@ -38,12 +64,11 @@ pub fn hold(duration: Duration, what: &str, mut invariant: impl FnMut() -> bool)
     }
 }
 
-/// Until `moment`: the beat of a load generator, never a guess at how long something takes.
+/// Sleeps until `moment`. This sets the rate of a load generator, and must not be used to wait for a result.
 pub fn pace(moment: Instant) {
     thread::sleep(moment.saturating_duration_since(Instant::now()));
 }
 
-/// `seconds(5)` reads better in a test than the long form.
 pub const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }

@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::certs::Authority;
+use super::certs::CertificateAuthority;
 use super::http;
-use super::kafka::{Kafka, SCRAM_PASSWORD, SCRAM_USER};
+use super::kafka::Kafka;
+use super::kafka_builder::{SCRAM_PASSWORD, SCRAM_USER};
 use super::postgres::Postgres;
 use super::run::{self, Process, free_port, new_dir};
-use super::wait::{seconds, wait_for, wait_some};
+use super::wait::{seconds, wait_count, wait_for, wait_some};
 
 /// A command line that is not yet running. Nothing of the caller's environment is passed on but what programs need.
 #[derive(Clone)]
@@ -44,6 +45,33 @@ pub struct Output {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
+}
+
+impl Output {
+    /// The JSON document on standard output.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+
+    /// The last check of this name in the output of `doctor --json`.
+    #[track_caller]
+    pub fn check(&self, name: &str) -> DoctorCheck {
+        let report = self.json();
+        let check = report["checks"].as_array().expect("checks").iter().rfind(|check| check["name"] == name);
+        let check = check.unwrap_or_else(|| panic!("doctor has no check {name}: {report:#}"));
+        let text = |field: &str| check[field].as_str().unwrap_or_default().to_owned();
+        DoctorCheck { outcome: text("outcome"), saw: text("saw"), remedy: text("remedy") }
+    }
+}
+
+/// One line of the report of `walpost doctor`.
+#[derive(Debug)]
+pub struct DoctorCheck {
+    /// `ok`, `warn` or `fail`.
+    pub outcome: String,
+    pub saw: String,
+    pub remedy: String,
 }
 
 impl WalpostCommand {
@@ -86,7 +114,7 @@ impl WalpostCommand {
     }
 
     /// By Kafka's TLS listener, as [`SCRAM_USER`].
-    pub fn scram_user(self, kafka: &Kafka, authority: &Authority) -> Self {
+    pub fn scram_user(self, kafka: &Kafka, authority: &CertificateAuthority) -> Self {
         self.env("WALPOST_BROKERS", kafka.secure_bootstrap())
             .env("WALPOST_KAFKA_SECURITY_PROTOCOL", "SASL_SSL")
             .env("WALPOST_KAFKA_SASL_MECHANISM", "SCRAM-SHA-256")
@@ -116,23 +144,23 @@ impl WalpostCommand {
 
     /// Runs a command that ends by itself.
     #[track_caller]
-    pub fn output(&self, bound: Duration) -> Output {
+    pub fn output(&self, patience: Duration) -> Output {
         let running = self.spawn();
-        running.wait_exit(bound);
+        running.wait_exit(patience);
         running.output()
     }
 
     /// The same, and insists on exit code 0.
     #[track_caller]
-    pub fn succeeds(&self, bound: Duration) -> Output {
-        let output = self.output(bound);
+    pub fn succeeds(&self, patience: Duration) -> Output {
+        let output = self.output(patience);
         assert_eq!(output.code, 0, "walpost {:?}: {}\n{}", self.arguments, output.stdout, output.stderr);
         output
     }
 
     /// Runs it with a terminal as its standard input, on which `answer` is typed.
     #[track_caller]
-    pub fn typing(&self, answer: &str, bound: Duration) -> Output {
+    pub fn typing(&self, answer: &str, patience: Duration) -> Output {
         let (mut keyboard, mut terminal) = (0, 0);
         // SAFETY: openpty writes two descriptors that nothing else owns; its other arguments may be null.
         let (mut keyboard, terminal) = unsafe {
@@ -141,7 +169,7 @@ impl WalpostCommand {
         };
         let running = self.spawn_reading(terminal);
         keyboard.write_all(answer.as_bytes()).expect("an open terminal");
-        running.wait_exit(bound);
+        running.wait_exit(patience);
         running.output()
     }
 
@@ -208,8 +236,8 @@ impl Walpost {
     }
 
     #[track_caller]
-    pub fn wait_exit(&self, bound: Duration) -> i32 {
-        self.process.wait_exit(bound)
+    pub fn wait_exit(&self, patience: Duration) -> i32 {
+        self.process.wait_exit(patience)
     }
 
     /// None while it runs.
@@ -239,8 +267,8 @@ impl Walpost {
     }
 
     #[track_caller]
-    pub fn wait_log(&self, contains: &str, bound: Duration) {
-        wait_for(bound, &format!("{contains:?} in the log of {}", self.name), || self.log().contains(contains));
+    pub fn wait_log(&self, contains: &str, patience: Duration) {
+        wait_for(patience, &format!("{contains:?} in the log of {}", self.name), || self.log().contains(contains));
     }
 
     pub fn get(&self, path: &str) -> std::io::Result<(u16, String)> {
@@ -273,9 +301,9 @@ impl Walpost {
     }
 
     #[track_caller]
-    pub fn wait_state(&self, state: &str, bound: Duration) {
+    pub fn wait_state(&self, state: &str, patience: Duration) {
         let what = format!("the state {state} of {}", self.name);
-        wait_for(bound, &what, || {
+        wait_for(patience, &what, || {
             let now = self.state();
             assert!(self.is_running(), "{} ended while it was to become {state}\n{}", self.name, self.log_tail());
             now == state
@@ -295,6 +323,12 @@ impl Walpost {
         sum(&body, name, label)
     }
 
+    /// Waits until it holds the slot, whether or not it may publish yet.
+    #[track_caller]
+    pub fn wait_leader(&self) {
+        wait_for(seconds(40), &format!("{} to take the slot", self.name), || self.is_leader());
+    }
+
     /// Whether it holds the slot; false too where it does not answer.
     pub fn is_leader(&self) -> bool {
         self.get("/metrics").is_ok_and(|(_, body)| sum(&body, "walpost_leader", "") == Some(1.0))
@@ -302,8 +336,8 @@ impl Walpost {
 
     /// Waits until the relay has published (and had confirmed) at least this many messages since its start.
     #[track_caller]
-    pub fn wait_published(&self, messages: u64, bound: Duration) {
-        wait_for(bound, &format!("{messages} published messages"), || self.published() >= messages);
+    pub fn wait_published(&self, messages: u64, patience: Duration) {
+        wait_count(patience, "published messages", messages, || self.published());
     }
 
     pub fn published(&self) -> u64 {
@@ -322,8 +356,8 @@ impl Walpost {
 
     /// Waits until a look at the status sees something.
     #[track_caller]
-    pub fn wait_status<T>(&self, bound: Duration, what: &str, look: impl Fn(&Value) -> Option<T>) -> T {
-        wait_some(bound, what, || look(&self.try_status()?))
+    pub fn wait_status<T>(&self, patience: Duration, what: &str, look: impl Fn(&Value) -> Option<T>) -> T {
+        wait_some(patience, what, || look(&self.try_status()?))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::outbox::{Message, Table, parameters};
 use super::run::unique;
 use super::sql::{Sql, explain};
-use super::verify::Expected;
+use super::verify::ExpectedRecord;
 use super::wait::{pace, seconds, wait_some};
 
 /// A server that was stopped is back by then, or the test is at fault.
@@ -92,16 +92,16 @@ impl Workload {
     }
 
     /// Writes all rows and returns what was committed.
-    pub fn run(&self) -> Vec<Expected> {
+    pub fn run(&self) -> Vec<ExpectedRecord> {
         self.start_bounded(Some(self.rows)).collect()
     }
 
     /// Writes until it is stopped.
-    pub fn start(&self) -> Load {
+    pub fn start(&self) -> RunningWorkload {
         self.start_bounded(None)
     }
 
-    fn start_bounded(&self, rows: Option<u64>) -> Load {
+    fn start_bounded(&self, rows: Option<u64>) -> RunningWorkload {
         // The first writers take what does not divide.
         let share = |number| rows.map(|rows| rows / self.writers + u64::from(number < rows % self.writers));
         let stop = Arc::new(AtomicBool::new(false));
@@ -119,18 +119,18 @@ impl Workload {
             };
             thread::Builder::new().name(format!("writer {number}")).spawn(move || writer.write()).expect("a thread")
         });
-        Load { writers: writers.collect(), stop, committed }
+        RunningWorkload { writers: writers.collect(), stop, committed }
     }
 }
 
 /// A workload that is being written.
-pub struct Load {
-    writers: Vec<JoinHandle<Vec<Expected>>>,
+pub struct RunningWorkload {
+    writers: Vec<JoinHandle<Vec<ExpectedRecord>>>,
     stop: Arc<AtomicBool>,
     committed: Arc<AtomicU64>,
 }
 
-impl Load {
+impl RunningWorkload {
     /// Rows that were committed so far.
     pub fn committed(&self) -> u64 {
         self.committed.load(Ordering::Relaxed)
@@ -142,17 +142,17 @@ impl Load {
     }
 
     /// Ends it and returns what was committed.
-    pub fn stop(mut self) -> Vec<Expected> {
+    pub fn stop(mut self) -> Vec<ExpectedRecord> {
         self.stop.store(true, Ordering::Relaxed);
         self.collect()
     }
 
-    fn collect(&mut self) -> Vec<Expected> {
+    fn collect(&mut self) -> Vec<ExpectedRecord> {
         self.writers.drain(..).flat_map(|writer| writer.join().expect("a writer that did not fail")).collect()
     }
 }
 
-impl Drop for Load {
+impl Drop for RunningWorkload {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
@@ -170,7 +170,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn write(mut self) -> Vec<Expected> {
+    fn write(mut self) -> Vec<ExpectedRecord> {
         let mut sql = wait_some(BACK_WITHIN, "Postgres to take a writer", || Sql::try_connect(&self.workload.url).ok());
         let mut all = Vec::new();
         let interval = self
@@ -219,7 +219,7 @@ impl Writer {
 
     /// Whether it was committed: one in eight is rolled back, one in four has a savepoint that is rolled back with rows
     /// that must never be seen, one in eight a savepoint that is kept.
-    fn transaction(&mut self, sql: &Sql, rows: &[(Message, Expected)]) -> Result<bool, tokio_postgres::Error> {
+    fn transaction(&mut self, sql: &Sql, rows: &[(Message, ExpectedRecord)]) -> Result<bool, tokio_postgres::Error> {
         let fate = self.random.below(8);
         let messages: Vec<Message> = rows.iter().map(|(message, _)| message.clone()).collect();
         let (before, after) = messages.split_at(messages.len() / 2);
@@ -275,12 +275,12 @@ impl Writer {
     }
 
     /// Rows of one transaction, and how each must arrive.
-    fn rows(&mut self, count: u64) -> Vec<(Message, Expected)> {
+    fn rows(&mut self, count: u64) -> Vec<(Message, ExpectedRecord)> {
         let transaction = u64::from(unique());
         (0..count).map(|_| self.row(transaction)).collect()
     }
 
-    fn row(&mut self, transaction: u64) -> (Message, Expected) {
+    fn row(&mut self, transaction: u64) -> (Message, ExpectedRecord) {
         self.sequence += 1;
         let sequence = self.sequence;
         let table = self.workload.table;
@@ -310,7 +310,7 @@ impl Writer {
             },
         };
         let headers = [("traceparent", Some(trace)), ("attempt", Some("3".into())), ("tenant", None)];
-        let expected = Expected {
+        let expected = ExpectedRecord {
             id: message.id.clone(),
             topic,
             key: message.key.clone(),

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::producer::Request;
 use super::{Event, keep_newest};
-use crate::ledger::By;
+use crate::ledger::RecordAuthor;
 use crate::log::{Kind, RowId, topic_name};
 use crate::plan::{Fault, Plan};
 use crate::world::State;
@@ -34,14 +34,14 @@ pub struct Partition {
     /// In their order; whether each is as the log had it, and not from the table.
     pub records: Vec<(RowId, bool)>,
     /// By producer.
-    known: BTreeMap<usize, Known>,
+    known: BTreeMap<usize, ProducerSequence>,
     pub no_leader_until: Option<Instant>,
     /// The session of the newest record, and its process.
     newest: Option<(u64, u32)>,
 }
 
 /// What the broker knows of a producer in a partition.
-struct Known {
+struct ProducerSequence {
     epoch: u16,
     last: u64,
     /// First and last of the newest five, with their offsets.
@@ -53,7 +53,7 @@ pub const DEAD_LETTERS: &str = "walpost.dead_letter";
 /// A batch has a header of its own.
 pub const BATCH_BYTES: usize = 61;
 const REMEMBERED_BATCHES: usize = 5;
-/// A broker that is frozen may be mended before its time.
+/// A broker that is frozen may be fixed before its time.
 const LOOKS_AGAIN: Duration = Duration::from_secs(1);
 
 /// What comes back for a batch.
@@ -173,7 +173,7 @@ impl State {
         }
         if self.happens(odds.refused) {
             let passing = [Code::NetworkException, Code::Unknown, Code::ThrottlingQuotaExceeded];
-            return refused(*self.dice.pick(&passing), None);
+            return refused(*self.rng.pick(&passing), None);
         }
         if self.happens(odds.route) {
             return refused(Code::PolicyViolation, None);
@@ -182,7 +182,7 @@ impl State {
     }
 
     /// By the rule of sequences.
-    fn store(&mut self, request: &Request, odds: &crate::plan::Odds) -> Answer {
+    fn store(&mut self, request: &Request, odds: &crate::plan::FaultRates) -> Answer {
         let last = request.first + request.records.len() as u64 - 1;
         let forgets_offset = self.happens(odds.no_offset);
         let partition = &mut self.kafka.topics[request.topic].partitions[request.partition];
@@ -205,7 +205,7 @@ impl State {
         // One that knows nothing of the producer takes any sequence for the first.
         let offset = partition.offset;
         partition.offset += request.records.len() as i64;
-        let fresh = || Known { epoch: request.epoch, last, batches: VecDeque::new() };
+        let fresh = || ProducerSequence { epoch: request.epoch, last, batches: VecDeque::new() };
         let known = partition.known.entry(request.producer).or_insert_with(fresh);
         if known.epoch != request.epoch {
             *known = fresh();
@@ -222,7 +222,7 @@ impl State {
                 continue;
             }
             let (producer, epoch, streamed) = (request.producer as u32, record.epoch, record.streamed);
-            let by = By { process, producer, epoch, streamed };
+            let by = RecordAuthor { process, producer, epoch, streamed };
             if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !record.streamed)
             {
                 self.violated(text);
@@ -240,7 +240,7 @@ impl State {
 
     /// One that rows go to.
     fn any_topic(&mut self) -> usize {
-        self.dice.below(self.plan.topics.len() as u64) as usize
+        self.rng.below(self.plan.topics.len() as u64) as usize
     }
 
     /// Who takes the slot over waits until the requests of its last holder have passed.
@@ -260,16 +260,16 @@ impl State {
 
     /// A fault: for some time the broker takes no request, but keeps those that come.
     pub fn freeze_broker(&mut self, now: Instant) {
-        let broker = self.dice.below(self.kafka.brokers.len() as u64) as usize;
-        let time = self.dice.delay(1_000..=40_000);
+        let broker = self.rng.below(self.kafka.brokers.len() as u64) as usize;
+        let time = self.rng.delay(1_000..=40_000);
         self.note(|| format!("broker {broker} is frozen for {time:?}"));
         self.kafka.brokers[broker].frozen_until = now + time;
     }
 
     /// A fault: the broker goes, and what was on its way to it is gone.
     pub fn stop_broker(&mut self, now: Instant) {
-        let broker = self.dice.below(self.kafka.brokers.len() as u64) as usize;
-        let time = self.dice.delay(500..=30_000);
+        let broker = self.rng.below(self.kafka.brokers.len() as u64) as usize;
+        let time = self.rng.delay(500..=30_000);
         self.note(|| format!("broker {broker} is away for {time:?}"));
         self.kafka.brokers[broker].up = false;
         self.kafka.after(time, Event::BrokerUp(broker));
@@ -293,7 +293,7 @@ impl State {
 
     pub fn unauthorise(&mut self) {
         let topic = self.any_topic();
-        let time = self.dice.delay(200..=20_000);
+        let time = self.rng.delay(200..=20_000);
         self.note(|| format!("topic {topic} may not be written to for {time:?}"));
         self.kafka.topics[topic].authorised = false;
         self.kafka.after(time, Event::Authorised(topic));
@@ -301,8 +301,8 @@ impl State {
 
     pub fn no_leader(&mut self, now: Instant) {
         let topic = self.any_topic();
-        let partition = self.dice.below(self.kafka.topics[topic].partitions.len() as u64) as usize;
-        let time = self.dice.delay(5..=10_000);
+        let partition = self.rng.below(self.kafka.topics[topic].partitions.len() as u64) as usize;
+        let time = self.rng.delay(5..=10_000);
         self.note(|| format!("{topic}-{partition} has no leader for {time:?}"));
         self.kafka.topics[topic].partitions[partition].no_leader_until = Some(now + time);
     }
@@ -312,7 +312,7 @@ impl State {
         self.note(|| format!("topic {topic} gets one more partition"));
         self.kafka.topics[topic].partitions.push(Partition::default());
         for process in 0..self.kafka.metadata_workers.len() {
-            let seen_after = Duration::from_millis(self.dice.within(0..=10_000));
+            let seen_after = Duration::from_millis(self.rng.within(0..=10_000));
             self.kafka.after(seen_after, Event::Refreshed(process));
         }
     }

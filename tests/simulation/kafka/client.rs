@@ -24,7 +24,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CREATED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Kafka as one process sees it.
-pub struct Scripted {
+pub struct ScriptedKafka {
     world: Shared,
     process: u32,
     mailbox: Arc<Mailbox>,
@@ -38,19 +38,19 @@ pub struct MetadataWorker {
     known: BTreeMap<usize, u32>,
 }
 
-impl Scripted {
-    pub fn new(world: &Shared, process: u32, mailbox: &Arc<Mailbox>) -> Scripted {
+impl ScriptedKafka {
+    pub fn new(world: &Shared, process: u32, mailbox: &Arc<Mailbox>) -> ScriptedKafka {
         let metadata_worker =
             MetadataWorker { mailbox: mailbox.clone(), requests: VecDeque::new(), known: BTreeMap::new() };
         let mut state = world.lock();
         state.kafka.metadata_workers.push(metadata_worker);
         state.kafka.tails.push(Tails::new(mailbox));
         drop(state);
-        Scripted { world: world.clone(), process, mailbox: mailbox.clone() }
+        ScriptedKafka { world: world.clone(), process, mailbox: mailbox.clone() }
     }
 }
 
-impl Client for Scripted {
+impl Client for ScriptedKafka {
     fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
         let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
         self.world.kafka_work.notify_one();
@@ -112,8 +112,11 @@ impl State {
     fn take_record(&mut self, number: usize, ticket: usize, record: &Record, partition: usize) -> Result<(), Code> {
         let odds = self.plan.odds.queue_full;
         let full = self.happens(odds);
+        let process = self.kafka.producers[number].process;
+        if self.relays[process as usize].must_wait() {
+            self.violated(format!("relay {process} sends while requests of the slot's last holder may still arrive"));
+        }
         let producer = &self.kafka.producers[number];
-        let process = producer.process;
         if producer.dead {
             return Err(Code::Fatal);
         }
@@ -195,16 +198,16 @@ impl State {
 
     /// The metadata worker takes its next request.
     fn take_question(&mut self, process: usize, now: Instant) {
-        let quick = self.dice.delay(1..=60);
+        let quick = self.rng.delay(1..=60);
         let calm = self.brokers_answer(now);
         let Some(request) = self.kafka.metadata_workers[process].requests.front() else { return };
         let takes = match request {
-            _ if !calm => self.dice.millis(100..=ANSWER_WITHIN.as_millis() as u64),
+            _ if !calm => self.rng.millis(100..=ANSWER_WITHIN.as_millis() as u64),
             MetadataRequest::Topic(name) => {
                 let topic = self.kafka.topics.iter_mut().find(|topic| *topic.name == **name);
                 let created = topic.map(|topic| {
                     // Who asks makes the broker create it.
-                    let appears = || now + self.dice.delay(1..=6_000);
+                    let appears = || now + self.rng.delay(1..=6_000);
                     *topic.exists_from.get_or_insert_with(appears)
                 });
                 let wait = created.map_or(CREATED_WITHIN, |at| at.saturating_duration_since(now));

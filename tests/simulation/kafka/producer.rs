@@ -150,7 +150,7 @@ impl State {
             serve_at: None,
         });
         self.note(|| format!("relay {process}: producer {number}, {kind:?}"));
-        let takes = IDENTIFIED_AFTER + self.dice.within(0..=10);
+        let takes = IDENTIFIED_AFTER + self.rng.within(0..=10);
         self.kafka.after(Duration::from_millis(takes), Event::Identified(number));
         number
     }
@@ -208,7 +208,7 @@ impl State {
         let link = &mut producer.links[broker];
         if !link.up {
             if !std::mem::replace(&mut link.connecting, true) {
-                let takes = self.dice.delay(1..=200);
+                let takes = self.rng.delay(1..=200);
                 self.kafka.after(takes, Event::LinkUp(number, broker));
             }
             return;
@@ -241,7 +241,7 @@ impl State {
             ProducerKind::Isolating => 1_000_000,
         };
         // A batch is often sent before it is full.
-        let most = if self.dice.percent(50) { self.dice.within(1..=6) as usize } else { 10_000 };
+        let most = if self.rng.percent(50) { self.rng.within(1..=6) as usize } else { 10_000 };
         let producer = &mut self.kafka.producers[number];
         if producer.links[broker].in_flight >= IN_FLIGHT_MOST {
             return None;
@@ -314,7 +314,7 @@ impl State {
         }
         if !up {
             producer.mailbox.put(|inbox| inbox.error = Some(format!("broker {broker}: Connection refused")));
-            let pause = self.dice.millis(300..=1_500);
+            let pause = self.rng.millis(300..=1_500);
             return self.kafka.after(pause, Event::LinkUp(number, broker));
         }
         (producer.links[broker].connecting, producer.links[broker].up) = (false, true);
@@ -348,7 +348,7 @@ impl State {
             (request.abandoned, request.lies_until) = (true, lies_until);
             back.push((request.topic, request.partition, std::mem::take(&mut request.messages)));
             // What is sent on one connection arrives up to some byte.
-            arrives &= request.answer.is_some() || self.dice.percent(60);
+            arrives &= request.answer.is_some() || self.rng.percent(60);
             if !arrives || request.answer.is_some() {
                 gone.push(id);
             }
@@ -366,11 +366,11 @@ impl State {
     fn lies_until(&mut self, number: usize) -> Option<Instant> {
         let producer = &self.kafka.producers[number];
         let quick = *self.plan.kafka_delay.end() <= 100;
-        if !producer.ended || !quick || !self.dice.percent(40) {
+        if !producer.ended || !quick || !self.rng.percent(40) {
             return None;
         }
         let most = if producer.killed { 4_000 } else { 500 };
-        Some(Instant::now() + self.dice.millis(0..=most))
+        Some(Instant::now() + self.rng.millis(0..=most))
     }
 
     /// Messages of one batch are to be sent again, before everything else.
@@ -455,7 +455,7 @@ impl State {
             for message in messages.collect::<Vec<_>>() {
                 self.report_failure(number, message, Code::PurgeInflight, None);
             }
-            let takes = self.dice.millis(1..=500);
+            let takes = self.rng.millis(1..=500);
             self.kafka.after(takes, Event::Gone(number));
         }
     }

@@ -44,7 +44,7 @@ impl State {
         }
         tails.requests.push_back(request);
         if tails.requests.len() == 1 {
-            let takes = self.dice.delay(1..=300);
+            let takes = self.rng.delay(1..=300);
             self.kafka.after(takes, Event::TailsRead(process));
         }
     }
@@ -80,19 +80,19 @@ impl State {
         let reader = &mut self.kafka.tails[process];
         reader.mailbox.put(|inbox| inbox.tails.push(TailResponse { topic, id: asked, tails }));
         if !reader.requests.is_empty() {
-            let takes = self.dice.delay(1..=300);
+            let takes = self.rng.delay(1..=300);
             self.kafka.after(takes, Event::TailsRead(process));
         }
     }
 
     fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> PartitionTail {
-        let (log, dice) = (&self.log, &mut self.dice);
+        let (log, rng) = (&self.log, &mut self.rng);
         let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else { return PartitionTail::default() };
         let streamed = partition.records.iter().filter(|(_, streamed)| *streamed).map(|(row, _)| *row);
         let mut rows: Vec<RowId> = streamed.filter(|row| log.rows[*row].commit_lsn >= from).collect();
         if cut {
             // The newest are read first.
-            let kept = dice.below(rows.len() as u64 + 1) as usize;
+            let kept = rng.below(rows.len() as u64 + 1) as usize;
             rows.drain(..rows.len() - kept);
         } else if let Some((newest, told)) = self.kafka.tails[process].told.get_mut(&at).filter(|told| told.0 == asked)
         {

@@ -1,0 +1,226 @@
+//! Rows are marked or deleted once they are in Kafka, and rows that are not in Kafka are left alone.
+
+use crate::kit::*;
+
+/// Rows that nobody has published stay as they are: those of an open transaction, a parked one, and one from before walpost.
+fn unpublished(fixture: &OutboxFixture, kafka: &Kafka, insert: &dyn Fn(&Sql, &str, &str)) -> (Sql, u64) {
+    let sql = fixture.sql();
+    insert(&sql, "early", "1");
+    fixture.walpost("setup").succeeds(seconds(30));
+    kafka.create_topic(&format!("outbox.event.{}", fixture.name), 1, &[("max.message.bytes", "2000")]);
+    let open = fixture.sql();
+    open.execute("begin");
+    insert(&open, "open", "1");
+    for key in 0..50 {
+        insert(&sql, &format!("key{key}"), "1");
+    }
+    insert(&sql, "large", &format!("\"{}\"", "x".repeat(5_000)));
+    (open, 50)
+}
+
+#[test]
+fn only_rows_that_are_in_kafka_are_marked() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Laravel);
+    let insert = |sql: &Sql, key: &str, payload: &str| {
+        sql.execute(&format!(
+            "insert into outbox_messages (message_id, aggregate_type, aggregate_id, event_type, payload) \
+             values (gen_random_uuid(), '{}', '{key}', 'placed', '{payload}')",
+            fixture.name
+        ));
+    };
+    // A mark takes the row out of what the publication passes, and it was published all the same.
+    fixture.sql().execute(
+        "create publication walpost for table outbox_messages where (published_at is null) \
+         with (publish = 'insert', publish_via_partition_root = true)",
+    );
+    let (open, published) = unpublished(&fixture, kafka, &insert);
+    let doctor = fixture.walpost("doctor --json").env("WALPOST_AFTER_PUBLISH", "mark").output(seconds(60));
+    assert_eq!(doctor.check("after_publish").outcome, "ok");
+    let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+    relay.wait_published(published, seconds(40));
+    let sql = fixture.sql();
+    let left = || {
+        sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages where published_at is null")
+    };
+    // The open transaction may have written any row since it began.
+    wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+    assert_eq!(sql.value("select count(*) from outbox_messages where published_at is not null"), "0");
+    open.execute("commit");
+    wait_for(seconds(60), "the marks", || left() == "early large");
+    wait_for(seconds(20), "the counts, which come after the marks", || {
+        relay.metric("walpost_rows_marked_total", "") == Some(51.0)
+            && relay.metric("walpost_oldest_unmarked_age_seconds", "").is_some_and(|age| age > 0.0)
+    });
+    // An idle relay looks at the log less often.
+    insert(&sql, "last", "1");
+    wait_for(seconds(40), "the record to know that marked rows are in Kafka", || {
+        let report = fixture.walpost("prune --older-than 1s --dry-run --json").succeeds(seconds(30)).stdout;
+        serde_json::from_str::<serde_json::Value>(&report).expect("JSON")["would_delete"].as_u64() >= Some(51)
+    });
+}
+
+#[test]
+fn only_rows_that_are_in_kafka_and_old_are_deleted() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Walpost);
+    let insert = |sql: &Sql, key: &str, payload: &str| {
+        sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+             values ('{}', '{key}', 'placed', '{payload}', now() - interval '2 days')",
+            fixture.name
+        ));
+    };
+    // What the publication leaves out is never published.
+    fixture.sql().execute(
+        "create publication walpost for table outbox_messages where (aggregate_id <> 'private') \
+         with (publish = 'insert', publish_via_partition_root = true)",
+    );
+    let (open, published) = unpublished(&fixture, kafka, &insert);
+    let sql = fixture.sql();
+    insert(&sql, "private", "1");
+    sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{}', 'young', 'placed', '1')",
+        fixture.name
+    ));
+    let keys = || {
+        sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages where aggregate_id !~ '^key'")
+    };
+    let count = || sql.value("select count(*) from outbox_messages").parse::<u64>().expect("a number");
+
+    // Nothing was published yet.
+    let prune = || fixture.walpost("prune --older-than 1d --yes --json").succeeds(seconds(30)).json();
+    assert_eq!(prune()["deleted"], 0);
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(published + 1, seconds(40));
+    wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+    assert_eq!(prune()["deleted"], 0, "the open transaction may have written any of them");
+    open.execute("commit");
+    relay.wait_published(published + 2, seconds(40));
+    let would = |options: &str| {
+        let report = fixture.walpost("prune --older-than 1d --dry-run --json").args(options).succeeds(seconds(30));
+        serde_json::from_str::<serde_json::Value>(&report.stdout).expect("JSON")["would_delete"].as_u64()
+    };
+    wait_for(seconds(40), "the record to know that they are published", || would("") == Some(published + 1));
+    assert_eq!(would("--include-earlier"), Some(published + 2));
+    assert_eq!(count(), published + 5);
+
+    let confirmed = fixture.walpost("prune --older-than 1d").output(seconds(30));
+    assert_eq!(confirmed.code, 2, "there is nobody to ask: {}", confirmed.stderr);
+
+    // One that deletes by itself leaves the same.
+    relay.stop();
+    let relay = fixture.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "1d").spawn();
+    wait_for(seconds(60), "the old rows to go", || keys() == "early large private young" && count() == 4);
+    wait_for(seconds(20), "the count, which comes after the deletions", || {
+        relay.metric("walpost_rows_deleted_total", "") == Some(published as f64 + 1.0)
+    });
+    relay.stop();
+    let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+    wait_for(seconds(60), "the young row to go", || keys() == "early large private");
+    assert!(relay.is_running());
+}
+
+#[test]
+fn daily_partitions_are_created_ahead_and_dropped_only_when_fully_published() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let name = format!("days{}", unique());
+    let sql = postgres.create_database(&name);
+    let walpost = |arguments: &str| walpost(arguments).postgres(&postgres, &name).kafka(kafka).slot(&name);
+    let made = walpost("setup --create-table --partition-by day").succeeds(seconds(30)).stdout;
+    assert!(made.contains("partitions: 8 created"), "{made}");
+    assert!(!walpost("setup").succeeds(seconds(30)).stdout.contains("partitions:"));
+    let topic = format!("outbox.event.{name}");
+    kafka.create_topic(&topic, 1, &[("max.message.bytes", "2000")]);
+    for day in ["01", "02"] {
+        sql.execute(&format!(
+            "create table outbox_messages_p202601{day} partition of outbox_messages \
+             for values from ('2026-01-{day} 00:00+00') to ('2026-01-{day} 24:00+00')"
+        ));
+    }
+    let insert = |at: &str, key: &str, payload: &str| {
+        sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+             values ('{name}', '{key}', 'placed', '{payload}', {at})"
+        ));
+    };
+    for _ in 0..10 {
+        insert("'2026-01-01 12:00+00'", "old", "1");
+        insert("now()", "new", "1");
+    }
+    // It is parked, and so not in Kafka.
+    insert("'2026-01-02 12:00+00'", "large", &format!("\"{}\"", "x".repeat(5_000)));
+    let relay = walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "7d").spawn();
+    relay.wait_published(20, seconds(40));
+    let partitions = || {
+        sql.value(
+            "select string_agg(right(inhrelid::regclass::text, 8), ' ' order by 1) from pg_inherits \
+                   where inhparent = 'outbox_messages'::regclass and inhrelid::regclass::text like '%p202601%'",
+        )
+    };
+    relay.stop();
+    let dry = walpost("prune --older-than 7d --dry-run --json").succeeds(seconds(30)).json();
+    assert_eq!(dry["would_drop"], serde_json::json!(["outbox_messages_p20260101", "outbox_messages_p20260102"]));
+    // The record knows of the last rows a moment later.
+    let relay = walpost("run").spawn();
+    wait_for(seconds(60), "the old day to go", || {
+        walpost("prune --older-than 7d --yes").succeeds(seconds(30));
+        partitions() == "20260102"
+    });
+    assert!(relay.is_running());
+    assert_eq!(sql.value("select count(*) from outbox_messages"), "11");
+    insert("now()", "new", "2");
+    relay.wait_published(1, seconds(40));
+    assert_eq!(kafka.count(&[&topic]), 21);
+
+    // Nobody has asked this relay to prune; still inserts must not fail one day.
+    let newest = "select inhrelid::regclass::text from pg_inherits where inhparent = 'outbox_messages'::regclass order by 1 desc limit 1";
+    let last = sql.value(newest);
+    relay.stop();
+    sql.execute(&format!("drop table {last}"));
+    let _relay = walpost("run").spawn();
+    wait_for(seconds(40), "the last day to be made again", || sql.value(newest) == last);
+}
+
+#[test]
+fn rows_that_a_former_publication_left_out_never_count_as_published() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Walpost);
+    let sql = fixture.sql();
+    let insert = |key: &str| {
+        sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+             values ('{}', '{key}', 'placed', '1', now() - interval '2 days')",
+            fixture.name
+        ));
+    };
+    sql.execute(
+        "create publication walpost for table outbox_messages where (aggregate_id <> 'private') \
+         with (publish = 'insert', publish_via_partition_root = true)",
+    );
+    fixture.walpost("setup").succeeds(seconds(30));
+    sql.execute("create role relay login replication");
+    fixture.walpost("setup --grants relay").succeeds(seconds(30));
+    insert("private");
+    insert("early");
+    let relay = fixture.walpost("run").spawn();
+    let would = || fixture.walpost("prune --older-than 1d --dry-run").output(seconds(30));
+    wait_for(seconds(60), "the record to know that it is published", || would().stdout.starts_with("1 row "));
+    relay.stop();
+
+    sql.execute("alter publication walpost set table outbox_messages");
+    let untold = would();
+    assert_eq!(untold.code, 75, "{}", untold.stderr);
+    assert!(untold.stderr.contains("not as the relay last saw it"), "{}", untold.stderr);
+    // By a role that was given its rights when everything was there already.
+    let address = postgres.url_as("relay", &fixture.name);
+    fixture.walpost("recover --yes").env("WALPOST_DATABASE_URL", address).succeeds(seconds(60));
+    let _relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+    insert("late");
+    wait_for(seconds(60), "the new row to be published and deleted", || {
+        sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages") == "private early"
+    });
+    assert!(would().stdout.contains("2 more stay"), "{}", would().stdout);
+    fixture.walpost("prune --older-than 1d --include-earlier --yes").succeeds(seconds(30));
+    assert_eq!(sql.number("select count(*) from outbox_messages"), 0);
+}

@@ -1,0 +1,3 @@
+//! Marking, deleting and pruning rows that are in Kafka.
+
+mod after_publish;

@@ -1,0 +1,6 @@
+//! Commands other than `run`, `setup` and `recover`, and what all commands have in common.
+
+mod bench;
+mod output;
+mod released_interface;
+mod tail;

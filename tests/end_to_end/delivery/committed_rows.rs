@@ -1,0 +1,49 @@
+//! Exactly the committed rows arrive, once each and in commit order per key, with the right topic, key, value, headers
+//! and partition. This is checked for each version of Postgres and each of the four preset tables, with librdkafka's
+//! consumer and with Kafka's own.
+
+use crate::kit::*;
+
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_14() {
+    all_four_tables(14);
+}
+
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_15() {
+    all_four_tables(15);
+}
+
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_16() {
+    all_four_tables(16);
+}
+
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_17() {
+    all_four_tables(17);
+}
+
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_18() {
+    all_four_tables(18);
+}
+
+fn all_four_tables(major: u32) {
+    let kafka = Kafka::shared();
+    let postgres = Postgres::start_major(major);
+    let (mut topics, mut expected) = (Vec::new(), Vec::new());
+    for table in TABLES {
+        let fixture = OutboxFixture::new(&postgres, kafka, table);
+        let workload = fixture.workload().rows(10_000);
+        let committed = workload.run();
+        assert_eq!(committed.len(), 10_000);
+        fixture.catch_up(seconds(120));
+        kafka.verify(&workload, &committed).assert_exactly_once();
+        topics.extend(workload.topics());
+        expected.extend(committed);
+    }
+    let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
+    let seen = kafka.read_with_second_client(&topics, expected.len());
+    verify(&expected, &seen, |topic| kafka.partition_count(topic)).assert_exactly_once();
+}

@@ -1,0 +1,82 @@
+//! Every row of a committed transaction reaches Kafka, whichever process dies, and a retry never reorders the rows of a
+//! key.
+
+use crate::kit::*;
+
+#[test]
+fn twenty_kills_of_the_relay_under_load_lose_nothing() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    const WINDOW: usize = 1_000;
+    let workload = fixture.workload().transactions_per_second(100);
+    let load = workload.start();
+    let mut random = Random::new(20);
+    let relay =
+        fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", WINDOW.to_string()).env("WALPOST_READ_BACK", "false");
+    for _ in 0..20 {
+        let running = relay.spawn();
+        running.wait_published(1 + random.below(2_000), seconds(60));
+        running.kill9();
+    }
+    let expected = load.stop();
+    fixture.catch_up(seconds(60));
+    let report = kafka.verify(&workload, &expected);
+    report.assert_at_least_once();
+    // Without reading back, a crash repeats at most the window, what was delivered since the last feedback, and what was
+    // delivered of the transaction in progress. A backlog is delivered faster than the load writes.
+    let per_crash = report.repeated.len() / 20;
+    assert!(per_crash <= WINDOW + 20_000, "{per_crash} rows repeated per crash: {report}");
+}
+
+#[test]
+fn crashes_and_restarts_of_postgres_lose_nothing() {
+    let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(50);
+    let load = workload.start();
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(200, seconds(40));
+    for what in ["immediate", "fast", "kill", "terminate", "terminate"] {
+        let before = relay.published();
+        match what {
+            "immediate" => drop(postgres.stop(Stop::Immediate, seconds(20))),
+            "fast" => drop(postgres.stop(Stop::Fast, seconds(20))),
+            "kill" => postgres.kill9(),
+            _ => fixture.sql().execute("select pg_terminate_backend(pid) from pg_stat_replication"),
+        }
+        if what != "terminate" {
+            wait_for(seconds(10), "a relay that has noticed", || !relay.readyz().0 || relay.state() != "streaming");
+            postgres.start();
+        }
+        relay.wait_published(before + 300, seconds(60));
+        relay.wait_streaming();
+    }
+    // Nothing that was flushed is lost in these, so the history is the same.
+    assert!(!relay.log().contains("a new epoch begins"), "{}", relay.log_tail());
+    let expected = load.stop();
+    relay.stop();
+    fixture.catch_up(seconds(60));
+    kafka.verify(&workload, &expected).assert_at_least_once();
+}
+
+#[test]
+fn kills_of_the_broker_under_load_lose_nothing() {
+    let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(100);
+    let load = workload.start();
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(500, seconds(40));
+    let walsender = postgres.walsender(&fixture.name);
+    for _ in 0..2 {
+        let before = relay.published();
+        kafka.kill9();
+        kafka.start();
+        relay.wait_published(before + 2_000, seconds(90));
+    }
+    assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
+    let expected = load.stop();
+    relay.stop();
+    fixture.catch_up(seconds(60));
+    kafka.verify(&workload, &expected).assert_at_least_once();
+}

@@ -1,0 +1,55 @@
+//! Logical messages are published like rows, in WAL order, and only if their transaction commits.
+
+use crate::kit::*;
+
+#[test]
+fn committed_logical_messages_arrive_in_order_among_the_rows() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Walpost);
+    let topic = format!("outbox.event.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    let with = |arguments: &str| fixture.walpost(arguments).env("WALPOST_MESSAGES_PREFIX", "app.outbox");
+    with("setup --install record,emit,payload-limit").succeeds(seconds(30));
+    let again = with("setup --install record,emit,payload-limit").succeeds(seconds(30));
+    assert!(again.stdout.contains("a limit for payloads: exists"), "{}", again.stdout);
+    let relay = with("run").spawn();
+    relay.wait_streaming();
+
+    let sql = fixture.sql();
+    let name = &fixture.name;
+    let emit = |value: u32| {
+        sql.execute(&format!(
+            "select walpost.emit('{name}', 'key', 'Placed', '{{\"n\": {value}}}', '{{\"a\": \"b\"}}')"
+        ))
+    };
+    let record =
+        |value: u32| sql.execute(&format!("select walpost.record('{name}', 'key', 'Placed', '{{\"n\": {value}}}')"));
+    sql.execute("begin");
+    emit(1);
+    record(2);
+    emit(3);
+    sql.execute("commit; begin");
+    emit(4);
+    sql.execute("rollback");
+    sql.execute(
+        "select pg_logical_emit_message(false, 'app.outbox', '{}'), pg_logical_emit_message(true, 'others', '{}')",
+    );
+    record(5);
+    relay.wait_published(4, seconds(40));
+    let records = kafka.read(&[topic.as_str()]);
+    let values: Vec<String> =
+        records.iter().map(|record| String::from_utf8(record.value.clone().expect("a value")).expect("text")).collect();
+    assert_eq!(values, [r#"{"n": 1}"#, r#"{"n": 2}"#, r#"{"n": 3}"#, r#"{"n": 5}"#]);
+    let first = &records[0];
+    assert_eq!((first.header("eventType").as_deref(), first.header("a").as_deref()), (Some("Placed"), Some("b")));
+    assert!(first.header("id").is_some_and(|id| id.len() == 36));
+    let ignored = |kind: &str| relay.metric("walpost_changes_ignored_total", &format!("kind=\"{kind}\""));
+    assert_eq!((ignored("message_not_transactional"), ignored("message")), (Some(1.0), Some(1.0)));
+
+    // A message of walpost.record() that would stand alone, and one that no broker would take.
+    assert!(sql.try_execute("select walpost.record('x', 'k', 'E', '{}', strict => true)").is_err());
+    assert!(sql.try_execute("select walpost.record('x', 'k', 'E', to_jsonb(repeat('x', 900000)))").is_err());
+    // What is no event is parked, as a row would be.
+    sql.execute("select pg_logical_emit_message(true, 'app.outbox', 'no json')");
+    wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+}

@@ -1,0 +1,65 @@
+//! `run --until-caught-up` exits with 0 once everything that was committed before its start is confirmed.
+
+use crate::kit::*;
+
+#[test]
+fn the_run_ends_once_everything_is_confirmed() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    fixture.catch_up(seconds(30));
+    let workload = fixture.workload().rows(3_000);
+    let expected = workload.run();
+    let written = fixture.sql().value("select pg_current_wal_insert_lsn()");
+    fixture.catch_up(seconds(60));
+    kafka.verify(&workload, &expected).assert_exactly_once();
+    let confirmed =
+        format!("select confirmed_flush_lsn from pg_replication_slots where slot_name = '{}'", fixture.name);
+    let confirmed = fixture.sql().value(&confirmed);
+    // All rows lie before `written`; the last kilobytes may be what others wrote since.
+    assert!(
+        fixture.sql().is_true(&format!("select pg_wal_lsn_diff('{written}', '{confirmed}') < 100000")),
+        "{confirmed}"
+    );
+    fixture.catch_up(seconds(30));
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// What is committed later is another run's: a steady writer does not keep it from ending.
+#[test]
+fn the_run_ends_although_applications_keep_writing() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(100);
+    let load = workload.start();
+    wait_for(seconds(20), "some rows", || load.committed() > 500);
+    fixture.catch_up(seconds(40));
+    let expected = load.stop();
+    fixture.catch_up(seconds(40));
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// For the tests of applications: the relay is the real one, the broker is not.
+#[test]
+fn to_stdout_prints_the_records_in_wal_order() {
+    let postgres = Postgres::start_major(MAJOR);
+    let url = postgres.create_database("printed");
+    Table::Walpost.create(&url, "outbox_messages");
+    let to_stdout =
+        || walpost("run --setup --until-caught-up --to-stdout").postgres(&postgres, "printed").slot("printed");
+    assert_eq!(to_stdout().succeeds(seconds(60)).stdout, "");
+    for number in 1..=20 {
+        url.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+             values ('type{}', 'key{}', 'Placed', '{number}')",
+            number % 3,
+            number % 5
+        ));
+    }
+    let printed = to_stdout().succeeds(seconds(60)).stdout;
+    let records: Vec<serde_json::Value> =
+        printed.lines().map(|line| serde_json::from_str(line).expect("a JSON object on each line")).collect();
+    let values: Vec<u32> = records.iter().map(|record| record["value"].as_str().unwrap().parse().unwrap()).collect();
+    assert_eq!(values, (1..=20).collect::<Vec<_>>());
+    assert_eq!((&records[0]["topic"], &records[0]["key"]), (&"outbox.event.type1".into(), &"key1".into()));
+    assert_eq!(records[0]["headers"]["eventType"], "Placed");
+}

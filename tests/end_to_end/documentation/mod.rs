@@ -1,0 +1,4 @@
+//! The SQL in the manual and the programs in `examples/` work as they are written.
+
+mod examples;
+mod sql_blocks;

@@ -1,0 +1,233 @@
+//! Brokers restart in turn, answer late, hang, advertise a wrong address or run out of disk space. The relay reports
+//! the fault, keeps its Postgres session, and neither loses nor reorders a row.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use crate::kit::*;
+
+/// Afterwards one of the three hangs: its sockets stay open, the others take its partitions over, and the relay goes on while it
+/// still hangs.
+#[test]
+#[ignore = "for the night: three brokers that are started twice, under load, take minutes"]
+fn a_rolling_restart_and_a_hung_broker_lose_nothing() {
+    let (mut kafka, postgres) = (Kafka::builder().brokers(3).start(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(50);
+    for topic in workload.topics() {
+        kafka.create_topic(&topic, 4, &[("min.insync.replicas", "2")]);
+    }
+    let relay = fixture.walpost("run").args("--kafka request.timeout.ms=5000").spawn();
+    let load = workload.start();
+    relay.wait_published(500, seconds(40));
+    let walsender = postgres.walsender(&fixture.name);
+    for index in 0..3 {
+        kafka.broker(index).stop();
+        let before = relay.published();
+        relay.wait_published(before + 300, seconds(60));
+        kafka.broker(index).start();
+        wait_for(seconds(60), "all replicas in sync, before the next one is stopped", || kafka.is_in_sync());
+    }
+    let mut expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    println!("{} rows, {:?} rebuilds", expected.len(), relay.metric("walpost_retries_total", "kafka"));
+    kafka.verify(&workload, &expected).assert_exactly_once();
+    assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
+
+    let load = workload.start();
+    kafka.brokers()[1].pause();
+    let paused = Instant::now();
+    // Longer than a broker may be silent to the controller, so that its partitions get another leader.
+    hold(seconds(10), "the relay lives", || relay.is_running());
+    let committed = expected.len() as u64 + load.committed();
+    relay.wait_published(committed, seconds(90));
+    println!("went on after {:?}", paused.elapsed());
+    kafka.brokers()[1].resume();
+    expected.extend(load.stop());
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    // The next leader may answer for a record that the hung one had stored in a way that leaves open whether it is there. Then
+    // the session starts over, which is no fault of the relay.
+    let again = postgres.walsender(&fixture.name) != walsender;
+    assert!(
+        !again || relay.log().contains("cannot tell what it has stored"),
+        "a Kafka fault touched the Postgres session"
+    );
+    relay.stop();
+    let report = kafka.verify(&workload, &expected);
+    println!("session started over: {again}; {report}");
+    report.assert_at_least_once();
+}
+
+#[test]
+fn a_slow_broker_causes_no_restart_and_no_duplicate() {
+    let kafka = Kafka::builder().proxied().start();
+    let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
+    let mut fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    fixture.brokers = kafka.proxied_bootstrap();
+    let workload = fixture.workload().transactions_per_second(20);
+    let relay = fixture.walpost("run").spawn();
+    let load = workload.start();
+    // Every partition is open by then: to open one takes several answers, which slowly come to more than 10 s.
+    relay.wait_published(600, seconds(60));
+    let walsender = postgres.walsender(&fixture.name);
+    let proxy = kafka.brokers()[0].proxy.as_ref().expect("a proxy");
+    proxy.delay(Duration::from_millis(2_500));
+    let before = relay.published();
+    hold(seconds(12), "it is ready, and its session lives", || {
+        relay.readyz().0 && postgres.walsender(&fixture.name) == walsender
+    });
+    assert!(relay.published() > before, "nothing was delivered through the slow line");
+    proxy.resume();
+    let expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    assert_eq!(relay.metric("walpost_retries_total", "kafka").unwrap_or(0.0), 0.0, "slowness cost a producer");
+    relay.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// The brokers that were named answer, and lead to an address where nobody is.
+#[test]
+fn a_wrong_advertised_listener_is_named() {
+    let nobody = free_port();
+    let mut kafka = Kafka::builder().property(&format!("advertised.listeners=PLAINTEXT://127.0.0.1:{nobody}")).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let workload = fixture.workload().rows(200);
+    let expected = workload.run();
+    let relay = fixture.walpost("run").spawn();
+    let wrong = format!("127.0.0.1:{nobody}");
+    wait_for(seconds(60), "a relay that names the wrong address and the setting it comes from", || {
+        let Ok((code, said)) = relay.get("/readyz") else { return false };
+        code == 503 && said.contains(&wrong) && said.contains("advertised.listeners")
+    });
+    let doctor = fixture.walpost("doctor").output(seconds(60));
+    assert_eq!(doctor.code, 1, "{doctor:?}");
+    assert!(
+        doctor.stdout.contains(&wrong) && doctor.stdout.contains("advertised.listeners"),
+        "{}\n{}",
+        doctor.stdout,
+        doctor.stderr
+    );
+
+    let path = kafka.brokers()[0].properties_path();
+    let properties = std::fs::read_to_string(&path).expect("the broker's properties");
+    let corrected = properties.replace(&format!("advertised.listeners=PLAINTEXT://{wrong}"), "");
+    std::fs::write(&path, corrected).expect("the broker's properties");
+    kafka.stop();
+    kafka.start();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    relay.wait_streaming();
+    relay.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// A broker whose only disk is full ends itself.
+#[test]
+fn a_full_broker_disk_is_reported_and_loses_nothing() {
+    let Some(disk) = Disk::new("24m") else { return };
+    let mut kafka = Kafka::builder().property(&format!("log.dirs={}/log", disk.path().display())).start();
+    let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(40).filler_bytes(4_000);
+    let relay = fixture.walpost("run").spawn();
+    let load = workload.start();
+    relay.wait_published(100, seconds(40));
+    let walsender = postgres.walsender(&fixture.name);
+    wait_for(seconds(60), "a broker that ends for want of room", || !kafka.brokers()[0].is_running());
+    relay.wait_state("stalled", seconds(40));
+    let (ready, said) = relay.readyz();
+    assert!(!ready && said.contains("127.0.0.1"), "{said}");
+    disk.grow("500m");
+    kafka.start();
+    relay.wait_streaming();
+    let expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
+    relay.stop();
+    let report = kafka.verify(&workload, &expected);
+    println!("{report}");
+    report.assert_at_least_once();
+}
+
+/// The brokers go, and the resolver of their names with them. Neither what librdkafka's threads wait for nor a producer that is to
+/// be made holds up the loop.
+#[test]
+fn a_hung_resolver_does_not_block_the_relay() {
+    let mut kafka = Kafka::builder().advertised_host("kafka.test").start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let dir = new_dir("resolver");
+    let (seconds_file, asked) = (dir.join("seconds"), dir.join("seconds.asked"));
+    fs::write(&seconds_file, "0").expect("a file for the resolver");
+    let relay = fixture
+        .walpost("run")
+        // With it a producer is made only when the names are resolved.
+        .args("--kafka client.dns.lookup=resolve_canonical_bootstrap_servers_only")
+        .env("WALPOST_BROKERS", kafka.bootstrap().replace("127.0.0.1", "kafka.test"))
+        .env("LD_PRELOAD", preloaded_library("slow_resolver"))
+        .env("SLOW_RESOLVER", seconds_file.to_str().expect("a plain path"))
+        .spawn();
+    let workload = fixture.workload().rows(10);
+    workload.run();
+    relay.wait_published(10, seconds(60));
+
+    fs::write(&seconds_file, "60").expect("a file for the resolver");
+    kafka.kill9();
+    workload.run();
+    wait_for(seconds(30), "somebody who waits for the resolver", || asked.exists());
+    for round in 0..2 {
+        let before = postgres.walsender(&fixture.name).expect("a walsender");
+        fixture.sql().execute(&format!("select pg_terminate_backend({before})"));
+        wait_for(seconds(20), &format!("the next session, {round}"), || {
+            postgres.walsender(&fixture.name).is_some_and(|now| now != before)
+        });
+    }
+    relay.kill9();
+}
+
+/// A record has the time of its sending: where that is refused, the clock is wrong and not the row.
+#[test]
+fn a_refused_timestamp_parks_no_row() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let workload = fixture.workload().rows(20);
+    for topic in workload.topics() {
+        kafka.create_topic(&topic, 1, &[("message.timestamp.before.max.ms", "0")]);
+    }
+    let relay = fixture.walpost("run").env("WALPOST_ON_ROUTE_ERROR", "park").spawn();
+    let expected = workload.run();
+    relay.wait_state("waiting_for_topic", seconds(40));
+    assert!(relay.status()["remedy"].as_str().is_some_and(|remedy| remedy.contains("clock")), "{}", relay.status());
+    hold(seconds(12), "no row is parked", || relay.metric("walpost_parked_messages", "") == Some(0.0));
+    for topic in workload.topics() {
+        kafka.alter_topic(&topic, &[]);
+    }
+    relay.wait_published(20, seconds(40));
+    relay.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// Kafka takes `.` and `_` for the same in a topic's name. To create the second topic fails whoever tries it.
+#[test]
+fn a_topic_name_collision_names_both_topics() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let other = format!("{}.user.profile", fixture.name);
+    kafka.create_topic(&other, 1, &[]);
+    fixture.sql().execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('user_profile', '1', 'E', '{}')",
+    );
+    for create in ["broker", "never", "partitions=1,replication=1"] {
+        let relay = fixture
+            .walpost("run --topics-create")
+            .arg(create)
+            .env("WALPOST_TOPIC", format!("{}.{{aggregate_type}}", fixture.name))
+            .spawn();
+        relay.wait_state("waiting_for_topic", seconds(40));
+        let status = relay.status();
+        let said = |field: &str| status[field].as_str().unwrap_or_default().to_owned();
+        assert!(said("reason").contains("user_profile") && said("reason").contains(&other), "{create}: {status}");
+        assert!(said("remedy").contains("route.topic"), "{create}: {status}");
+        relay.stop();
+    }
+}

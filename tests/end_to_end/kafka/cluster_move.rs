@@ -1,0 +1,62 @@
+//! Kafka gets another address or is replaced by another cluster while applications write, following the steps in the
+//! manual.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::kit::*;
+
+#[test]
+fn a_relay_moves_to_another_cluster_and_no_row_is_left_between_them() {
+    let (old, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let new = Kafka::builder().cluster_id("d2FscG9zdC10ZXN0LTAwMg").start();
+    let fixture = OutboxFixture::new(&postgres, old, Table::Walpost);
+    let workload = fixture.workload().transactions_per_second(40);
+    let load = workload.start();
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(200, seconds(60));
+    relay.stop();
+    // The same cluster by another address is nobody's business.
+    let renamed = fixture.brokers.replace("127.0.0.1", "localhost");
+    assert_ne!(renamed, fixture.brokers);
+    let relay = fixture.walpost("run").env("WALPOST_BROKERS", renamed).spawn();
+    relay.wait_published(200, seconds(60));
+    relay.stop();
+
+    let at_new = |arguments: &str| fixture.walpost(arguments).env("WALPOST_BROKERS", new.bootstrap());
+    let relay = at_new("run").spawn();
+    wait_for(seconds(40), "a refusal with its remedy", || {
+        relay.get("/readyz").is_ok_and(|(code, said)| code == 503 && said.contains("setup --adopt"))
+    });
+    let doctor = at_new("doctor --json").output(seconds(60));
+    assert_eq!((doctor.code, doctor.check("kafka.cluster").outcome.as_str()), (1, "fail"));
+    at_new("setup --adopt").succeeds(seconds(30));
+    // By itself.
+    relay.wait_published(200, seconds(60));
+    let committed = load.stop();
+    let topics = workload.topics();
+    let topics = topics.each_ref().map(String::as_str);
+    let in_old = ids(&old.read(&topics));
+    let (before, after): (Vec<ExpectedRecord>, Vec<ExpectedRecord>) =
+        committed.into_iter().partition(|row| in_old.contains(&row.id));
+    new.wait_arrived(&workload, &after, seconds(60));
+    relay.stop();
+
+    old.verify(&workload, &before).assert_exactly_once();
+    new.verify(&workload, &after).assert_exactly_once();
+    let mut last = HashMap::new();
+    for row in &before {
+        let last = last.entry((&row.topic, &row.key)).or_insert(0);
+        *last = row.sequence.max(*last);
+    }
+    let is_later = |row: &ExpectedRecord| last.get(&(&row.topic, &row.key)).is_none_or(|last| row.sequence > *last);
+    assert!(after.iter().all(is_later), "a consumer that reads the old cluster to its end first has each key in order");
+
+    // The old cluster is gone, and with it what nobody had read there.
+    at_new("replay --all --yes").succeeds(seconds(60));
+    let in_new = ids(&new.read(&topics));
+    assert!(before.iter().chain(&after).all(|row| in_new.contains(&row.id)));
+}
+
+fn ids(records: &[ConsumedRecord]) -> HashSet<String> {
+    records.iter().filter_map(|record| record.header("id")).collect()
+}

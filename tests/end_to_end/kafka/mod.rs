@@ -1,0 +1,9 @@
+//! Failures and changes of the Kafka cluster.
+
+mod broker_faults;
+mod cluster_move;
+mod many_topics;
+mod outage;
+mod refusals;
+mod repeated_faults;
+mod stuck_partition;

@@ -1,0 +1,71 @@
+//! A clock that does not depend on the speed of the machine.
+//!
+//! It advances only while the test and all processes that it started are idle: none of their threads is running, waiting
+//! for a processor or waiting for the disk. Timers and deadlocks therefore count in full, and work does not count at
+//! all. A slow or busy machine makes a test take longer, but does not make it fail.
+
+use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::wait::pace;
+
+const SAMPLE_EVERY: Duration = Duration::from_millis(200);
+
+static IDLE_SAMPLES: AtomicU64 = AtomicU64::new(0);
+
+/// Servers that this test uses, but that another test's process may have started.
+static SHARED_SERVERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
+
+/// Measures the time since its start during which nothing was working for the test.
+#[derive(Clone, Copy)]
+pub struct IdleTimer {
+    started_at: u64,
+}
+
+impl IdleTimer {
+    pub fn start() -> IdleTimer {
+        static SAMPLER: Once = Once::new();
+        SAMPLER.call_once(|| drop(thread::Builder::new().name("idle clock".into()).spawn(sample).expect("a thread")));
+        IdleTimer { started_at: IDLE_SAMPLES.load(Ordering::Relaxed) }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        SAMPLE_EVERY * (IDLE_SAMPLES.load(Ordering::Relaxed) - self.started_at) as u32
+    }
+}
+
+/// Counts the work of this process as the test's own from now on.
+pub fn watch_shared_server(pid: i32) {
+    SHARED_SERVERS.lock().expect("no panic under this lock").push(pid);
+}
+
+fn sample() {
+    // SAFETY: gettid cannot fail.
+    let sampler = unsafe { libc::gettid() };
+    loop {
+        pace(Instant::now() + SAMPLE_EVERY);
+        let mut roots = SHARED_SERVERS.lock().expect("no panic under this lock").clone();
+        roots.insert(0, std::process::id() as i32);
+        if !roots.into_iter().any(|pid| is_working(pid, sampler)) {
+            IDLE_SAMPLES.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Whether a thread of this process or of one of its descendants is working, other than the thread `except`.
+fn is_working(pid: i32, except: i32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut threads = threads.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    threads.any(|thread| {
+        let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/task/{thread}/{file}")).unwrap_or_default();
+        // The state follows the name, which stands in parentheses and may contain any character.
+        let is_busy = read("stat").rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D']));
+        // Of the programs that tests start, only the main thread has children.
+        let has_children = thread == pid || pid == std::process::id() as i32;
+        let child_works = |child: &str| child.parse().is_ok_and(|child| is_working(child, except));
+        thread != except && is_busy || has_children && read("children").split_whitespace().any(child_works)
+    })
+}

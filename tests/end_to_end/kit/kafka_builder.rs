@@ -1,0 +1,237 @@
+//! Configures, formats and starts Kafka clusters.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::broker::Broker;
+use super::certs::{Certificate, CertificateAuthority};
+use super::clock::watch_shared_server;
+use super::jvm::{Jvm, installation_id, java_as};
+use super::kafka::Kafka;
+use super::postgres::checked;
+use super::programs::{kafka_classpath, kafka_classpath_of};
+use super::run::new_dir;
+use super::shared;
+
+/// A user of the TLS listener.
+pub const SCRAM_USER: &str = "relay";
+pub const SCRAM_PASSWORD: &str = "correct horse; battery staple";
+
+/// Properties with which a user of the TLS listener may do only what was granted, and the plain one everything.
+pub const AUTHORIZER: &str = "\
+authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+super.users=User:ANONYMOUS";
+
+/// A Kafka that is described and not yet started.
+pub struct KafkaBuilder {
+    brokers: usize,
+    heap: &'static str,
+    jvm: Jvm,
+    classpath: String,
+    proxied: bool,
+    properties: Vec<String>,
+    secure: Option<(Certificate, String)>,
+    cluster_id: &'static str,
+    advertised_host: &'static str,
+}
+
+const CLUSTER_ID: &str = "d2FscG9zdC10ZXN0LTAwMQ";
+
+impl Default for KafkaBuilder {
+    fn default() -> KafkaBuilder {
+        KafkaBuilder {
+            brokers: 1,
+            heap: "512m",
+            jvm: Jvm::Quick,
+            classpath: kafka_classpath().to_owned(),
+            proxied: false,
+            properties: Vec::new(),
+            secure: None,
+            cluster_id: CLUSTER_ID,
+            advertised_host: "127.0.0.1",
+        }
+    }
+}
+
+impl KafkaBuilder {
+    /// So many brokers, each of them a controller too; topics get a replica on each of up to three.
+    pub fn brokers(mut self, count: usize) -> Self {
+        self.brokers = count;
+        self
+    }
+
+    /// The most that each broker's heap may grow to, as Java writes it.
+    pub fn heap(mut self, heap: &'static str) -> Self {
+        self.heap = heap;
+        self
+    }
+
+    /// How each broker's Java is set: without it, to start quickly.
+    pub fn jvm(mut self, jvm: Jvm) -> Self {
+        self.jvm = jvm;
+        self
+    }
+
+    /// Another release of Apache Kafka, fetched on first use.
+    pub fn version(mut self, version: &str) -> Self {
+        self.classpath = kafka_classpath_of(version);
+        self
+    }
+
+    /// Puts a [`super::Proxy`] before each broker; see [`Kafka::proxied_bootstrap`].
+    pub fn proxied(mut self) -> Self {
+        self.proxied = true;
+        self
+    }
+
+    /// A line for server.properties; later lines win.
+    pub fn property(mut self, line: &str) -> Self {
+        self.properties.push(line.to_owned());
+        self
+    }
+
+    /// Adds a listener with TLS and SASL/SCRAM-SHA-256 for [`SCRAM_USER`]; see [`Kafka::secure_bootstrap`].
+    pub fn secure(mut self, certificate: Certificate, authority: &CertificateAuthority) -> Self {
+        self.secure = Some((certificate, authority.pem()));
+        self
+    }
+
+    /// All of the kit have the same id without it.
+    pub fn cluster_id(mut self, id: &'static str) -> Self {
+        self.cluster_id = id;
+        self
+    }
+
+    /// Clients are led to its plain listener by this name; only those that resolve it find it.
+    pub fn advertised_host(mut self, host: &'static str) -> Self {
+        self.advertised_host = host;
+        self
+    }
+
+    pub fn start(self) -> Kafka {
+        let mut kafka = self.configure(|| new_dir("kafka"));
+        self.use_class_archive(&mut kafka);
+        kafka.start();
+        kafka
+    }
+
+    /// One broker that all tests of the run share. The first test that asks for `name` starts it.
+    pub(super) fn start_shared(self, name: &str) -> Kafka {
+        let home = shared::once_per_run(name, |home| {
+            let mut kafka = self.configure(|| home.to_owned());
+            self.use_class_archive(&mut kafka);
+            kafka.start();
+            let broker = kafka.brokers.remove(0);
+            broker.write("address", &format!("{} {}", broker.port, broker.pid()));
+            broker.share();
+        });
+        let address = fs::read_to_string(home.join("address")).expect("the shared broker's address");
+        let (port, pid) = address.split_once(' ').expect("a port and a pid");
+        watch_shared_server(pid.parse().expect("a pid"));
+        let mut broker = Broker::new(1, home, self.heap, self.jvm, false, &self.classpath);
+        broker.port = port.parse().expect("a port");
+        Kafka { brokers: vec![broker] }
+    }
+
+    fn configure(&self, home: impl Fn() -> PathBuf) -> Kafka {
+        let broker = |id| Broker::new(id, home(), self.heap, self.jvm, self.proxied, &self.classpath);
+        let brokers: Vec<Broker> = (1..=self.brokers).map(broker).collect();
+        for broker in &brokers {
+            let properties = self.server_properties(broker, &brokers);
+            broker.write("server.properties", &properties);
+            let data = properties.lines().rev().find_map(|line| line.strip_prefix("log.dirs=")).expect("log.dirs");
+            checked(Command::new("cp").arg("-r").arg(self.formatted_storage(broker, &properties)).arg(data));
+        }
+        Kafka { brokers }
+    }
+
+    /// Formatting takes a start of Java, and its result depends on few settings, so brokers begin with a copy.
+    fn formatted_storage(&self, broker: &Broker, properties: &str) -> PathBuf {
+        let (installation, secure) = (installation_id(&self.classpath), self.secure.is_some());
+        let name = format!("kafka-storage-{installation:x}-{}-{}-{secure}", self.cluster_id, broker.id);
+        let format = |dir: &Path| {
+            let file = dir.join("server.properties");
+            fs::write(&file, format!("{properties}log.dirs={}/log\n", dir.display())).expect("a writable folder");
+            let mut command = java_as(Jvm::Quick, "128m", &self.classpath);
+            command.args(["kafka.tools.StorageTool", "format", "-t", self.cluster_id, "-c"]).arg(file);
+            if secure {
+                command.arg("--add-scram");
+                command.arg(format!("SCRAM-SHA-256=[name={SCRAM_USER},password=\"{SCRAM_PASSWORD}\"]"));
+            }
+            checked(&mut command);
+        };
+        shared::once_per_run(&name, format).join("log")
+    }
+
+    /// Most of a broker's start is the loading of classes, which Java can map from an archive instead. A broker that
+    /// is started and stopped once writes that archive. Java ignores an archive that is missing or does not fit.
+    fn use_class_archive(&self, kafka: &mut Kafka) {
+        if self.jvm != Jvm::Quick || self.classpath != kafka_classpath() {
+            return;
+        }
+        let dir = shared::cached(&format!("kafka-classes-{:x}", installation_id(&self.classpath)), |dir| {
+            let mut first = KafkaBuilder::default().configure(|| new_dir("kafka"));
+            first.brokers[0].class_archive = Some(format!("-XX:ArchiveClassesAtExit={}/classes.jsa", dir.display()));
+            first.start();
+            first.create_topic("warm-up", 1, &[]);
+            first.read(&["warm-up"]);
+            first.stop();
+        });
+        for broker in &mut kafka.brokers {
+            broker.class_archive = Some(format!("-XX:SharedArchiveFile={}/classes.jsa", dir.display()));
+        }
+    }
+
+    fn server_properties(&self, broker: &Broker, all: &[Broker]) -> String {
+        let mut listeners = format!("PLAINTEXT://127.0.0.1:{}", broker.port);
+        let mut tls = String::new();
+        if let Some((certificate, authority_pem)) = &self.secure {
+            // One file with the key first, then the chain, is what Kafka calls a PEM key store.
+            let keystore = broker.write("keystore.pem", &format!("{}{}", certificate.key_pem, certificate.chain_pem));
+            let truststore = broker.write("truststore.pem", authority_pem);
+            listeners += &format!(",SECURE://localhost:{}", broker.secure_port);
+            tls = format!(
+                "ssl.keystore.type=PEM\nssl.keystore.location={}\nssl.truststore.type=PEM\nssl.truststore.location={}\n\
+                 sasl.enabled.mechanisms=SCRAM-SHA-256\n\
+                 listener.name.secure.scram-sha-256.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;\n",
+                keystore.display(),
+                truststore.display()
+            );
+        }
+        let mut advertised =
+            listeners.replace("PLAINTEXT://127.0.0.1", &format!("PLAINTEXT://{}", self.advertised_host));
+        if let Some(proxy) = &broker.proxy {
+            listeners += &format!(",PROXIED://127.0.0.1:{}", proxy.upstream);
+            advertised += &format!(",PROXIED://127.0.0.1:{}", proxy.port);
+        }
+        let (id, controller_port, replicas) = (broker.id, broker.controller_port, all.len().min(REPLICAS_MAX));
+        let voters: Vec<String> =
+            all.iter().map(|voter| format!("{}@127.0.0.1:{}", voter.id, voter.controller_port)).collect();
+        format!(
+            "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={}\n\
+             listeners={listeners},CONTROLLER://127.0.0.1:{controller_port}\nadvertised.listeners={advertised}\n\
+             controller.listener.names=CONTROLLER\ninter.broker.listener.name=PLAINTEXT\n\
+             listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:PLAINTEXT,SECURE:SASL_SSL\n\
+             log.dirs={}\ndefault.replication.factor={replicas}\n{COMMON_PROPERTIES}{tls}{}\n",
+            voters.join(","),
+            broker.data_path().display(),
+            self.properties.join("\n")
+        )
+    }
+}
+
+pub(super) const REPLICAS_MAX: usize = 3;
+
+/// Small brokers, quick to start and to stop. Four partitions, so that partitions matter.
+const COMMON_PROPERTIES: &str = "\
+num.partitions=4
+offsets.topic.num.partitions=1
+offsets.topic.replication.factor=1
+transaction.state.log.replication.factor=1
+transaction.state.log.min.isr=1
+share.coordinator.state.topic.replication.factor=1
+share.coordinator.state.topic.min.isr=1
+group.initial.rebalance.delay.ms=0
+log.cleaner.enable=false
+";

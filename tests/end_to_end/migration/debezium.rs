@@ -1,0 +1,254 @@
+//! walpost replaces Debezium's outbox event router: the same rows become the same records, and each takes over from the
+//! other while the application writes. Debezium runs in Kafka Connect, which `benches/debezium/fetch` downloads once
+//! (150 MB).
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use crate::kit::*;
+
+/// Kafka Connect with connectors of Debezium. Its offsets begin empty each time.
+struct Connect {
+    process: Process,
+    log: PathBuf,
+}
+
+impl Connect {
+    fn start(kafka: &Kafka, connectors: &[String]) -> Connect {
+        let dir = new_dir("debezium");
+        let worker = format!(
+            "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
+             key.converter={STRINGS}\nvalue.converter={STRINGS}\n",
+            kafka.bootstrap(),
+            dir.join("offsets").display()
+        );
+        let file = |name: String, text: &str| {
+            fs::write(dir.join(&name), text).expect("a file of properties");
+            dir.join(name)
+        };
+        // Of two class paths the last one counts.
+        let mut command = java("1g");
+        command.args(["-cp", &classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
+        command.arg(file("worker.properties".into(), &worker));
+        command.args(connectors.iter().enumerate().map(|(at, text)| file(format!("{at}.properties"), text)));
+        let log = dir.join("log");
+        let output = fs::File::create(&log).expect("a file for its output");
+        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
+        Connect { process: Process::spawn("Kafka Connect", &mut command), log }
+    }
+
+    /// Until this slot is read: what commits from then on is published.
+    #[track_caller]
+    fn wait_reads(&self, postgres: &Postgres, slot: &str) {
+        wait_for(seconds(120), "Debezium to read its slot", || {
+            assert!(self.process.is_running(), "Kafka Connect ended");
+            postgres.walsender(slot).is_some()
+        });
+    }
+
+    /// In order: it publishes what it has read, and confirms its position.
+    #[track_caller]
+    fn stop(self) {
+        self.process.signal(libc::SIGTERM);
+        self.process.wait_exit(seconds(60));
+    }
+}
+
+impl Drop for Connect {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", log_tail("Kafka Connect", &self.log, 40));
+        }
+    }
+}
+
+fn classpath() -> String {
+    let fetch = repository().join("benches/debezium/fetch");
+    let output = std::process::Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash");
+    assert!(output.status.success(), "{} failed; it says why above", fetch.display());
+    String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
+}
+
+const STRINGS: &str = "org.apache.kafka.connect.storage.StringConverter";
+const BYTES: &str = "org.apache.kafka.connect.converters.ByteArrayConverter";
+
+/// The router with its defaults, and the event's type as a header. Of two lines for one property the last one counts.
+fn connector(postgres: &Postgres, fixture: &OutboxFixture, slot: &str, more: &str) -> String {
+    format!(
+        "name={slot}\nconnector.class=io.debezium.connector.postgresql.PostgresConnector\ntopic.prefix={slot}\n\
+         database.hostname=127.0.0.1\ndatabase.port={}\ndatabase.user=postgres\ndatabase.password=unused\n\
+         database.dbname={}\nplugin.name=pgoutput\nslot.name={slot}\ntable.include.list=public.outbox_messages\n\
+         snapshot.mode=no_data\ntransforms=outbox\n\
+         transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\
+         transforms.outbox.table.fields.additional.placement=type:header:eventType\n{more}\n",
+        postgres.port, fixture.name
+    )
+}
+
+/// Aggregate type, aggregate id, type, payload.
+type Row<'a> = (&'a str, Option<&'a str>, Option<&'a str>, Option<&'a str>);
+
+const ROWS: [Row<'_>; 16] = [
+    ("order", Some("plain"), Some("Placed"), Some(r#"{"id": 1}"#)),
+    ("order", Some("nested"), Some("Placed"), Some(r#"{"b": {"y": [1, {"z": null}]}, "a":   "s", "aa": 1.50}"#)),
+    ("order", Some("twice"), Some("Placed"), Some(r#"{"b":1,"a":2,"b":3}"#)),
+    ("order", Some("unicode"), Some("Placed"), Some(r#"{"name": "Żółć 😀 \u00e9 \"q\" \\ /"}"#)),
+    ("order", Some("numbers"), Some("Placed"), Some(r#"{"n": 12345678901234567890.10, "e": 1e30, "m": -0.0}"#)),
+    ("order", Some("array"), Some("Placed"), Some(r#"[1, "2", null]"#)),
+    ("order", Some("text"), Some("Placed"), Some(r#""text""#)),
+    ("order", Some("json null"), Some("Placed"), Some("null")),
+    ("order", Some("empty object"), Some("Placed"), Some("{}")),
+    ("order", Some("plain"), Some("Deleted"), None),
+    ("order", Some("clé ü/☃"), Some("Plaçé"), Some(r#"{"id": 2}"#)),
+    ("order", Some("type empty"), Some(""), Some(r#"{"id": 3}"#)),
+    ("order", Some("type null"), None, Some(r#"{"id": 4}"#)),
+    ("Order-v1.x_Y", Some("a"), Some("Placed"), Some(r#"{"id": 5}"#)),
+    // Each in a topic of its own, because their partitions differ.
+    ("key-empty", Some(""), Some("Placed"), Some(r#"{"id": 6}"#)),
+    ("key-null", None, Some("Placed"), Some(r#"{"id": 7}"#)),
+];
+
+/// A payload's type, how a row's text becomes it, a text that not every one of them takes, and Debezium's converter for it.
+const PAYLOADS: [(&str, &str, &str, &str); 4] = [
+    ("jsonb", "$4::text::jsonb", "{}", STRINGS),
+    ("json", "$4::text::json", " {\n \"a\" : 1 } ", STRINGS),
+    ("text", "$4::text", "", STRINGS),
+    ("bytea", "decode($4::text, 'escape')", "\\000\\377\\200", BYTES),
+];
+
+#[test]
+fn the_same_row_through_debezium_and_walpost_is_the_same_record() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let walpost = |fixture: &OutboxFixture, arguments: &str| {
+        let command = fixture.walpost(arguments).env("WALPOST_HEADERS_COLUMNS", "attempt=attempt,tenant=tenant");
+        command.env("WALPOST_ON_NULL_PAYLOAD", "tombstone").env("WALPOST_ON_NULL_KEY", "allow")
+    };
+    let fixtures = PAYLOADS.map(|(payload, ..)| {
+        let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Debezium);
+        fixture.sql().execute(&format!(
+            "alter table outbox_messages alter payload type {payload} using null, alter aggregateid drop not null, \
+             alter type drop not null, add attempt int, add tenant text"
+        ));
+        walpost(&fixture, "setup").succeeds(seconds(30));
+        fixture
+    });
+    let slot = |fixture: &OutboxFixture| format!("{}_debezium", fixture.name);
+    let connectors: Vec<String> = (fixtures.iter().zip(PAYLOADS))
+        .map(|(fixture, (.., converter))| {
+            let placement = "type:header:eventType,attempt:header,tenant:header";
+            let more = format!(
+                "transforms.outbox.table.fields.additional.placement={placement}\nkey.converter={STRINGS}\n\
+                 value.converter={converter}"
+            );
+            connector(&postgres, fixture, &slot(fixture), &more)
+        })
+        .collect();
+    let connect = Connect::start(kafka, &connectors);
+    fixtures.iter().for_each(|fixture| connect.wait_reads(&postgres, &slot(fixture)));
+
+    for (fixture, (payload, cast, own, _)) in fixtures.iter().zip(PAYLOADS) {
+        let sql = fixture.sql();
+        let statement = format!(
+            "insert into outbox_messages (aggregatetype, aggregateid, type, payload, attempt, tenant) \
+             values ($1, $2, $3, {cast}, 3, 'a \"b\" ü')"
+        );
+        let insert = |(kind, key, event_type, value): Row<'_>| {
+            let kind = format!("{kind}-{}", fixture.name);
+            let inserted = sql.try_execute_with(&statement, &[&kind, &key, &event_type, &value]);
+            inserted.unwrap_or_else(|error| panic!("{payload}, {key:?}: {}", explain(&error)));
+        };
+        for (kind, key, event_type, value) in ROWS {
+            // In a bytea's text a backslash begins an escape.
+            let value = value.map(|value| if payload == "bytea" { value.replace('\\', "\\\\") } else { value.into() });
+            insert((kind, key, event_type, value.as_deref()));
+        }
+        insert(("order", Some("own"), Some("Placed"), Some(own)));
+        sql.execute("begin");
+        insert(("order", Some("deleted"), Some("Placed"), Some(r#"{"id": 8}"#)));
+        sql.execute("delete from outbox_messages where aggregateid = 'deleted'; commit");
+
+        walpost(fixture, "run --until-caught-up").succeeds(seconds(60));
+    }
+
+    // Both publish to the same topics; only walpost's records have a token.
+    for (fixture, (payload, ..)) in fixtures.iter().zip(PAYLOADS) {
+        let kinds = ["order", "Order-v1.x_Y", "key-empty", "key-null"];
+        let topics = kinds.map(|kind| format!("outbox.event.{kind}-{}", fixture.name));
+        let topics = topics.each_ref().map(String::as_str);
+        let rows = ROWS.len() + 2;
+        wait_for(seconds(60), "the records of both", || kafka.count(&topics) >= 2 * rows as u64);
+        let (walposts, debeziums): (Vec<ConsumedRecord>, Vec<ConsumedRecord>) =
+            kafka.read(&topics).into_iter().partition(|record| record.header("token").is_some());
+        assert_eq!((walposts.len(), debeziums.len()), (rows, rows), "{payload}");
+        for (walposts, debeziums) in walposts.iter().zip(&debeziums) {
+            assert_eq!(comparable(walposts), comparable(debeziums), "{payload}: walpost's, and Debezium's");
+        }
+    }
+}
+
+/// All of a record but for what docs/migrate-from-debezium.md says to differ.
+fn comparable(record: &ConsumedRecord) -> String {
+    let bytes = |value: &Option<Vec<u8>>| match value {
+        Some(value) => format!("'{}'", value.escape_ascii()),
+        None => "NULL".into(),
+    };
+    let headers = record.headers.iter().filter(|(name, value)| {
+        name != "token" && !name.starts_with("__debezium.context.") && (name != "eventType" || value.is_some())
+    });
+    let headers: String = headers.map(|(name, value)| format!(" {name}={}", bytes(value))).collect();
+    let has_key = record.key.as_ref().is_some_and(|key| !key.is_empty());
+    let partition = has_key.then_some(record.partition);
+    format!("{} {partition:?} key={} value={}{headers}", record.topic, bytes(&record.key), bytes(&record.value))
+}
+
+/// Rows of one transaction, at most.
+const LARGEST: u64 = 5;
+
+/// The way that docs/migrate-from-debezium.md describes: each goes on where the other's slot stands.
+#[test]
+fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Debezium);
+    let (sql, slot, debezium) = (fixture.sql(), &fixture.name, format!("{}_debezium", fixture.name));
+    let workload = fixture.workload().transactions_per_second(60).largest_transaction(LARGEST);
+    let topics = workload.topics();
+    let topics = topics.each_ref().map(String::as_str);
+    let wait_more = |rows: u64| {
+        let wanted = kafka.count(&topics) + rows;
+        wait_for(seconds(60), "more records", || kafka.count(&topics) >= wanted);
+    };
+    // Its records say that they are not walpost's.
+    let more = format!(
+        "extended.headers.enabled=false\ntransforms=outbox,origin\n\
+         transforms.origin.type=org.apache.kafka.connect.transforms.InsertHeader\n\
+         transforms.origin.header=origin\ntransforms.origin.value.literal={POLLER}"
+    );
+    let connectors = [connector(&postgres, &fixture, &debezium, &more)];
+    let connect = Connect::start(kafka, &connectors);
+    connect.wait_reads(&postgres, &debezium);
+    let load = workload.start();
+    wait_more(300);
+    sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
+    wait_more(300);
+    connect.stop();
+
+    sql.execute(&format!("select pg_copy_logical_replication_slot('{debezium}', '{slot}')"));
+    fixture.walpost("setup").succeeds(seconds(30));
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_published(500, seconds(60));
+    relay.stop();
+
+    sql.execute(&format!("select pg_drop_replication_slot('{debezium}')"));
+    sql.execute(&format!("select pg_copy_logical_replication_slot('{slot}', '{debezium}')"));
+    let connect = Connect::start(kafka, &connectors);
+    connect.wait_reads(&postgres, &debezium);
+    wait_more(300);
+    let expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    let report = kafka.verify(&workload, &expected);
+    println!("{report}");
+    report.assert_at_least_once();
+    // Debezium confirms a transaction when it has begun to publish the next one.
+    assert!(report.repeated.len() as u64 <= 2 * LARGEST, "{report}");
+}

@@ -1,0 +1,276 @@
+//! walpost takes over from a polling relay and hands back to it while the application writes. Every row arrives once
+//! and in the order of its key.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use serde_json::Value;
+
+use crate::kit::*;
+
+/// Rows that it claims at once.
+const BATCH: u64 = 500;
+/// Between two looks at the table.
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// One row in so many cannot be published at the first attempt.
+const FAILS_EVERY: u64 = 499;
+
+/// The polling relay that Laravel teams have: it claims a batch of what is unpublished, in the order of the id, publishes it, waits for
+/// the acknowledgements, and marks it. At the first failure it stops, counts the attempt, and puts the row off for a moment; what lies
+/// behind waits, or a key would lose its order.
+struct Poller {
+    stop: Arc<AtomicBool>,
+    published: Arc<AtomicU64>,
+    thread: JoinHandle<()>,
+}
+
+impl Poller {
+    fn start(fixture: &OutboxFixture, kafka: &Kafka) -> Poller {
+        let (stop, published) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stopped, count) = (Arc::clone(&stop), Arc::clone(&published));
+        let (sql, table) = (fixture.sql(), fixture.table);
+        let mut config = kafka.client_config();
+        config.set("enable.idempotence", "true").set("linger.ms", "1").set("partitioner", "murmur2_random");
+        let producer: BaseProducer = config.create().expect("a producer");
+        let thread = thread::spawn(move || {
+            while !stopped.load(Ordering::Relaxed) {
+                let rows = round(&sql, table, &producer);
+                count.fetch_add(rows, Ordering::Relaxed);
+                if rows < BATCH {
+                    pace(std::time::Instant::now() + POLL_EVERY);
+                }
+            }
+        });
+        Poller { stop, published, thread }
+    }
+
+    fn published(&self) -> u64 {
+        self.published.load(Ordering::Relaxed)
+    }
+
+    /// In order: it ends its batch.
+    fn stop(self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().expect("a polling relay that did not fail");
+    }
+}
+
+/// One batch; how many rows of it were published.
+fn round(sql: &Sql, table: Table, producer: &BaseProducer) -> u64 {
+    let (topic, event_type, is_due) = match table {
+        Table::LaravelTopic => ("topic", "null", "available_at <= clock_timestamp()"),
+        _ => ("'outbox.event.' || aggregate_type", "event_type", "true"),
+    };
+    sql.execute("begin");
+    let rows = sql.rows(&format!(
+        "select message_id, {topic}, aggregate_id, {event_type}, payload::text, \
+                (id % {FAILS_EVERY} = 0 and attempts = 0)::text, ({is_due})::text \
+         from outbox_messages where published_at is null order by id limit {BATCH} for update skip locked"
+    ));
+    let is = |row: &[Option<String>], column: usize| row[column].as_deref() == Some("true");
+    let sent = rows.iter().take_while(|row| !is(row, 5) && is(row, 6)).count();
+    for row in &rows[..sent] {
+        let [id, topic, key, event_type, payload, ..] = row.as_slice() else { panic!("seven columns") };
+        let header = |key, value| Header { key, value };
+        let mut headers =
+            OwnedHeaders::new().insert(header("id", id.as_deref())).insert(header("origin", Some(POLLER)));
+        if let Some(event_type) = event_type {
+            headers = headers.insert(header("eventType", Some(event_type.as_str())));
+        }
+        let (topic, key) = (topic.as_deref().expect("a topic"), key.as_deref().expect("a key"));
+        let record = BaseRecord::to(topic).key(key).payload(payload.as_deref().expect("a payload")).headers(headers);
+        producer.send(record).map_err(|(error, _)| error).expect("room for a record");
+    }
+    producer.flush(seconds(60)).expect("acknowledgements");
+    let ids = |rows: &[Vec<Option<String>>]| {
+        let ids: Vec<String> = rows.iter().filter_map(|row| row[0].as_ref()).map(|id| format!("'{id}'")).collect();
+        ids.join(",")
+    };
+    if sent > 0 {
+        sql.execute(&format!(
+            "update outbox_messages set published_at = now() where message_id in ({})",
+            ids(&rows[..sent])
+        ));
+    }
+    if let Some(failed) = rows.get(sent).filter(|row| is(row, 5)) {
+        let put_off = match table {
+            Table::LaravelTopic => "available_at = clock_timestamp() + interval '50 ms'",
+            _ => "last_error = 'timed out'",
+        };
+        let id = ids(std::slice::from_ref(failed));
+        sql.execute(&format!("update outbox_messages set attempts = attempts + 1, {put_off} where message_id = {id}"));
+    }
+    sql.execute("commit");
+    sent as u64
+}
+
+#[test]
+fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    for table in [Table::Laravel, Table::LaravelTopic] {
+        let fixture = OutboxFixture::without_setup(&postgres, kafka, table);
+        let workload = fixture.workload().transactions_per_second(30);
+        let load = workload.start();
+        let poller = Poller::start(&fixture, kafka);
+        wait_for(seconds(40), "the polling relay to publish", || poller.published() > 500);
+
+        // Side by side, and nothing is published twice.
+        fixture.walpost("setup").succeeds(seconds(30));
+        let topic = &workload.topics()[0];
+        let doctor = |partitioner: &str| {
+            let doctor =
+                fixture.walpost("doctor --json --topic").arg(topic).env("WALPOST_ROUTE_PARTITIONER", partitioner);
+            doctor.output(seconds(60)).check("kafka.partitioner")
+        };
+        assert_eq!(doctor("murmur2").outcome, "ok");
+        let wrong = doctor("crc32");
+        assert!(wrong.outcome == "fail" && wrong.remedy.contains("route.partitioner = \"murmur2\""), "{wrong:?}");
+        let seen = fixture.walpost("tail --compare --json --seconds 14").succeeds(seconds(60)).json();
+        println!("{}: {seen}", table.preset());
+        assert!(seen["marked"].as_u64().is_some_and(|marked| marked > 0), "{seen}");
+        assert_eq!(
+            (&seen["unmarked"], &seen["marked_and_not_in_the_log"]),
+            (&Value::from(0), &Value::from(0)),
+            "{seen}"
+        );
+
+        // It stops for good, and the application writes on.
+        poller.stop();
+        let before = load.committed();
+        wait_for(seconds(40), "rows that nobody publishes", || load.committed() > before + 300);
+        let filled = fixture.walpost("backfill --where-unpublished --yes --json").succeeds(seconds(60)).json();
+        assert!(filled["rows"].as_u64().is_some_and(|rows| rows >= 300), "{filled}");
+        let again = fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
+        assert!(again.stdout.starts_with("nothing to publish"), "{}", again.stdout);
+        // One of them marks what it publishes.
+        let marks = table == Table::Laravel;
+        let after_publish = if marks { "mark" } else { "keep" };
+        let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", after_publish).spawn();
+        relay.wait_published(300, seconds(40));
+        if marks {
+            wait_for(seconds(40), "marks", || {
+                relay.metric("walpost_rows_marked_total", "").is_some_and(|rows| rows > 300.0)
+            });
+        }
+        let refused = fixture.walpost("hand-back --yes").output(seconds(30));
+        assert_eq!(refused.code, 75, "{}", refused.stderr);
+        assert!(refused.stderr.contains("stop that relay first"), "{}", refused.stderr);
+        relay.stop();
+
+        // From now on an unmarked row may be one that walpost has published.
+        let again = fixture.walpost("backfill --where-unpublished --yes").output(seconds(60));
+        assert_eq!(again.code, 78, "{}", again.stderr);
+        assert!(again.stderr.contains("no longer tells what is unpublished"), "{}", again.stderr);
+        fixture.walpost("setup --adopt").succeeds(seconds(30));
+        let adopted = fixture.walpost("backfill --where-unpublished --yes").output(seconds(60));
+        assert_eq!(adopted.code, 78, "{}", adopted.stderr);
+
+        // And back.
+        let back = fixture.walpost("hand-back --yes").succeeds(seconds(90));
+        assert!(back.stdout.contains("the polling relay can be started"), "{}", back.stdout);
+        let poller = Poller::start(&fixture, kafka);
+        wait_for(seconds(40), "the polling relay to publish", || poller.published() > 300);
+        let expected = load.stop();
+        let sql = fixture.sql();
+        wait_for(seconds(60), "the polling relay to finish", || {
+            sql.is_true("select not exists (select from outbox_messages where published_at is null)")
+        });
+        poller.stop();
+        let report = kafka.verify(&workload, &expected);
+        report.assert_exactly_once();
+        println!("{}: {report}", table.preset());
+    }
+}
+
+/// Until it is done nothing streams, and `recover`, which goes by the record, would leave out what is older than the slot.
+#[test]
+fn an_interrupted_backfill_is_completed_only_by_another_backfill() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Laravel);
+    let workload = fixture.workload().rows(2_000);
+    let expected = workload.run();
+    fixture.walpost("setup").succeeds(seconds(30));
+    // The new slot waits for it.
+    let open = fixture.sql();
+    open.execute("begin; select pg_current_xact_id()");
+    let backfill = fixture.walpost("backfill --where-unpublished --yes").spawn();
+    backfill.wait_log("waiting for the transactions", seconds(40));
+    backfill.kill9();
+    open.execute("commit");
+
+    let recover = fixture.walpost("recover --yes").output(seconds(60));
+    assert_eq!(recover.code, 78, "{}", recover.stderr);
+    assert!(recover.stderr.contains("walpost backfill --where-unpublished"), "{}", recover.stderr);
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_state("recovering", seconds(40));
+    fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
+    relay.wait_streaming();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+/// One shard after the other is made anew; what is done stays done.
+#[test]
+fn a_sharded_backfill_resumes_with_the_remaining_shards() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Laravel);
+    let workload = fixture.workload().rows(2_000);
+    let expected = workload.run();
+    fixture.walpost("setup --shards 2").succeeds(seconds(60));
+    fixture.walpost("backfill --where-unpublished --yes --shard 0").succeeds(seconds(60));
+    fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
+    fixture.catch_up(seconds(60));
+    kafka.verify_shards(2, &workload, &expected).assert_exactly_once();
+}
+
+/// From the last mark on no relay may stream, and running it again does the rest.
+#[test]
+fn a_hand_back_interrupted_after_its_last_mark_can_be_completed() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Laravel);
+    fixture.catch_up(seconds(60));
+    // A slot that nobody has: the publication is another relay's.
+    let mistaken = fixture.walpost("hand-back --yes").slot("nobodys").output(seconds(30));
+    assert_eq!(mistaken.code, 78, "{}", mistaken.stderr);
+    fixture.walpost("teardown --yes").slot("nobodys").succeeds(seconds(30));
+    assert_eq!(fixture.sql().value("select count(*) from pg_publication"), "1");
+    fixture
+        .sql()
+        .execute("update walpost.checkpoint set state = 'recovering', holder = 'walpost hand-back, process 1'");
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_state("recovering", seconds(40));
+    let back = fixture.walpost("hand-back --yes").succeeds(seconds(60));
+    assert!(back.stdout.contains("the polling relay can be started"), "{}", back.stdout);
+    assert_eq!(
+        fixture.sql().value("select count(*) from pg_replication_slots where slot_name = current_database()"),
+        "0"
+    );
+}
+
+/// What it is told to do first, `setup --shards 1`, leaves the outbox with a slot of another name.
+#[test]
+fn a_formerly_sharded_outbox_is_handed_back_with_all_rows_marked() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Laravel);
+    let sql = fixture.sql();
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    fixture.walpost("setup --shards 2").succeeds(seconds(60));
+    let divided = fixture.walpost("hand-back --yes").output(seconds(30));
+    assert!(divided.code == 78 && divided.stderr.contains("setup --shards 1"), "{}", divided.stderr);
+    let workload = fixture.workload().rows(300);
+    let mut expected = workload.run();
+    fixture.walpost("setup --shards 1").succeeds(seconds(60));
+    let slots = "select count(*) from pg_replication_slots where database = current_database()";
+    wait_for(seconds(60), "a single slot", || sql.value(slots) == "1");
+    relay.stop();
+    expected.extend(workload.run());
+    fixture.walpost("hand-back --yes").succeeds(seconds(60));
+    assert_eq!(sql.value("select count(*) from outbox_messages where published_at is null"), "0");
+    assert_eq!(sql.value(slots), "0");
+    kafka.verify_shards(2, &workload, &expected).assert_at_least_once();
+}

@@ -1,0 +1,6 @@
+//! Probes, status, metrics, traces and the status page.
+
+mod endpoints;
+mod pictures;
+mod status_page;
+mod traces;

@@ -1,0 +1,55 @@
+//! A row that continues a trace gets a span from its commit to Kafka's acknowledgement, which is sent to the configured
+//! collector.
+
+use std::sync::mpsc::{Receiver, channel};
+
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use prost::Message as _;
+
+use crate::kit::*;
+
+/// Takes what an exporter sends, as OTLP over HTTP has it.
+fn collector() -> (String, Receiver<Span>) {
+    let (spans, received) = channel();
+    let address = serve(move |request| {
+        // `walpost:secret`, as HTTP writes a login.
+        let is_known = request.headers.contains("Basic d2FscG9zdDpzZWNyZXQ=");
+        assert!(request.line == "POST /v1/traces" && is_known, "{} {}", request.line, request.headers);
+        let request = ExportTraceServiceRequest::decode(&request.body[..]).expect("a request of OTLP");
+        let of_scopes = request.resource_spans.into_iter().flat_map(|of| of.scope_spans);
+        of_scopes.flat_map(|of| of.spans).for_each(|span| spans.send(span).expect("a test that listens"));
+        String::new()
+    });
+    (address, received)
+}
+
+#[test]
+fn a_row_continues_its_trace_and_its_record_keeps_the_header() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    let (address, spans) = collector();
+    let address = address.replace("://", "://walpost:secret@");
+    let relay = outbox.fixture.walpost("run").env("WALPOST_TRACES_ENDPOINT", address).spawn();
+    let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let unsampled = "00-1af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
+    for traceparent in [parent, unsampled] {
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload, headers) \
+             values ('a', 'k', 'Traced', '{}', '1', '{{\"traceparent\": \"{traceparent}\"}}')",
+            outbox.topic
+        ));
+    }
+    relay.wait_published(2, seconds(40));
+    relay.stop();
+    let span = wait_some(seconds(20), "a span", || spans.try_recv().ok());
+    assert_eq!(hex::encode(&span.trace_id), "0af7651916cd43dd8448eb211c80319c");
+    assert_eq!(hex::encode(&span.parent_span_id), "b7ad6b7169203331");
+    assert!(span.name.starts_with("send "), "{}", span.name);
+    assert!(span.end_time_unix_nano > span.start_time_unix_nano, "from the commit to the acknowledgement");
+    // The relay exports all its spans before it exits.
+    assert!(spans.try_recv().is_err(), "a row that is not sampled has a span");
+    let headers: Vec<Option<String>> =
+        kafka.read(&[&outbox.topic]).iter().map(|seen| seen.header("traceparent")).collect();
+    assert_eq!(headers, [Some(parent.to_owned()), Some(unsampled.to_owned())]);
+}

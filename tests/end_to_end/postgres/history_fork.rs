@@ -1,0 +1,319 @@
+//! The WAL history forks: a lagging standby is promoted, a backup is restored to an earlier point, or a disk snapshot
+//! is restored. Rows that were published but did not survive stay in Kafka, and LSNs are assigned a second time. Every
+//! row of the surviving history arrives in order.
+
+use std::path::PathBuf;
+
+use crate::kit::*;
+
+mod by_hand;
+mod upgrade;
+
+/// How the relay lives through it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RelayPresence {
+    /// It sees the server that is short of log, and the rows as they commit.
+    Watching,
+    /// It finds the address again only when the log has grown past everything that it knew.
+    Late,
+    /// Another process, which knows what the server tells it.
+    Restarted,
+}
+
+/// An outbox behind one address, and what happened to it. Rows 1 to 10 survive, 11 to 20 do not, the others come after.
+struct ForkedHistory<'a> {
+    outbox: NumberedOutbox<'a>,
+    kafka: &'a Kafka,
+    proxy: Proxy,
+    how: RelayPresence,
+    relay: Option<Walpost>,
+    /// The end of the log that is lost.
+    old_end: String,
+}
+
+impl<'a> ForkedHistory<'a> {
+    fn new(postgres: &Postgres, how: RelayPresence) -> ForkedHistory<'a> {
+        let (kafka, proxy) = (Kafka::shared(), Proxy::before(postgres.port));
+        let mut outbox = NumberedOutbox::new(postgres, kafka);
+        outbox.sql.execute("create table busy (filler text)");
+        outbox.fixture.url = postgres.url_by(&proxy, &outbox.fixture.name);
+        ForkedHistory { outbox, kafka, proxy, how, relay: None, old_end: String::new() }
+    }
+
+    fn start(&mut self, postgres: &Postgres) {
+        self.reconnect(postgres);
+        self.relay = Some(self.outbox.fixture.walpost("run").spawn());
+    }
+
+    fn relay(&self) -> &Walpost {
+        self.relay.as_ref().expect("a relay")
+    }
+
+    fn reconnect(&mut self, postgres: &Postgres) {
+        self.outbox.sql = postgres.sql(&self.outbox.fixture.name);
+    }
+
+    /// Publishes and confirms 1 to 10.
+    fn shared(&self) {
+        self.outbox.insert(1..=10);
+        self.outbox.wait_arrived(&Vec::from_iter(1..=10));
+        self.wait_confirmed();
+    }
+
+    fn wait_confirmed(&self) {
+        let end = self.outbox.end_of_wal();
+        self.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
+        wait_for(seconds(40), "all rows to be confirmed", || self.outbox.is_confirmed(&end));
+    }
+
+    /// Publishes and confirms 11 to 20; then the relay goes, or its address does.
+    fn lost(&mut self) {
+        self.outbox.insert(11..=20);
+        self.outbox.wait_arrived(&Vec::from_iter(1..=20));
+        self.wait_confirmed();
+        self.old_end = self.outbox.end_of_wal();
+        match self.how {
+            RelayPresence::Watching => {}
+            RelayPresence::Late => self.proxy.lead_to(free_port()),
+            RelayPresence::Restarted => self.relay.take().expect("a relay").kill9(),
+        }
+    }
+
+    /// Commits rows on the surviving history until its positions have passed the lost ones, and some after. The last number.
+    fn outgrow(&mut self, postgres: &Postgres, from: u64) -> u64 {
+        self.reconnect(postgres);
+        if self.how == RelayPresence::Watching {
+            self.proxy.lead_to(postgres.port);
+        }
+        assert!(!self.has_outgrown(), "the log is no shorter than it was");
+        let mut last = from - 1;
+        while !self.has_outgrown() {
+            last += 1;
+            self.outbox.insert([last]);
+            self.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 100)");
+        }
+        self.outbox.insert(last + 1..=last + 5);
+        if self.how != RelayPresence::Watching {
+            self.proxy.lead_to(postgres.port);
+        }
+        if self.how == RelayPresence::Restarted {
+            self.start(postgres);
+        }
+        last + 5
+    }
+
+    fn has_outgrown(&self) -> bool {
+        self.outbox.sql.is_true(&format!("select pg_current_wal_insert_lsn() > '{}'", self.old_end))
+    }
+
+    /// All from 21 on arrive once each, in order; what was there before may have come again.
+    #[track_caller]
+    fn assert_survived(&self, last: u64) {
+        self.assert_survived_but_for(last, 0);
+    }
+
+    /// The same where the last ones up to 20 were written to the server that is given up, while its relay found out.
+    #[track_caller]
+    fn assert_survived_but_for(&self, last: u64, given_up: u64) {
+        self.outbox.wait_contains(21..=last);
+        let arrived = self.outbox.arrived();
+        let new: Vec<u64> = arrived.iter().copied().filter(|number| *number > 20).collect();
+        assert_eq!(new, Vec::from_iter(21..=last), "{:?}: {arrived:?}", self.how);
+        let before: Vec<u64> = arrived.iter().copied().take_while(|number| *number <= 20).take(20).collect();
+        let came = before.len() as u64;
+        assert!(came >= 20 - given_up && before == Vec::from_iter(1..=came), "{:?}: {arrived:?}", self.how);
+    }
+
+    /// Whoever keeps the largest token and drops what is not larger drops no row that survived.
+    #[track_caller]
+    fn assert_tokens_ascend(&self) {
+        let records = self.kafka.read(&[&self.outbox.topic]);
+        let tokens: Vec<Token> = records.iter().filter_map(|record| Token::parse(&record.header("token")?)).collect();
+        assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "{:?}: {tokens:?}", self.how);
+    }
+
+    /// Recovers from the table, after which the running relay continues. Returns the last number.
+    fn recover(&self, last: u64) -> u64 {
+        self.outbox.fixture.walpost("recover --yes").succeeds(seconds(60));
+        self.outbox.insert(last + 1..=last + 5);
+        last + 5
+    }
+}
+
+/// The first one, or all of them where `WALPOST_TEST_HISTORIES=all`: each takes some seconds.
+fn forms<T>(all: &[T]) -> &[T] {
+    if std::env::var("WALPOST_TEST_HISTORIES").is_ok_and(|which| which == "all") { all } else { &all[..1] }
+}
+
+fn promote(postgres: &Postgres) {
+    assert!(postgres.sql("postgres").is_true("select pg_promote(true, 30)"));
+}
+
+/// A primary and a standby that gets no more after row 10; the primary dies after row 20.
+fn failover<'a>(major: u32, how: RelayPresence, slot_too: bool) -> (ForkedHistory<'a>, Postgres) {
+    let mut old = Postgres::start_major(major);
+    let mut fork = ForkedHistory::new(&old, how);
+    fork.outbox.sql.value("select pg_create_physical_replication_slot('standby', true)");
+    let mut conf = vec!["primary_slot_name = 'standby'", "hot_standby_feedback = on"];
+    if slot_too {
+        conf.push("sync_replication_slots = on");
+    }
+    let mut new = old.copy(true, &conf);
+    fork.start(&old);
+    fork.shared();
+    let slot = &fork.outbox.fixture.name;
+    let synced = format!("select synced and not temporary from pg_replication_slots where slot_name = '{slot}'");
+    wait_for(seconds(60), "a standby with all that there is", || {
+        fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 500)");
+        if !slot_too {
+            return true;
+        }
+        // Made final only once the original has let go of the log that the copy lacks.
+        fork.outbox.sql.value("select pg_log_standby_snapshot()");
+        new.sql("postgres").is_true(&synced)
+    });
+    let end = fork.outbox.end_of_wal();
+    wait_for(seconds(30), "a standby that has replayed all", || {
+        new.sql("postgres").is_true(&format!("select pg_last_wal_replay_lsn() >= '{end}'"))
+    });
+    new.stop(Stop::Fast, seconds(20));
+    fork.lost();
+    old.kill9();
+    new.start();
+    promote(&new);
+    (fork, new)
+}
+
+#[test]
+fn a_promoted_standby_with_the_slot_continues_without_loss() {
+    for &(major, how) in
+        forms(&[(17, RelayPresence::Late), (18, RelayPresence::Watching), (18, RelayPresence::Restarted)])
+    {
+        let (mut fork, new) = failover(major, how, true);
+        let last = fork.outgrow(&new, 21);
+        fork.assert_survived(last);
+        fork.assert_tokens_ascend();
+        fork.relay().stop();
+    }
+}
+
+#[test]
+fn a_promoted_standby_without_the_slot_is_recovered() {
+    for &(major, how) in forms(&[(14, RelayPresence::Watching), (16, RelayPresence::Restarted)]) {
+        let (mut fork, new) = failover(major, how, false);
+        let last = fork.outgrow(&new, 21);
+        fork.relay().wait_state("lost", seconds(60));
+        assert_eq!(fork.outbox.arrived(), Vec::from_iter(1..=20));
+        let last = fork.recover(last);
+        fork.assert_survived(last);
+        fork.relay().stop();
+    }
+}
+
+/// Recovered to a point before row 11, from a backup of the time before row 1 and the archived log.
+fn point_in_time<'a>(major: u32, how: RelayPresence, slots_too: bool) -> (ForkedHistory<'a>, Postgres) {
+    let mut builder = Postgres::builder(major);
+    for line in ARCHIVING {
+        builder = builder.conf(line);
+    }
+    let mut old = builder.start();
+    let mut fork = ForkedHistory::new(&old, how);
+    fork.start(&old);
+    fork.relay().wait_streaming();
+    let backup = old.base_backup();
+    fork.shared();
+    fork.outbox.sql.value("select pg_create_restore_point('before')");
+    fork.lost();
+    // Also so that the last of the log is archived.
+    fork.outbox.sql.value("select pg_switch_wal()");
+    old.stop(Stop::Fast, seconds(30));
+    let new = old.restore(&backup, "before", slots_too);
+    (fork, new)
+}
+
+#[test]
+fn a_point_in_time_restore_without_the_slot_is_recovered() {
+    for &(major, how) in forms(&[(15, RelayPresence::Restarted), (17, RelayPresence::Watching)]) {
+        let (mut fork, new) = point_in_time(major, how, false);
+        let last = fork.outgrow(&new, 21);
+        fork.relay().wait_state("lost", seconds(60));
+        let last = fork.recover(last);
+        fork.assert_survived(last);
+        fork.relay().stop();
+    }
+}
+
+/// As with a volume's snapshot: the slot is there, as old as the snapshot.
+#[test]
+fn a_point_in_time_restore_with_the_slot_continues_without_loss() {
+    for &(major, how) in
+        forms(&[(14, RelayPresence::Late), (16, RelayPresence::Watching), (18, RelayPresence::Restarted)])
+    {
+        let (mut fork, new) = point_in_time(major, how, true);
+        let last = fork.outgrow(&new, 21);
+        fork.assert_survived(last);
+        fork.assert_tokens_ascend();
+        fork.relay().stop();
+    }
+}
+
+/// The same server on its disk of yesterday: same identifier, same timeline; slot and checkpoint are as old as all else.
+fn put_back_the_disk(major: u32, how: RelayPresence) {
+    let mut postgres = Postgres::start_major(major);
+    let mut fork = ForkedHistory::new(&postgres, how);
+    fork.start(&postgres);
+    fork.shared();
+    let kept: PathBuf = postgres.keep_disk();
+    postgres.start();
+    fork.reconnect(&postgres);
+    // So that the lost rows have larger LSNs than the first new ones.
+    fork.wait_confirmed();
+    fork.lost();
+    postgres.stop(Stop::Fast, seconds(30));
+    postgres.put_back(&kept);
+    postgres.start();
+    let last = fork.outgrow(&postgres, 21);
+    fork.assert_survived(last);
+    fork.assert_tokens_ascend();
+    fork.relay().stop();
+}
+
+#[test]
+fn a_running_relay_survives_a_restored_disk_snapshot() {
+    for &(major, how) in forms(&[(17, RelayPresence::Late), (15, RelayPresence::Watching)]) {
+        put_back_the_disk(major, how);
+    }
+}
+
+#[test]
+fn a_new_relay_continues_on_a_restored_disk_snapshot() {
+    for &major in forms(&[18, 14]) {
+        put_back_the_disk(major, RelayPresence::Restarted);
+    }
+}
+
+/// A restart of Postgres cannot be told from a restore. It costs no repeat, even where topics are not read back.
+#[test]
+fn the_epoch_advances_once_after_a_restart_of_postgres() {
+    let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut outbox = NumberedOutbox::new(&postgres, kafka);
+    let run = outbox.fixture.walpost("run --until-caught-up").env("WALPOST_READ_BACK", "false");
+    // It has no key, so it is parked.
+    outbox.sql.execute(&outbox.row("", [0]));
+    for number in 1..=3 {
+        if number == 2 {
+            let later = "select extract(epoch from now()) > epoch + 1 from walpost.checkpoint";
+            wait_for(seconds(10), "the next second", || outbox.sql.is_true(later));
+            postgres.stop(Stop::Fast, seconds(30));
+            postgres.start();
+            outbox.reconnect();
+        }
+        outbox.insert([number]);
+        run.succeeds(seconds(60));
+    }
+    assert_eq!(outbox.arrived(), [1, 2, 3]);
+    let epoch = |record: &ConsumedRecord| Some(Token::parse(&record.header("token")?)?.epoch);
+    let epochs: Vec<u64> = kafka.read(&[&outbox.topic]).iter().filter_map(epoch).collect();
+    assert!(epochs[0] < epochs[1] && epochs[1] == epochs[2], "{epochs:?}");
+    assert_eq!(outbox.sql.value("select epoch from walpost.parked_messages"), epochs[2].to_string());
+}

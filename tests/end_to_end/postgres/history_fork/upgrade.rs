@@ -1,0 +1,75 @@
+//! After `pg_upgrade`, the server has another system identifier and its own LSNs, while transaction ids continue.
+
+use super::*;
+
+/// What the operator does with the slot before the upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Slot {
+    /// Nothing: before 17 no logical slot comes along, and nothing minds it.
+    Left,
+    /// From 17 on it has to be one or the other: pg_upgrade wants a slot that has nothing to read any more, and the record of
+    /// what was confirmed is in the log itself.
+    Dropped,
+    Advanced,
+}
+
+/// The old one stopped with rows 11 to 20 unpublished, where no relay was there; the new one runs.
+fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: Slot) -> (ForkedHistory<'a>, Postgres) {
+    let mut old = Postgres::start_major(from);
+    let mut fork = ForkedHistory::new(&old, how);
+    fork.start(&old);
+    fork.shared();
+    if how == RelayPresence::Restarted {
+        fork.relay.take().expect("a relay").stop();
+    }
+    fork.outbox.insert(11..=20);
+    if how != RelayPresence::Restarted {
+        fork.outbox.wait_arrived(&Vec::from_iter(1..=20));
+    }
+    if slot != Slot::Left {
+        old.stop(Stop::Fast, seconds(30));
+        let refused = old.upgrade(to).err().expect("a slot that stands in the way");
+        assert!(refused.contains("has not consumed the WAL yet"), "{refused}");
+        old.start();
+        fork.proxy.lead_to(free_port());
+        fork.proxy.cut();
+        fork.reconnect(&old);
+        let name = &fork.outbox.fixture.name;
+        wait_for(seconds(30), "a slot that nobody reads", || old.walsender(name).is_none());
+        fork.outbox.sql.value(&match slot {
+            Slot::Dropped => format!("select pg_drop_replication_slot('{name}')"),
+            _ => format!("select pg_replication_slot_advance('{name}', pg_current_wal_lsn())"),
+        });
+    }
+    old.stop(Stop::Fast, seconds(30));
+    let mut new = old.upgrade(to).unwrap_or_else(|said| panic!("{said}"));
+    new.start();
+    fork.proxy.lead_to(new.port);
+    fork.reconnect(&new);
+    if how == RelayPresence::Restarted {
+        fork.start(&new);
+    }
+    (fork, new)
+}
+
+#[test]
+#[ignore = "for the night: wants complete installations of Postgres 15, 17 and 18, in WALPOST_TEST_PG_UPGRADE"]
+fn a_server_is_recovered_after_pg_upgrade_when_the_operator_says_so() {
+    for (from, to, how, slot) in [
+        (15, 17, RelayPresence::Watching, Slot::Left),
+        (15, 18, RelayPresence::Restarted, Slot::Left),
+        (17, 18, RelayPresence::Watching, Slot::Dropped),
+        (17, 18, RelayPresence::Restarted, Slot::Advanced),
+    ] {
+        let (fork, new) = upgraded(from, to, how, slot);
+        fork.outbox.insert(21..=25);
+        fork.relay().wait_state(if slot == Slot::Advanced { "gap" } else { "lost" }, seconds(60));
+        let refused = fork.outbox.fixture.walpost("recover --yes").output(seconds(30));
+        assert!(refused.code == 100 && refused.stderr.contains("--after-pg-upgrade"), "{}", refused.stderr);
+        fork.outbox.fixture.walpost("recover --yes --after-pg-upgrade").succeeds(seconds(60));
+        fork.outbox.insert(26..=30);
+        fork.assert_survived(30);
+        fork.relay().stop();
+        drop(new);
+    }
+}

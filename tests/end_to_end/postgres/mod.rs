@@ -1,0 +1,12 @@
+//! Failures and changes of the Postgres server, the slot and the publication.
+
+mod checkpoint;
+mod failover;
+mod history_fork;
+mod idle_slot;
+mod omitted_rows;
+mod publication;
+mod restored_copy;
+mod shutdown;
+mod slot;
+mod standbys;

@@ -1,0 +1,288 @@
+//! Changes after which a publication omits rows without an error, on each version of Postgres and while the relay is
+//! idle, busy, behind or stopped. The relay never confirms past an omitted row, and its state reports the change.
+
+use std::collections::HashSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crate::kit::*;
+
+/// What the relay does when the change is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Has read everything.
+    Idle,
+    /// Reads, and others commit rows all the while.
+    Busy,
+    /// Its walsender has not decoded what committed before the change, nor after it.
+    Behind,
+    /// Is not there.
+    Stopped,
+}
+
+const PHASES: [Phase; 4] = [Phase::Idle, Phase::Busy, Phase::Behind, Phase::Stopped];
+
+struct SchemaChange {
+    what: &'static str,
+    /// The first version that knows it.
+    since: u32,
+    deed: &'static str,
+    /// Undoes it after some rows.
+    back: &'static str,
+    /// Leaves rows out.
+    leaves_out: bool,
+    /// A transaction is open meanwhile, with a row.
+    open_writer: bool,
+}
+
+const CHANGE: SchemaChange =
+    SchemaChange { what: "", since: 14, deed: "", back: "", leaves_out: true, open_writer: false };
+
+const MADE: &str = "create publication walpost for table outbox_messages with (publish = 'insert')";
+
+fn changes() -> Vec<SchemaChange> {
+    vec![
+        SchemaChange { what: "the publication is dropped", deed: "drop publication walpost", ..CHANGE },
+        SchemaChange { what: "it is dropped and made again", deed: "drop publication walpost", back: MADE, ..CHANGE },
+        SchemaChange {
+            what: "it publishes no inserts",
+            deed: "alter publication walpost set (publish = 'update')",
+            back: "alter publication walpost set (publish = 'insert')",
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "the table is taken out",
+            deed: "alter publication walpost drop table outbox_messages",
+            back: "alter publication walpost add table outbox_messages",
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "another table has the name",
+            deed: "begin; alter table outbox_messages rename to old_outbox; \
+                   create table outbox_messages (like old_outbox including defaults including identity); commit",
+            ..CHANGE
+        },
+        // Postgres refuses it while the publication names the table.
+        SchemaChange {
+            what: "the table is unlogged for a while",
+            deed: "alter publication walpost drop table outbox_messages; alter table outbox_messages set unlogged",
+            back: "alter table outbox_messages set logged; alter publication walpost add table outbox_messages",
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "a row filter is added",
+            since: 15,
+            deed: "alter publication walpost set table outbox_messages where (id < 0)",
+            back: "alter publication walpost set table outbox_messages",
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "a column list lacks columns",
+            since: 15,
+            deed: "alter publication walpost set table outbox_messages (id, message_id, payload)",
+            back: "alter publication walpost set table outbox_messages",
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "the table is added beside an open writer",
+            deed: "alter publication walpost drop table outbox_messages; \
+                   alter publication walpost add table outbox_messages",
+            open_writer: true,
+            ..CHANGE
+        },
+        SchemaChange {
+            what: "a partition is detached and dropped",
+            deed: "alter table outbox_messages detach partition outbox_k; drop table outbox_k; \
+                   create table outbox_k partition of outbox_messages for values in ('k')",
+            leaves_out: false,
+            ..CHANGE
+        },
+        SchemaChange { what: "a partition is unlogged", deed: "alter table outbox_k set unlogged", ..CHANGE },
+    ]
+}
+
+impl SchemaChange {
+    fn of_partitions(&self) -> bool {
+        self.what.contains("partition")
+    }
+}
+
+/// A committed row, and a position behind its commit.
+struct Row {
+    number: u64,
+    behind: String,
+}
+
+fn commit(outbox: &NumberedOutbox, sql: &Sql, number: u64) -> Option<Row> {
+    sql.try_execute(&outbox.row("k", [number])).ok()?;
+    Some(Row { number, behind: sql.value("select pg_current_wal_insert_lsn()") })
+}
+
+fn set_up<'a>(postgres: &Postgres, change: &SchemaChange) -> NumberedOutbox<'a> {
+    let outbox = NumberedOutbox::without_setup(postgres, Kafka::shared());
+    if change.of_partitions() {
+        outbox.sql.execute(
+            "alter table outbox_messages rename to old;
+             create table outbox_messages (like old including defaults including identity) partition by list (aggregate_id);
+             drop table old;
+             create table outbox_k partition of outbox_messages for values in ('k');
+             create table outbox_rest partition of outbox_messages default",
+        );
+    }
+    outbox.fixture.walpost("setup").succeeds(seconds(60));
+    outbox.sql.execute("create table busy (filler text)");
+    outbox
+}
+
+/// Ends the writer also where the test fails.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// One change, once. Panics where a row is lost in silence.
+fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
+    let outbox = set_up(postgres, change);
+    let start = || outbox.fixture.walpost("run").spawn();
+    let mut relay = start();
+    let mut rows = Vec::from_iter(commit(&outbox, &outbox.sql, 1));
+    outbox.wait_contains([1]);
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let stopping = StopOnDrop(&stop);
+        let busy = (phase == Phase::Busy).then(|| {
+            scope.spawn(|| {
+                let (sql, mut rows) = (outbox.fixture.sql(), Vec::new());
+                for number in 1000.. {
+                    if stop.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    rows.extend(commit(&outbox, &sql, number));
+                    pace(std::time::Instant::now() + std::time::Duration::from_millis(20));
+                }
+                rows
+            })
+        });
+        match phase {
+            Phase::Stopped => relay.stop(),
+            Phase::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGSTOP),
+            Phase::Idle | Phase::Busy => {}
+        }
+        rows.extend(commit(&outbox, &outbox.sql, 2));
+        let writer = change.open_writer.then(|| {
+            let sql = outbox.fixture.sql();
+            sql.execute(&format!("begin; {}", outbox.row("k", [3])));
+            sql
+        });
+        outbox.sql.execute(change.deed);
+        if let Some(writer) = &writer {
+            writer.execute("commit");
+            rows.push(Row { number: 3, behind: outbox.end_of_wal() });
+        }
+        rows.extend((4..=5).filter_map(|number| commit(&outbox, &outbox.sql, number)));
+        outbox.sql.execute(change.back);
+        rows.extend(commit(&outbox, &outbox.sql, 6));
+        // What comes after moves an idle slot.
+        outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
+        match phase {
+            Phase::Stopped => relay = start(),
+            Phase::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGCONT),
+            Phase::Idle | Phase::Busy => {}
+        }
+        let mut decided = || {
+            let state = relay.state();
+            state == "publication_changed"
+                || state == "streaming" && !change.leaves_out && {
+                    let arrived = outbox.arrived();
+                    rows.iter().all(|row| arrived.contains(&row.number))
+                }
+        };
+        wait_for(seconds(60), &format!("the state that says that {}, or all rows", change.what), &mut decided);
+        drop(stopping);
+        rows.extend(busy.map(|busy| busy.join().expect("a writer")).into_iter().flatten());
+    });
+    if !change.leaves_out {
+        outbox.wait_contains(rows.iter().map(|row| row.number));
+    }
+    let arrived: HashSet<u64> = outbox.arrived().into_iter().collect();
+    for row in rows.iter().filter(|row| !arrived.contains(&row.number)) {
+        assert!(change.leaves_out, "row {} is missing", row.number);
+        assert!(
+            !outbox.is_confirmed(&row.behind),
+            "row {} is missing, and {} is confirmed",
+            row.number,
+            outbox.confirmed()
+        );
+    }
+    if change.leaves_out {
+        stays_changed(&outbox, &relay);
+    }
+    relay.kill9();
+    let slot = &outbox.fixture.name;
+    wait_for(seconds(30), "a slot that is free", || postgres.walsender(slot).is_none());
+    outbox.sql.value(&format!("select pg_drop_replication_slot('{slot}')"));
+}
+
+/// Also where all is as it was again: the rows in between are in no stream.
+fn stays_changed(outbox: &NumberedOutbox, relay: &Walpost) {
+    for undo in [
+        "alter table outbox_k set logged",
+        "begin; drop table outbox_messages; alter table old_outbox rename to outbox_messages; commit",
+    ] {
+        let _ = outbox.fixture.sql().try_execute(undo);
+    }
+    let again = outbox.fixture.walpost("run --until-caught-up").output(seconds(60));
+    assert_eq!((again.code, relay.state().as_str()), (100, "publication_changed"), "{}", again.stderr);
+}
+
+/// Some at a time, each in a database of its own on the server of its version.
+fn try_out_all(cases: impl Fn(usize, usize, usize) -> bool) {
+    let servers: Vec<Postgres> =
+        MAJORS.iter().map(|&major| Postgres::builder(major).conf("max_replication_slots = 60").start()).collect();
+    let changes = changes();
+    let mut todo = Vec::new();
+    for (c, change) in changes.iter().enumerate() {
+        for (p, phase) in PHASES.into_iter().enumerate() {
+            for (m, server) in servers.iter().enumerate() {
+                if server.major >= change.since && cases(c, p, m) {
+                    todo.push((server, change, phase));
+                }
+            }
+        }
+    }
+    let (count, todo, failed) = (todo.len(), Mutex::new(todo), Mutex::new(Vec::new()));
+    thread::scope(|scope| {
+        for _ in 0..6 {
+            scope.spawn(|| {
+                loop {
+                    let next = todo.lock().expect("a list").pop();
+                    let Some((server, change, phase)) = next else { break };
+                    if catch_unwind(AssertUnwindSafe(|| try_out(server, change, phase))).is_err() {
+                        let what = format!("{}: {} while {phase:?}", server.major, change.what);
+                        failed.lock().expect("a list").push(what);
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner().expect("a list");
+    println!("{count} cases");
+    assert!(failed.is_empty(), "{} of {count}:\n{}", failed.len(), failed.join("\n"));
+}
+
+/// Each change in each phase, on one version or another.
+#[test]
+fn no_change_omits_rows_silently() {
+    try_out_all(|change, phase, major| (change + phase + major).is_multiple_of(MAJORS.len()));
+}
+
+#[test]
+#[ignore = "for the night: some 200 cases"]
+fn no_change_omits_rows_silently_on_any_version() {
+    try_out_all(|_, _, _| true);
+}

@@ -1,0 +1,175 @@
+//! The publication or the table changes while a relay relies on it. The relay must never be ready while rows are
+//! missing from its stream.
+
+use crate::kit::*;
+
+/// Changes something after row 1 was published, commits row 2 in a way that the stream lacks, and insists on a relay that
+/// says so and has not confirmed past row 2.
+#[track_caller]
+fn a_relay_that_runs_stops(postgres: &Postgres, change: &str, back: &str) {
+    let outbox = NumberedOutbox::new(postgres, Kafka::shared());
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    let before = outbox.end_of_wal();
+    outbox.sql.execute(change);
+    outbox.insert([2]);
+    let after = outbox.end_of_wal();
+    outbox.sql.execute("create table busy (filler text)");
+    outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 3000)");
+    if !back.is_empty() {
+        outbox.sql.execute(back);
+        outbox.insert([3]);
+    }
+    relay.wait_state("publication_changed", seconds(60));
+    let (ready, said) = relay.readyz();
+    assert!(!ready && said.contains("publication"), "after {change}: {said}");
+    assert!(!outbox.is_confirmed(&after), "{change}: confirmed to {}, changed at {before}", outbox.confirmed());
+    relay.stop();
+    // Nor does a new one go on as if nothing had been.
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_state("publication_changed", seconds(60));
+    relay.stop();
+    let told = outbox.fixture.walpost("setup --accept-gap").output(seconds(30));
+    // Where the publication carries another table by now, that comes first.
+    let may_go_on = told.code == 0 && (told.stdout.contains("may be missing") || told.stdout.contains("at most"));
+    assert!(may_go_on || told.code == 78 && told.stderr.contains("old_outbox"), "{told:?}");
+}
+
+#[test]
+fn a_running_relay_notices_a_publication_that_omits_rows() {
+    let postgres = Postgres::start_major(18);
+    a_relay_that_runs_stops(
+        &postgres,
+        "alter publication walpost set (publish = 'update, delete')",
+        "alter publication walpost set (publish = 'insert')",
+    );
+    // A server from 18 on skips a missing publication without an error.
+    a_relay_that_runs_stops(
+        &postgres,
+        "drop publication walpost",
+        "create publication walpost for table outbox_messages with (publish = 'insert')",
+    );
+    // The new table has the old one's name, and the publication still carries the old one.
+    a_relay_that_runs_stops(
+        &postgres,
+        "begin; alter table outbox_messages rename to old_outbox; \
+         create table outbox_messages (like old_outbox including defaults including identity); commit",
+        "",
+    );
+    a_relay_that_runs_stops(&postgres, "alter publication walpost drop table outbox_messages", "");
+}
+
+/// Without the control connection the relay cannot ask what was changed, and waits for that only for seconds: later rows may come before
+/// those that were left out. None of them is lost, and each key ends with its latest state.
+#[test]
+fn a_publication_change_without_the_control_connection_is_recovered() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    let relay = outbox.fixture.walpost("run").spawn();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    let (name, server) = (&outbox.fixture.name, postgres.sql("postgres"));
+    server.execute(&format!("alter database {name} allow_connections false"));
+    server.execute("select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'walpost control'");
+    outbox.sql.execute("alter publication walpost drop table outbox_messages");
+    outbox.insert([2]);
+    let left_out = outbox.end_of_wal();
+    outbox.sql.execute("alter publication walpost add table outbox_messages");
+    outbox.insert([3]);
+    outbox.wait_arrived(&[1, 3]);
+    assert!(!outbox.is_confirmed(&left_out));
+    server.execute(&format!("alter database {name} allow_connections true"));
+    relay.wait_state("publication_changed", seconds(40));
+    relay.stop();
+    outbox.fixture.walpost("recover --yes").succeeds(seconds(60));
+    let arrived = outbox.arrived();
+    assert!(arrived.ends_with(&[2, 3]), "{arrived:?}");
+}
+
+#[test]
+fn a_publication_recreated_while_no_relay_ran_is_noticed() {
+    for major in [15, MAJOR] {
+        let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
+        let outbox = NumberedOutbox::new(&postgres, kafka);
+        outbox.insert([1]);
+        outbox.fixture.catch_up(seconds(40));
+        outbox.insert([2]);
+        outbox.sql.execute("drop publication walpost");
+        outbox.insert([3]);
+        outbox.sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
+        outbox.insert([4]);
+        let after = outbox.end_of_wal();
+        let relay = outbox.fixture.walpost("run").spawn();
+        relay.wait_state("publication_changed", seconds(40));
+        assert!(!outbox.is_confirmed(&after) && !relay.readyz().0);
+        relay.stop();
+        outbox.fixture.walpost("setup --accept-gap").succeeds(seconds(30));
+        outbox.insert([5]);
+        let relay = outbox.fixture.walpost("run").spawn();
+        outbox.wait_contains([1, 5]);
+        relay.stop();
+    }
+}
+
+/// What `setup` makes concerns the outbox and its inserts alone, so that nobody else's statements fail; what others made
+/// for every table is not used.
+#[test]
+fn the_publication_affects_no_other_table_or_statement() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    // Without a key, updates and deletes fail in the application as soon as a publication carries them.
+    outbox.sql.execute("alter table outbox_messages drop constraint outbox_messages_pkey cascade");
+    let relay = outbox.fixture.walpost("run").spawn();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    outbox.sql.execute(
+        "update outbox_messages set event_type = 'sent'; delete from outbox_messages; truncate outbox_messages",
+    );
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    relay.stop();
+
+    let every = NumberedOutbox::without_setup(&postgres, kafka);
+    every.sql.execute("create publication walpost for all tables; create table billing (n int)");
+    let setup = every.fixture.walpost("setup").output(seconds(30));
+    assert_eq!(setup.code, 78, "{}{}", setup.stdout, setup.stderr);
+    // A table outside the log is in such a publication without a word; its rows are never sent.
+    let unlogged = NumberedOutbox::without_setup(&postgres, kafka);
+    unlogged.sql.execute("alter table outbox_messages set unlogged");
+    let setup = unlogged.fixture.walpost("setup").output(seconds(30));
+    assert!(setup.code == 78 && setup.stderr.contains("LOGGED"), "{} {}", setup.code, setup.stderr);
+}
+
+/// Updates, deletes, upserts and truncates come only from a publication that somebody else made. They are no events: counted,
+/// confirmed, and nothing is read out of them, least of all a large value that an update leaves out.
+#[test]
+fn updates_deletes_and_truncates_are_counted_and_not_published() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::without_setup(&postgres, kafka);
+    outbox.sql.execute("create publication walpost for table outbox_messages");
+    outbox.fixture.walpost("setup").succeeds(seconds(30));
+    outbox.sql.execute("alter table outbox_messages alter payload set storage external; create table child (n int)");
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    let noise = noise(&mut Random::new(1), 12_000);
+    outbox.sql.execute(&outbox.row("k", [1]).replace("\"n\": 1", &format!("\"n\": 1, \"noise\": \"{noise}\"")));
+    outbox.sql.execute("update outbox_messages set event_type = 'changed'");
+    outbox.sql.execute(
+        "insert into outbox_messages (message_id, aggregate_type, aggregate_id, event_type, topic, payload)
+         select message_id, aggregate_type, aggregate_id, event_type, topic, payload from outbox_messages
+         on conflict (message_id) do update set event_type = 'again'",
+    );
+    outbox.sql.execute("delete from outbox_messages");
+    outbox.sql.execute("truncate outbox_messages, child restart identity cascade");
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    let ignored = |kind: &str| relay.metric("walpost_changes_ignored_total", kind).unwrap_or(0.0);
+    wait_for(seconds(10), "the changes that are no events, counted", || {
+        ignored("update") == 2.0 && ignored("delete") == 1.0 && ignored("truncate") >= 1.0
+    });
+    assert!(relay.readyz().0);
+    outbox.fixture.wait_slot_follows(seconds(20));
+    relay.stop();
+}

@@ -1,0 +1,82 @@
+//! A shutdown of Postgres never waits for the relay, even if the relay is blocked by a dead broker with a full window
+//! and a large backlog.
+
+use crate::kit::*;
+
+/// How long `pg_ctl stop -m fast` may wait. Its own work, such as the checkpoint, does not count.
+const STOPS_WITHIN_S: u64 = 5;
+
+#[test]
+fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
+    let mut kafka = Kafka::start_own();
+    let mut relays: Vec<_> = MAJORS.map(|major| BlockedRelay::new(major, &kafka)).into();
+    kafka.kill9();
+    for one in &mut relays {
+        // Beyond the window of 500 rows and all the buffers on the way.
+        one.expected.extend(one.workload.clone().rows(50_000).run());
+        one.relay.wait_status(seconds(40), "a full window", |status| {
+            (status["in_flight"]["messages"].as_u64()? >= 400).then_some(())
+        });
+    }
+    for one in &mut relays {
+        let took = one.postgres.stop(Stop::Fast, seconds(60));
+        assert!(took < seconds(STOPS_WITHIN_S), "Postgres {} needed {took:?} to stop", one.postgres.major);
+        assert!(!one.postgres.log().contains("due to replication timeout"), "the shutdown waited for the relay");
+    }
+    kafka.start();
+    for one in &mut relays {
+        one.postgres.start();
+    }
+    for one in &mut relays {
+        let (relay, workload, expected) = (&one.relay, &one.workload, &one.expected);
+        kafka.wait_arrived(workload, expected, seconds(120));
+        relay.wait_streaming();
+        relay.stop();
+        kafka.verify(workload, expected).assert_at_least_once();
+    }
+}
+
+struct BlockedRelay {
+    postgres: Postgres,
+    workload: Workload,
+    expected: Vec<ExpectedRecord>,
+    relay: Walpost,
+}
+
+impl BlockedRelay {
+    /// One that streams and has delivered something.
+    fn new(major: u32, kafka: &Kafka) -> BlockedRelay {
+        let postgres = Postgres::start_major(major);
+        let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+        let workload = fixture.workload().rows(100).filler_bytes(400);
+        let expected = workload.run();
+        let relay = fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", "500").spawn();
+        relay.wait_published(100, seconds(40));
+        BlockedRelay { postgres, workload, expected, relay }
+    }
+}
+
+#[test]
+fn a_shutdown_does_not_wait_for_an_idle_or_busy_relay() {
+    let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let relay = fixture.walpost("run").spawn();
+    for busy in [false, true] {
+        relay.wait_streaming();
+        let workload = fixture.workload().transactions_per_second(50);
+        let load = busy.then(|| workload.start());
+        if busy {
+            let before = relay.published();
+            relay.wait_published(before + 500, seconds(30));
+        }
+        let took = postgres.stop(Stop::Fast, seconds(60));
+        assert!(took < seconds(STOPS_WITHIN_S), "Postgres needed {took:?} to stop, relay busy: {busy}");
+        postgres.start();
+        relay.wait_streaming();
+        if let Some(load) = load {
+            let expected = load.stop();
+            kafka.wait_arrived(&workload, &expected, seconds(60));
+            kafka.verify(&workload, &expected).assert_at_least_once();
+        }
+    }
+}

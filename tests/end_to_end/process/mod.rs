@@ -1,0 +1,7 @@
+//! The relay as a process: signals, resource limits, supervisors and a second instance.
+
+mod faults;
+mod operation;
+mod sigterm;
+mod standby;
+mod systemd;

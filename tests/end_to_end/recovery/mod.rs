@@ -1,0 +1,4 @@
+//! Publishing rows from the table: `walpost recover` and `walpost replay`.
+
+mod recover;
+mod replay;

@@ -1,0 +1,67 @@
+//! `walpost replay` publishes the selected rows again, and never mixes old rows of a key into its new ones.
+
+use crate::kit::*;
+
+fn insert(sql: &Sql, fixture: &OutboxFixture, key: &str, number: u32) {
+    sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{}', '{key}', 'n', '{number}')",
+        fixture.name
+    ));
+}
+
+/// Key and value of the records of a topic, those of a replay alone.
+fn replayed(kafka: &Kafka, topic: &str) -> Vec<String> {
+    let text = |bytes: Option<Vec<u8>>| String::from_utf8(bytes.unwrap_or_default()).expect("text");
+    let records =
+        kafka.read(&[topic]).into_iter().filter(|record| record.header("origin").as_deref() == Some("replay"));
+    records.map(|record| format!("{}={}", text(record.key), text(record.value))).collect()
+}
+
+#[test]
+fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let topic = format!("outbox.event.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    let sql = fixture.sql();
+    for number in 1..=3 {
+        insert(&sql, &fixture, "a", number);
+        insert(&sql, &fixture, "b", number);
+    }
+    fixture.catch_up(seconds(60));
+    let would = |options: &str| {
+        let report = fixture.walpost("replay --dry-run --json").args(options).succeeds(seconds(30));
+        serde_json::from_str::<serde_json::Value>(&report.stdout).expect("JSON")["would_publish"].as_u64()
+    };
+    // The record knows of it a moment later.
+    let relay = fixture.walpost("run").spawn();
+    insert(&sql, &fixture, "c", 1);
+    wait_for(seconds(40), "the record to know of all rows", || would("--all") == Some(7));
+
+    let busy = fixture.walpost("replay --key a --yes").output(seconds(30));
+    assert_eq!(busy.code, 75, "{}", busy.stderr);
+    assert!(busy.stderr.contains("stop the relay"), "{}", busy.stderr);
+    // To another topic a relay may run, and nothing is added.
+    let other = format!("{topic}.again");
+    fixture.walpost("replay --ids 3..4 --yes --to").arg(&other).succeeds(seconds(60));
+    assert_eq!(replayed(kafka, &other), ["a=2", "b=2"]);
+    // Their own topic is none, where the relay writes to it.
+    let left_out = fixture.walpost("replay --ids 3..4 --yes --to").arg(&topic).succeeds(seconds(60));
+    assert!(left_out.stderr.contains("2 rows left out"), "{}", left_out.stderr);
+    assert!(replayed(kafka, &topic).is_empty());
+    relay.stop();
+
+    // What came later for the key comes, too; so the last one is the latest.
+    assert_eq!(would("--ids 3..3"), Some(2));
+    fixture.walpost("replay --ids 3..3 --yes").succeeds(seconds(60));
+    assert_eq!(replayed(kafka, &topic), ["a=2", "a=3"]);
+    fixture.walpost("replay --key b --after 4 --rate 100 --yes").succeeds(seconds(60));
+    assert_eq!(replayed(kafka, &topic), ["a=2", "a=3", "b=3"]);
+    assert_eq!(fixture.walpost("replay --yes").output(seconds(30)).code, 2, "everything must be asked for");
+    // The slot stands where it stood.
+    insert(&sql, &fixture, "a", 4);
+    fixture.catch_up(seconds(60));
+    let all = kafka.read(&[topic.as_str()]);
+    assert_eq!(all.last().and_then(|record| record.value.clone()).as_deref(), Some(&b"4"[..]));
+    assert_eq!(all.len(), 7 + 3 + 1);
+}

@@ -1,0 +1,5 @@
+//! TLS, authentication, privileges and secrets.
+
+mod privileges;
+mod secrets;
+mod tls;

@@ -1,0 +1,207 @@
+//! The privileges and ACLs in `docs/rights.md` are sufficient for the whole life of a relay, whose role owns nothing.
+//! If an ACL is missing, walpost names it with the command that grants it.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::kit::*;
+
+/// The command lines of the document that begin with this, continued ones joined.
+fn documented(start: &str) -> Vec<String> {
+    let text = fs::read_to_string(repository().join("docs/rights.md")).expect("a readable document");
+    let text = text.replace("\\\n", " ");
+    text.lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()
+}
+
+#[test]
+fn the_documented_privileges_suffice_from_the_first_row_to_a_recovery() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::without_setup(&postgres, &kafka, Table::Laravel);
+    let (sql, name) = (fixture.sql(), &fixture.name);
+    let topic = format!("outbox.event.{name}");
+    kafka.create_topic(&topic, 2, &[("max.message.bytes", "2000")]);
+
+    // The application owns the table and runs the migration; the relay gets what is listed.
+    sql.execute("create role app login replication");
+    sql.execute(&format!("grant create on database {name} to app; alter table outbox_messages owner to app"));
+    let roles = documented("CREATE ROLE relay ");
+    assert_eq!(roles.len(), 1, "{roles:?}");
+    sql.execute(&format!("CREATE ROLE relay {}", roles[0]));
+    let setup = fixture.walpost("setup --grants relay").env("WALPOST_AFTER_PUBLISH", "mark");
+    setup.env("WALPOST_DATABASE_URL", postgres.url_as("app", name)).succeeds(seconds(30));
+    let acls = documented("kafka-acls.sh --bootstrap-server \"$KAFKA_BOOTSTRAP_SERVERS\" ");
+    let [on_topics, to_create] = acls.as_slice() else { panic!("{acls:?}") };
+    kafka.acl(on_topics);
+
+    let walpost = |arguments: &str| {
+        let command = fixture.walpost(arguments).env("WALPOST_DATABASE_URL", postgres.url_as("relay", name));
+        command.scram_user(&kafka, &authority).env("WALPOST_AFTER_PUBLISH", "mark")
+    };
+    let insert = |aggregate: &str, key: &str, bytes: usize| {
+        sql.execute(&format!(
+            "insert into outbox_messages (message_id, aggregate_type, aggregate_id, event_type, payload) \
+             values (gen_random_uuid(), '{aggregate}', '{key}', 'placed', '\"{}\"')",
+            noise(&mut Random::new(1), bytes)
+        ));
+    };
+    let marked = |count: i64| {
+        let marked = "select count(*) from outbox_messages where published_at is not null";
+        wait_for(seconds(60), &format!("{count} marks"), || sql.number(marked) == count);
+    };
+
+    let doctor = walpost("doctor").succeeds(seconds(60)).stdout;
+    assert!(doctor.contains("max.message.bytes 2000"), "the topic's limits are not seen: {doctor}");
+    let relay = walpost("run").spawn();
+    for key in 0..20 {
+        insert(name, &key.to_string(), 10);
+    }
+    relay.wait_published(20, seconds(60));
+    marked(20);
+
+    insert(name, "large", 5_000);
+    insert(name, "large", 10);
+    let wait_parked = |messages: f64| {
+        wait_for(seconds(60), "parked messages", || relay.metric("walpost_parked_messages", "") == Some(messages));
+    };
+    wait_parked(2.0);
+    let status = walpost("status").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).succeeds(seconds(30));
+    assert!(status.stdout.contains("streaming"), "{}", status.stdout);
+    kafka.alter_topic(&topic, &[("max.message.bytes", "100000")]);
+    walpost("parked retry --all").succeeds(seconds(30));
+    wait_parked(0.0);
+    wait_for(seconds(30), "what was parked", || kafka.count(&[&topic]) == 22);
+
+    // After a crash topics are read back; after the loss of the slot the table is read.
+    insert(name, "again", 10);
+    relay.wait_published(23, seconds(60));
+    relay.kill9();
+    let relay = walpost("run").spawn();
+    relay.wait_streaming();
+    relay.stop();
+    assert!(!relay.log().contains("not allowed"), "{}", relay.log());
+    assert_eq!(kafka.count(&[&topic]), 23, "a row repeated");
+    sql.execute(&format!("select pg_drop_replication_slot('{name}')"));
+    insert(name, "lost", 10);
+    walpost("recover --yes").succeeds(seconds(60));
+
+    kafka.acl(to_create);
+    let made = format!("{name}-made");
+    insert(&made, "1", 10);
+    let relay = walpost("run --topics-create partitions=3,replication=1").spawn();
+    relay.wait_published(1, seconds(60));
+    assert_eq!(kafka.partition_count(&format!("outbox.event.{made}")), 3);
+    let keys: Vec<_> = kafka.read(&[&topic]).into_iter().filter_map(|record| record.key).collect();
+    assert!(keys.iter().any(|key| key == b"lost"), "what the slot lost was not published from the table");
+    marked(25);
+    let owned = "select count(*) from pg_shdepend where refobjid = 'relay'::regrole and deptype = 'o'";
+    assert_eq!(sql.number(owned), 0, "the relay's role owns something");
+    relay.stop();
+}
+
+/// The arguments of the `kafka-acls.sh` in a remedy, but for the address.
+fn grant(remedy: &str) -> &str {
+    let (_, command) = remedy.split_once("kafka-acls.sh --bootstrap-server ").expect("a command");
+    let command = command.split(';').next().unwrap_or_default();
+    command.split_once(' ').expect("an address and arguments").1
+}
+
+#[test]
+fn each_missing_acl_is_named_with_the_command_that_grants_it() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let walpost = |arguments: &str| fixture.walpost(arguments).scram_user(&kafka, &authority);
+    let lacking = |template: &str, remedies: &mut Vec<String>| {
+        let output = walpost("doctor --json").env("WALPOST_TOPIC", template).output(seconds(60));
+        let report: Value = serde_json::from_str(&output.stdout).expect("JSON");
+        let checks = report["checks"].as_array().expect("checks").iter();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let found = checks.filter(|check| text(&check["saw"]).contains("has no right to"));
+        found
+            .map(|check| {
+                remedies.push(text(&check["remedy"]));
+                let saw = text(&check["saw"]);
+                let (_, right) = saw.split_once("has no right to ").expect("a right");
+                format!("{} {}", text(&check["outcome"]), right.split(' ').next().unwrap_or_default())
+            })
+            .collect::<Vec<String>>()
+    };
+
+    let check = |prefix: &str, operations: &str, expected: &[&str]| {
+        kafka.create_topic(&format!("{prefix}order"), 1, &[]);
+        if !operations.is_empty() {
+            kafka.acl(&format!(
+                "--add --allow-principal User:{SCRAM_USER} {operations} --topic {prefix} --resource-pattern-type prefixed"
+            ));
+        }
+        let mut remedies = Vec::new();
+        assert_eq!(lacking(&format!("{prefix}{{aggregate_type}}"), &mut remedies), expected, "{prefix}: {remedies:?}");
+        assert!(remedies.iter().all(|remedy| remedy.contains(SCRAM_USER) && remedy.contains(prefix)), "{remedies:?}");
+    };
+    check("none.", "", &["fail any"]);
+    // Who may write to no topic at all gets no producer's id, and another error.
+    check("reads.", "--operation Read --operation DescribeConfigs", &["fail Write", "warn Create"]);
+
+    let insert = |aggregate: &str| {
+        fixture.sql().execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{aggregate}', '1', 'E', '{{}}')"
+        ));
+    };
+    let waits_for = |relay: &Walpost, operation: &str| {
+        relay.wait_status(seconds(40), &format!("a remedy that grants {operation}"), |status| {
+            let remedy = status["remedy"].as_str().filter(|_| status["state"] == "waiting_for_topic")?;
+            remedy.contains(&format!("--operation {operation} ")).then(|| remedy.to_owned())
+        })
+    };
+    let relay = walpost("run").env("WALPOST_TOPIC", "reads.{aggregate_type}").spawn();
+    insert("order");
+    let remedy = waits_for(&relay, "Write");
+    hold(seconds(8), "there is a pause between attempts", || {
+        relay.metric("walpost_retries_total", "kafka").unwrap_or_default() < 10.0
+    });
+    kafka.acl(grant(&remedy));
+    relay.wait_published(1, seconds(40));
+    insert("made-by-the-broker");
+    let remedy = waits_for(&relay, "Create");
+    relay.stop();
+    // The same right where walpost itself creates it.
+    let relay = walpost("run --topics-create partitions=3,replication=1")
+        .env("WALPOST_TOPIC", "reads.{aggregate_type}")
+        .spawn();
+    assert_eq!(waits_for(&relay, "Create"), remedy);
+    kafka.acl(grant(&remedy));
+    // Nobody has granted Write on that one.
+    let remedy = waits_for(&relay, "Write");
+    kafka.acl(grant(&remedy));
+    relay.wait_published(1, seconds(40));
+    assert_eq!(kafka.partition_count("reads.made-by-the-broker"), 3);
+    relay.stop();
+    check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "warn Create"]);
+}
+
+#[test]
+fn batches_shrink_for_a_topic_whose_limit_may_not_be_read() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let kafka = Kafka::builder().secure(authority.issue(&["localhost"]), &authority).property(AUTHORIZER).start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let topic = "outbox.event.small";
+    kafka.create_topic(topic, 1, &[("max.message.bytes", "100000")]);
+    kafka.acl(&format!("--add --allow-principal User:{SCRAM_USER} --operation Write --operation Read --topic {topic}"));
+    fixture.sql().execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) \
+         select 'small', n, 'e', to_jsonb(repeat('x', 1000)) from generate_series(1, 3000) n",
+    );
+    let relay = fixture.walpost("run -X linger.ms=500").scram_user(&kafka, &authority).spawn();
+    relay.wait_published(3000, seconds(120));
+    relay.wait_log("batch.size is lowered to 64000", seconds(10));
+    // Each rejected batch is followed by a thousand single records.
+    assert_eq!(relay.metric("walpost_retries_total", "isolation_over"), Some(1.0), "{}", relay.log_tail());
+    let mut keys = Vec::new();
+    kafka.scan(&[topic], |record| keys.push(record.key.expect("a key")));
+    assert_eq!(keys, Vec::from_iter((1..=3000).map(|n| n.to_string().into_bytes())));
+}

@@ -1,0 +1,9 @@
+//! Installing walpost, `setup`, `doctor`, and the errors that a new user meets first.
+
+mod first_errors;
+mod installed;
+mod poolers;
+mod preconditions;
+mod providers;
+mod remedies;
+mod setup_and_teardown;

@@ -1,0 +1,228 @@
+//! Tables of any shape: their keys and marks, the mappings that are refused, and a mapping that changes.
+
+use std::fs;
+
+use crate::kit::*;
+
+/// A table `"Outbox"`, which the settings name without quotes.
+struct OwnTable {
+    fixture: OutboxFixture,
+    sql: Sql,
+    settings: String,
+}
+
+impl OwnTable {
+    fn new(postgres: &Postgres, definition: &str, settings: &str) -> OwnTable {
+        let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), Table::Walpost);
+        let sql = fixture.sql();
+        sql.execute(&format!("create table \"Outbox\" {definition}"));
+        Kafka::shared().create_topic(&fixture.name, 1, &[]);
+        OwnTable { fixture, sql, settings: settings.to_owned() }
+    }
+
+    fn walpost(&self, arguments: &str) -> WalpostCommand {
+        let file = new_dir(&format!("settings{}", unique())).join("walpost.toml");
+        fs::write(&file, &self.settings).expect("a file");
+        let walpost = self.fixture.walpost(arguments).args("--table Outbox --config").arg(file.display().to_string());
+        walpost.env("WALPOST_TOPIC", &self.fixture.name)
+    }
+
+    /// The output of a command that must succeed.
+    #[track_caller]
+    fn run(&self, arguments: &str) -> String {
+        let output = self.walpost(arguments).succeeds(seconds(90));
+        output.stdout + &output.stderr
+    }
+
+    fn insert(&self, rows: &str) {
+        self.sql.execute(&format!("insert into \"Outbox\" {rows}"));
+    }
+
+    fn keys(&self, condition: &str) -> String {
+        self.sql
+            .value(&format!("select coalesce(string_agg(key, ' ' order by key), '') from \"Outbox\" where {condition}"))
+    }
+
+    fn records(&self) -> Vec<ConsumedRecord> {
+        Kafka::shared().read(&[&self.fixture.name])
+    }
+
+    fn values(&self) -> Vec<String> {
+        let text = |record: ConsumedRecord| String::from_utf8(record.value.expect("a value")).expect("UTF-8");
+        self.records().into_iter().map(text).collect()
+    }
+}
+
+#[test]
+fn with_any_primary_key_only_published_rows_are_marked_and_deleted() {
+    let postgres = &Postgres::start_major(MAJOR);
+    let partitioned = "partition by hash (uuid);
+        create table one partition of \"Outbox\" for values with (modulus 2, remainder 0);
+        create table two partition of \"Outbox\" for values with (modulus 2, remainder 1)";
+    std::thread::scope(|scope| {
+        for (key, rest, payload) in [
+            ("id uuid primary key default gen_random_uuid()", "", "body"),
+            ("\"EventId\" char(40) primary key default md5(random()::text)", "", "body"),
+            (
+                "uuid uuid default gen_random_uuid(), bucket int default 1, primary key (bucket, uuid)",
+                partitioned,
+                "body",
+            ),
+            // No key, and the message id is in an envelope.
+            ("version int", "", "body->'data'"),
+        ] {
+            scope.spawn(move || mark_and_delete(postgres, key, rest, payload));
+        }
+    });
+}
+
+fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
+    let definition = format!(
+        "(key text, headers text, status text default 'NEW', created_at timestamp default now() - interval '2 days',
+          body jsonb default jsonb_build_object('uuid', gen_random_uuid(), 'data', 1), {key}) {rest}"
+    );
+    let settings = format!("columns.published_at = \"status = 'SENT'\"\ncolumns.payload = \"{payload}\"");
+    let table = OwnTable::new(postgres, &definition, &settings);
+    table.insert("values ('early')");
+    table.run("setup");
+    // From here on, its xmin no longer shows that the row predates the slot.
+    table.sql.execute("update \"Outbox\" set status = 'RETRY'");
+    table.insert("select 'bulk' from generate_series(1, 6000)");
+    table.insert("values ('parked', 'no JSON'), ('young', null)");
+    table.sql.execute("update \"Outbox\" set created_at = now() where key = 'young'");
+    assert_eq!(table.walpost("prune --older-than 1d --yes --json").succeeds(seconds(30)).json()["deleted"], 0, "{key}");
+
+    let relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+    wait_for(seconds(90), &format!("the marks: {key}"), || {
+        table.sql.grow_wal();
+        table.keys("status <> 'SENT'") == "early parked"
+    });
+    assert_eq!(table.records().len(), 6001);
+    table.insert("values ('last')");
+    wait_for(seconds(120), &format!("the old rows to go: {key}"), || {
+        table.run("prune --older-than 1d --yes");
+        table.keys("key <> 'last'") == "early parked young"
+    });
+    relay.stop();
+    let _relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+    table.insert("values ('last')");
+    wait_for(seconds(120), &format!("the other rows to go: {key}"), || table.keys("true") == "early parked");
+    assert!(table.run("prune --older-than 1d --dry-run").contains("1 more stay"));
+    table.run("prune --older-than 1d --include-earlier --yes");
+    assert_eq!(table.keys("true"), "parked");
+}
+
+#[test]
+fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
+    let postgres = Postgres::start_major(MAJOR);
+    let definition = "(key text, body text, status text, id uuid primary key default gen_random_uuid())";
+    for (backfill, values, unmarked) in [(true, &["2", "3"][..], ""), (false, &["3"], "pending")] {
+        let table = OwnTable::new(&postgres, definition, "columns.published_at = \"status = 'SENT'\"");
+        table.insert("values ('sent', '1', 'SENT'), ('pending', '2', 'NEW')");
+        let setup = table.run("setup");
+        assert!(setup.contains("status: 1.") && setup.contains("backfill --where-unpublished"), "{setup}");
+        if backfill {
+            table.run("backfill --where-unpublished --yes");
+        }
+        table.insert("values ('new', '3', 'NEW')");
+        table.run("hand-back --yes");
+        assert_eq!(table.values(), values);
+        assert_eq!(table.keys("status <> 'SENT'"), unmarked);
+    }
+}
+
+#[test]
+fn nothing_is_pruned_after_the_primary_key_has_changed() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = OwnTable::new(&postgres, "(key text, body text, created_at date, id text primary key)", "");
+    table.insert("values ('early', '1', '2020-01-01', 'a')");
+    table.run("setup");
+    table.sql.execute("alter table \"Outbox\" drop constraint \"Outbox_pkey\", add primary key (key, id)");
+    let refused = table.walpost("prune --older-than 1d --yes").output(seconds(30));
+    assert!(refused.stderr.contains("run `walpost setup` again"), "{}", refused.stderr);
+    table.run("setup");
+    assert!(table.run("prune --older-than 1d --dry-run").contains("1 more stay"));
+}
+
+#[test]
+fn two_payloads_are_refused_and_the_printed_mapping_works() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut table = OwnTable::new(&postgres, "(body text, data text, id serial)", "");
+    for command in ["setup", "doctor", "run --until-caught-up"] {
+        let output = table.walpost(command).output(seconds(60));
+        let text = output.stdout + &output.stderr;
+        assert!(output.code != 0 && text.contains("several columns that could be payload"), "{command}: {text}");
+    }
+    let text = table.walpost("setup").output(seconds(30)).stderr;
+    let section = text.split_once("(docs/tables.md):").expect("a section").1;
+    table.settings = section.replace("# on_null_key", "on_null_key").replace("# payload = \"data", "payload = \"data");
+    assert!(table.run("setup --create-table").contains("no order is promised"));
+    assert_eq!(table.sql.number("select count(*) from pg_tables where tablename ilike 'outbox'"), 1);
+    table.insert("values ('wrong', 'right')");
+    table.run("run --until-caught-up");
+    assert_eq!(table.values(), ["right"]);
+}
+
+#[test]
+fn two_event_types_are_named_by_every_command() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table =
+        OwnTable::new(&postgres, "(id serial, aggregate_id text, payload text, type text, event_name text)", "");
+    for command in ["setup", "doctor", "run --until-caught-up"] {
+        let output = table.walpost(command).output(seconds(60));
+        let text = output.stdout + &output.stderr;
+        assert!(text.contains("could be event_type") && text.contains("event_name"), "{command}: {text}");
+    }
+}
+
+#[test]
+fn every_field_can_be_a_member_of_json_in_a_bytea() {
+    let postgres = Postgres::start_major(MAJOR);
+    let settings = r#"[columns]
+        aggregate_id = "e->>'k'"
+        payload = "e->>'v'|base64"
+        topic = "e->>'t'|last|snake"
+        event_type = "e->>'y'|last|kebab"
+        message_id = "e->>'m'"
+        partition = "e->>'p'"
+        headers = "e->'h'|base64""#;
+    let table = OwnTable::new(&postgres, "(e bytea)", settings);
+    let name = &table.fixture.name;
+    let topic = format!("{name}_order_placed");
+    Kafka::shared().create_topic(&topic, 7, &[]);
+    table.run("setup");
+    let event = serde_json::json!({
+        "k": 1, "v": "aGk=", "t": format!("App\\Events\\{name}_OrderPlaced"), "y": "Acme.OrderPlaced, Acme", "m": "m-1", "p": 5,
+        "h": [{"key": "tenant", "value": "ZXU="}],
+    });
+    table.insert(&format!("values (convert_to('{event}', 'UTF8'))"));
+    table.run("run --until-caught-up");
+    let record = Kafka::shared().read(&[&topic]).remove(0);
+    let headers = ["id", "eventType", "tenant"].map(|name| record.header(name).unwrap_or_default());
+    assert_eq!(headers, ["m-1", "order-placed", "eu"]);
+    assert_eq!((record.key, record.value, record.partition), (Some(b"1".into()), Some(b"hi".into()), 5));
+}
+
+#[test]
+fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut table = OwnTable::new(&postgres, "(key text, payload text, v2 text, kind text, id serial)", "");
+    table.run("setup");
+    table.insert("values ('a', 'old')");
+    let settings = "on_null_payload = 'tombstone'\ncolumns.event_type = 'kind'\ncolumns.payload = ";
+    table.settings = format!("{settings}'v2'");
+    table.run("setup");
+    table.insert("values ('a', null, 'new', 'Paid'), ('b', null, 'other', 'Paid')");
+    let relay = table.walpost("run").spawn();
+    relay.wait_published(1, seconds(40));
+    relay.wait_log("list its own payload column", seconds(20));
+    relay.stop();
+    assert_eq!(relay.log().matches("count as NULL").count(), 1, "{}", relay.log());
+    assert_eq!(table.values(), ["other"]);
+
+    table.settings = format!("{settings}['v2', 'payload']");
+    let _relay = table.walpost("run").spawn();
+    table.run("parked retry --all");
+    wait_for(seconds(40), "the parked rows", || table.values() == ["other", "old", "new"]);
+    assert_eq!(table.records()[1].header("eventType"), None);
+}

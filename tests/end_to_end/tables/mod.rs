@@ -1,0 +1,9 @@
+//! Outbox tables of any shape, several tables, and shards.
+
+mod custom;
+mod known;
+mod moved_rows;
+mod refused;
+mod several;
+mod shards;
+mod values;

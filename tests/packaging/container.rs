@@ -1,0 +1,111 @@
+//! A copy of this machine that runs by itself: its file system below a layer in memory, namespaces of its own, and
+//! the real systemd as the first process in them. So packages can be installed and services started, and nothing of
+//! it is left behind.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+
+use super::output;
+
+/// `$1` is an empty folder. Prints the process of the copy's systemd once it is up, and ends the copy when its input ends: that is when the
+/// test is over, however it ends.
+const KEEPER: &str = r#"
+set -eu
+copy=$1
+group=$(findmnt --noheadings --output TARGET --types cgroup2 | head -n 1)/walpost-test-$$
+mkdir "$group"
+(
+  echo "$BASHPID" >"$group/cgroup.procs"
+  exec unshare --mount --pid --fork --cgroup --ipc --uts --net --kill-child bash -c "$2" boot "$copy" </dev/null >"$copy.log" 2>&1
+) &
+outside=$!
+end() {
+  kill -KILL "$outside" || true
+  for _ in {1..50}; do
+    find "$group" -depth -type d -exec rmdir {} + 2>/dev/null && break
+    sleep 0.1
+  done
+}
+trap end EXIT
+first=''
+state=''
+until [[ $state == running || $state == degraded ]]; do
+  # A machine that does not allow it ends at once, a busy one takes its time.
+  kill -0 "$outside"
+  ((SECONDS < 600))
+  sleep 0.1
+  first=$(pgrep -P "$outside" || true)
+  state=$([[ -z $first ]] || nsenter --target "$first" --all systemctl is-system-running 2>/dev/null || true)
+done
+echo "$first"
+read -r _ || true
+"#;
+
+/// `$1` as above.
+const BOOT: &str = r#"
+set -eu
+mount --make-rprivate /
+mount -t tmpfs copy "$1"
+mkdir "$1/written" "$1/work" "$1/root"
+mount -t overlay copy -o "lowerdir=/,upperdir=$1/written,workdir=$1/work" "$1/root"
+cd "$1/root"
+mount -t proc proc proc
+mount -t sysfs sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount --rbind /dev dev
+mount -t tmpfs -o mode=755 run run
+mount -t tmpfs tmp tmp
+# Of this machine's own services none starts, and no policy keeps others from it.
+rm -rf etc/systemd/system/*.wants usr/sbin/policy-rc.d
+: >etc/fstab
+mkdir -p old
+pivot_root . old
+umount --lazy /old
+# Credentials reach a service by a mount that spreads.
+mount --make-rshared /
+exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin "$(command -v /lib/systemd/systemd)" --unit=basic.target
+"#;
+
+pub struct Container {
+    keeper: Child,
+    first: String,
+}
+
+impl Container {
+    /// None where this machine does not allow it.
+    pub fn boot(folder: &Path) -> Option<Container> {
+        let place = folder.join("copy");
+        std::fs::create_dir(&place).expect("a folder");
+        let mut keeper = Command::new("bash");
+        keeper.args(["-c", KEEPER, "keeper"]).arg(&place).arg(BOOT);
+        let mut keeper =
+            keeper.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("bash");
+        let mut first = String::new();
+        BufReader::new(keeper.stdout.take().expect("its output")).read_line(&mut first).expect("text");
+        let container = Container { keeper, first: first.trim().to_owned() };
+        (!container.first.is_empty()).then_some(container)
+    }
+
+    /// Runs a script of bash in the copy.
+    pub fn run(&self, script: &str) -> Output {
+        let inside = ["--target", &self.first, "--all", "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin"];
+        output(Command::new("nsenter").args(inside).args(["bash", "-euc", script]))
+    }
+
+    /// Writes a file in the copy.
+    pub fn write(&self, path: &str, bytes: &[u8]) {
+        let inside = ["--target", &self.first, "--all", "tee", path];
+        let mut tee =
+            Command::new("nsenter").args(inside).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("nsenter");
+        tee.stdin.take().expect("its input").write_all(bytes).expect("a reader");
+        assert!(tee.wait().expect("its end").success(), "{path}");
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        drop(self.keeper.stdin.take());
+        let _ = self.keeper.wait();
+    }
+}

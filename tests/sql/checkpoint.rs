@@ -1,0 +1,315 @@
+//! The record: it moves forward only, and stops when what is published changes.
+
+use super::database::*;
+use std::time::Instant;
+use walpost::postgres::QueryError;
+
+use walpost::catalog;
+use walpost::catalog::slot;
+use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use walpost::units::Lsn;
+
+#[tokio::test]
+async fn the_schema_may_be_loaded_twice_and_every_preset_makes_its_table() {
+    let database = TestDatabase::new("schema").await;
+    assert_eq!(checkpoint::schema_version(&database.client).await.unwrap(), None);
+    for _ in 0..2 {
+        database.sql(include_str!("../../sql/002_schema.sql")).await;
+    }
+    assert_eq!(checkpoint::schema_version(&database.client).await.unwrap(), Some(checkpoint::SCHEMA_VERSION));
+    for file in [
+        include_str!("../../sql/001_outbox_table.sql"),
+        include_str!("../../sql/001_outbox_table_laravel.sql"),
+        include_str!("../../sql/001_outbox_table_laravel_topic.sql"),
+        include_str!("../../sql/001_outbox_table_debezium.sql"),
+    ] {
+        database.sql("DROP TABLE IF EXISTS outbox_messages").await;
+        database.sql(file).await;
+        let table = database.table().await;
+        assert!(table.has_primary_key && table.columns.iter().any(|column| column.name == "payload"));
+    }
+    database.sql("UPDATE walpost.schema_version SET version = 99").await;
+    let error = checkpoint::read(&database.client, "s").await.unwrap_err();
+    assert!(matches!(error, QueryError::TooNew { found: 99 }), "{error:?}");
+    database.sql("DELETE FROM walpost.schema_version").await;
+    let error = checkpoint::read(&database.client, "s").await.unwrap_err();
+    assert!(matches!(error, QueryError::Unversioned), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_missing_and_a_forbidden_checkpoint_are_distinguished() {
+    let database = TestDatabase::new("forbidden").await;
+    let error = checkpoint::read(&database.client, "s").await.unwrap_err();
+    assert!(matches!(error, QueryError::NotSetUp { .. }) && error.is_absent(), "{error:?}");
+    database.sql(include_str!("../../sql/002_schema.sql")).await;
+    assert_eq!(checkpoint::read(&database.client, "s").await.unwrap(), None);
+    database.sql("DROP ROLE IF EXISTS walpost_sql_nobody; CREATE ROLE walpost_sql_nobody LOGIN PASSWORD 'x'").await;
+    let nobody = database.as_role("walpost_sql_nobody").await;
+    let error = checkpoint::read(&nobody, "s").await.unwrap_err();
+    assert!(matches!(error, QueryError::NotPermitted { .. }) && error.is_absent(), "{error:?}");
+    assert_eq!(error.sqlstate(), Some("42501"));
+}
+
+#[tokio::test]
+async fn the_checkpoint_only_moves_forward() {
+    let database = TestDatabase::new("record").await;
+    database.set_up().await;
+    let recorder = database.begin().await;
+    let start = database.record().await;
+    let facts = slot::facts(&database.client, &database.slot).await.unwrap().unwrap();
+    assert_eq!(Some(start.confirmed_lsn), facts.confirmed_flush_lsn);
+    assert_eq!((start.state, start.pending, start.relay_name.as_str()), (CheckpointState::SignedOff, None, "orders"));
+    assert_eq!(start.epoch, recorder.epoch());
+
+    assert!(recorder.sign_on(&database.client, None).await.unwrap());
+    let further = Lsn(start.confirmed_lsn.0 + 100);
+    assert_eq!(recorder.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
+    assert_eq!(recorder.record(&database.client, further).await.unwrap(), CheckpointOutcome::Done);
+    let behind = recorder.record(&database.client, start.confirmed_lsn).await.unwrap();
+    assert_eq!(behind, CheckpointOutcome::Behind { recorded: further });
+    let record = database.record().await;
+    assert_eq!((record.confirmed_lsn, record.state), (further, CheckpointState::Streaming));
+
+    let other = database.recorder(recorder.epoch(), "relay-2");
+    assert!(other.sign_on(&database.client, None).await.unwrap());
+    assert!(!recorder.sign_off(&database.client).await.unwrap(), "another one streams by now");
+    assert_eq!(database.record().await.state, CheckpointState::Streaming);
+    assert!(other.sign_off(&database.client).await.unwrap());
+    assert_eq!(database.record().await.state, CheckpointState::SignedOff);
+    assert!(checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-a").await.unwrap());
+    assert!(!checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-b").await.unwrap());
+    assert_eq!(database.record().await.kafka_cluster_id.as_deref(), Some("kafka-a"));
+
+    // A new epoch begins where the slot is, and ends what the old one may write.
+    let next = database.begin().await;
+    assert!(next.epoch() > recorder.epoch());
+    let record = database.record().await;
+    assert_eq!((record.confirmed_lsn, record.kafka_cluster_id.as_deref()), (start.confirmed_lsn, Some("kafka-a")));
+    let superseded = recorder.record(&database.client, further).await.unwrap();
+    assert_eq!(superseded, CheckpointOutcome::Superseded { epoch: next.epoch(), state: "signed_off".into() });
+    assert!(!recorder.sign_off(&database.client).await.unwrap());
+
+    assert!(checkpoint::adopt(&database.client, &database.slot, "others").await.unwrap());
+    let record = database.record().await;
+    assert_eq!((record.relay_name.as_str(), record.kafka_cluster_id), ("others", None));
+
+    database.sql("UPDATE walpost.checkpoint SET state = 'recovering'").await;
+    assert!(matches!(next.record(&database.client, further).await.unwrap(), CheckpointOutcome::Superseded { .. }));
+    assert!(!next.sign_on(&database.client, None).await.unwrap());
+
+    assert!(checkpoint::end(&database.client, &database.slot).await.unwrap());
+    assert!(!checkpoint::end(&database.client, &database.slot).await.unwrap());
+    assert_eq!(next.record(&database.client, further).await.unwrap(), CheckpointOutcome::Gone);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn an_epoch_is_greater_than_the_one_before_even_when_the_clock_went_back() {
+    let database = TestDatabase::new("epoch").await;
+    database.set_up().await;
+    database.begin().await;
+    database.sql("UPDATE walpost.checkpoint SET epoch = 9000000000").await;
+    assert_eq!(database.begin().await.epoch(), 9_000_000_001);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_checkpoint_cannot_be_created_for_a_missing_slot() {
+    let database = TestDatabase::new("no_slot").await;
+    database.sql(include_str!("../../sql/002_schema.sql")).await;
+    let identity = database.identity().await;
+    let error = checkpoint::begin(&database.client, database.beginning(&identity, "f")).await.unwrap_err();
+    assert!(matches!(error, QueryError::NoSlot { .. }), "{error:?}");
+}
+
+#[tokio::test]
+async fn nothing_is_recorded_once_the_publication_or_the_table_has_changed() {
+    let database = TestDatabase::new("fingerprint").await;
+    database.set_up().await;
+    database.sql("CREATE TABLE other (id int PRIMARY KEY)").await;
+    let mut changes = vec![
+        "ALTER PUBLICATION walpost ADD TABLE other",
+        "ALTER PUBLICATION walpost DROP TABLE outbox_messages",
+        "ALTER PUBLICATION walpost SET (publish = 'insert, update')",
+        "ALTER PUBLICATION walpost RENAME TO elsewhere; ALTER PUBLICATION elsewhere RENAME TO walpost",
+        "DROP PUBLICATION walpost",
+        "CREATE PUBLICATION walpost FOR TABLE outbox_messages WITH (publish = 'insert')",
+        "ALTER TABLE outbox_messages RENAME TO old; CREATE TABLE outbox_messages (LIKE old)",
+        "DROP TABLE outbox_messages; ALTER TABLE old RENAME TO outbox_messages",
+    ];
+    if database.version >= catalog::COLUMN_LISTS {
+        changes.push("ALTER PUBLICATION walpost ADD TABLES IN SCHEMA public");
+        changes.push("ALTER PUBLICATION walpost DROP TABLES IN SCHEMA public");
+        changes.push("ALTER PUBLICATION walpost SET TABLE outbox_messages (id, payload)");
+    }
+    changes.push("DROP PUBLICATION walpost; ALTER TABLE outbox_messages SET UNLOGGED");
+    for change in changes {
+        let recorder = database.begin().await;
+        let before = database.fingerprint().await;
+        let lsn = database.end_of_wal().await;
+        assert_eq!(recorder.record(&database.client, lsn).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        assert_eq!(recorder.look(&database.client).await.unwrap(), CheckpointOutcome::Done, "before {change}");
+        database.sql(change).await;
+        let answer = recorder.record(&database.client, database.end_of_wal().await).await.unwrap();
+        assert_eq!(recorder.look(&database.client).await.unwrap(), answer, "{change}");
+        let CheckpointOutcome::FingerprintChanged { recorded, now } = answer else { panic!("{change}: {answer:?}") };
+        assert_eq!(recorded, before, "{change}");
+        assert_ne!(now, before, "{change}");
+        assert_eq!(database.record().await.confirmed_lsn, lsn, "{change}");
+    }
+    database.clean_up().await;
+}
+
+/// Rows that committed while it was another are in no stream, also when it is as it was again. And rows of a partition that
+/// is not in the log never are.
+#[tokio::test]
+async fn a_change_that_was_noted_is_not_undone() {
+    let database = TestDatabase::new("noted").await;
+    database.set_up().await;
+    database.sql("ALTER PUBLICATION walpost DROP TABLE outbox_messages").await;
+    database.sql("DROP TABLE outbox_messages").await;
+    database.sql("CREATE TABLE outbox_messages (id int, kind text) PARTITION BY LIST (kind)").await;
+    database.sql("CREATE TABLE outbox_a PARTITION OF outbox_messages DEFAULT").await;
+    database.sql("ALTER PUBLICATION walpost ADD TABLE outbox_messages").await;
+    let recorder = database.begin().await;
+    let before = database.fingerprint().await;
+    database.sql("ALTER TABLE outbox_a SET UNLOGGED").await;
+    assert_ne!(database.fingerprint().await, before);
+    let lsn = database.end_of_wal().await;
+    let answer = recorder.record(&database.client, lsn).await.unwrap();
+    assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
+    database.sql("ALTER TABLE outbox_a SET LOGGED").await;
+    assert_eq!(database.fingerprint().await, before);
+    let slot = database.record().await.slot_name;
+    for first in [true, false] {
+        let recorded = database.record().await.fingerprint;
+        assert_eq!(checkpoint::mark_changed(&database.client, &slot, &recorded).await.unwrap(), first, "noted once");
+        let answer = recorder.record(&database.client, lsn).await.unwrap();
+        assert!(matches!(answer, CheckpointOutcome::FingerprintChanged { .. }), "{answer:?}");
+    }
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn what_changes_nothing_for_us_keeps_the_fingerprint() {
+    let database = TestDatabase::new("unchanged").await;
+    database.set_up().await;
+    let before = database.fingerprint().await;
+    database.sql("ALTER TABLE outbox_messages ADD COLUMN more int").await;
+    database.sql("CREATE TABLE other (id int PRIMARY KEY)").await;
+    database.sql("CREATE PUBLICATION another FOR TABLE outbox_messages").await;
+    for relation in ["pg_publication", "pg_publication_rel", "pg_class"] {
+        database.sql(&format!("VACUUM (FREEZE) {relation}")).await;
+        database.sql(&format!("VACUUM FULL {relation}")).await;
+    }
+    assert_eq!(database.fingerprint().await, before);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_long_list_of_tables_is_hashed_and_still_noticed() {
+    let database = TestDatabase::new("many").await;
+    database.set_up().await;
+    for number in 0..60 {
+        database.sql(&format!("CREATE TABLE t{number} (id int); ALTER PUBLICATION walpost ADD TABLE t{number}")).await;
+    }
+    let before = database.fingerprint().await;
+    // Of each table its oid is kept, by which a recovery knows it.
+    assert!(before.len() < 600, "{before}");
+    database.sql("ALTER PUBLICATION walpost DROP TABLE t30").await;
+    assert_ne!(database.fingerprint().await, before);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn the_horizon_never_passes_a_transaction_whose_rows_may_be_unpublished() {
+    let database = TestDatabase::new("horizon").await;
+    database.set_up().await;
+    let recorder = database.begin().await;
+    let first = database.record().await.horizon.expect("a horizon from the slot");
+
+    let other = connect(&database.config).await;
+    other
+        .batch_execute(
+            "BEGIN; INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) VALUES ('a', 'b', 'c')",
+        )
+        .await
+        .unwrap();
+    let open: String = other.query_one("SELECT pg_current_xact_id()::text", &[]).await.unwrap().get(0);
+    let open: u64 = open.parse().unwrap();
+    assert!(first <= open, "{first} {open}");
+    for _ in 0..5 {
+        database.sql("CREATE TABLE IF NOT EXISTS busy (n int); INSERT INTO busy VALUES (1)").await;
+        assert_eq!(
+            recorder.record(&database.client, database.end_of_wal().await).await.unwrap(),
+            CheckpointOutcome::Done
+        );
+        let record = database.record().await;
+        assert!(record.horizon.unwrap() <= open, "{record:?}");
+        assert!(record.pending.unwrap().0 <= open, "{record:?}");
+    }
+    other.batch_execute("COMMIT").await.unwrap();
+    // Not before an LSN at or above the one that was taken with it is confirmed. (Open transactions of the other tests
+    // hold the pending one back for a while.)
+    let committed = database.end_of_wal().await;
+    let began = Instant::now();
+    let (pending, at) = loop {
+        recorder.record(&database.client, database.end_of_wal().await).await.unwrap();
+        match database.record().await.pending.unwrap() {
+            (pending, at) if pending > open => break (pending, at),
+            (pending, _) => assert!(began.elapsed() < WITHIN, "still {pending}, and the row was of {open}"),
+        }
+    };
+    assert!(at >= committed);
+    recorder.record(&database.client, Lsn(at.0 - 1)).await.unwrap();
+    assert!(database.record().await.horizon.unwrap() <= open);
+    recorder.record(&database.client, at).await.unwrap();
+    assert_eq!(database.record().await.horizon, Some(pending));
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_slot_that_is_taken_over_late_gets_a_horizon_before_its_unsent_rows() {
+    let database = TestDatabase::new("late").await;
+    database.set_up().await;
+    database.sql("INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) VALUES ('a', 'b', 'c')").await;
+    for _ in 0..20 {
+        database.sql("SELECT pg_current_xact_id()").await;
+    }
+    database.begin().await;
+    let horizon = database.record().await.horizon.unwrap();
+    let at_risk = walpost::statement!(catalog, rows_at_risk).replace("{table}", "outbox_messages");
+    let row = database.client.query_one(at_risk.as_str(), &[&horizon.to_string()]).await.unwrap();
+    assert_eq!(row.get::<_, i64>(0), 1);
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_session_that_writes_the_checkpoint_commits_synchronously() {
+    let database = TestDatabase::new("durable").await;
+    for (before, after) in [("off", "local"), ("on", "on"), ("remote_apply", "remote_apply")] {
+        database.sql(&format!("SET synchronous_commit = {before}")).await;
+        checkpoint::make_durable(&database.client).await.unwrap();
+        assert_eq!(database.one("SELECT current_setting('synchronous_commit')").await, after);
+    }
+}
+
+/// The statement of an attempt whose answer was lost may be carried out late: it takes nothing back.
+#[tokio::test]
+async fn an_epoch_begins_only_in_the_place_of_the_one_that_was_seen() {
+    let database = TestDatabase::new("record_replaces").await;
+    database.set_up().await;
+    let (identity, fingerprint) = (database.identity().await, database.fingerprint().await);
+    let begin = async |replaces| {
+        let new = NewCheckpoint { replaces, ..database.beginning(&identity, &fingerprint) };
+        checkpoint::begin(&database.client, new).await.map(|begun| begun.epoch)
+    };
+    database.begin().await;
+    let seen = database.record().await.epoch;
+    assert!(begin(ReplacedCheckpoint::Nothing).await.is_err(), "there is one");
+    let next = begin(ReplacedCheckpoint::Epoch(seen)).await.unwrap();
+    assert!(begin(ReplacedCheckpoint::Epoch(seen)).await.is_err(), "it was replaced meanwhile");
+    assert_eq!(database.record().await.epoch, next);
+    assert!(begin(ReplacedCheckpoint::Any).await.unwrap() > next);
+    database.clean_up().await;
+}
