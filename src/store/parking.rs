@@ -96,7 +96,8 @@ pub struct ParkedMessage {
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
-    /// As JSON: the row's columns where no record could be made of them, or the [`mod@reference`] to the value.
+    /// As JSON: the row's columns if no record could be made of them. For a record, the [`mod@reference`] to its value and
+    /// its partition, as far as they are needed.
     pub row: Option<String>,
     pub state: ParkedState,
 }
@@ -120,11 +121,27 @@ impl ParkedMessage {
         self
     }
 
+    /// Stores the hash that chooses a record's partition, for a record whose key does not give it.
+    pub fn with_partition_hash(mut self, hash: u32) -> ParkedMessage {
+        let reference = self.row.as_deref().and_then(|row| row.strip_prefix('{'));
+        let rest = reference.map_or_else(|| "}".to_owned(), |members| format!(",{members}"));
+        self.row = Some(format!("{PARTITION_HASH}{hash}{rest}"));
+        self
+    }
+
     /// What it counts against `parked.max_bytes`.
     pub fn bytes(&self) -> u64 {
         let value = self.value.as_ref().map_or(0, Bytes::len);
         (value + self.row.as_ref().map_or(0, String::len)) as u64
     }
+}
+
+/// The hash is the first member of the JSON, so that a large row need not be parsed to find that it has none.
+const PARTITION_HASH: &str = r#"{"partition_hash":"#;
+
+/// What [`ParkedMessage::with_partition_hash`] has stored in `row`.
+pub fn stored_partition_hash(row: Option<&str>) -> Option<u32> {
+    row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).next()?.parse().ok()
 }
 
 /// What a record's value counts against `parked.max_bytes`: nothing where it stays in the outbox.
@@ -320,6 +337,28 @@ mod tests {
         assert!(queues.has_room(limits, 2, 0) && !queues.has_room(limits, 3, 0));
         queues.removed(1, 60);
         assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn a_partition_is_stored_beside_the_reference_to_a_value() {
+        let stored = |row: Option<&str>| {
+            let message = ParkedMessage {
+                position: at(1, 0),
+                message_id: None,
+                topic: None,
+                key: None,
+                value: None,
+                headers: Vec::new(),
+                row: row.map(str::to_owned),
+                state: ParkedState::Waiting,
+            };
+            message.with_partition_hash(3).row.unwrap()
+        };
+        assert_eq!(stored(None), r#"{"partition_hash":3}"#);
+        assert_eq!(stored(Some(r#"{"in_table":{}}"#)), r#"{"partition_hash":3,"in_table":{}}"#);
+        for row in [None, Some(r#"{"in_table":{}}"#)] {
+            assert_eq!((stored_partition_hash(row), stored_partition_hash(Some(&stored(row)))), (None, Some(3)));
+        }
     }
 
     #[test]

@@ -11,7 +11,9 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
 use crate::store::parking::reference::{row_of_table_to_json, row_to_json};
-use crate::store::parking::{OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes};
+use crate::store::parking::{
+    OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes, stored_partition_hash,
+};
 use crate::units::Lsn;
 
 /// The parking reason under `on_route_error = "park"`. The others are in `PoisonReason` and `kafka::refusal`.
@@ -36,9 +38,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
     fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkedState) {
         let position = self.tracker.position(ticket).unwrap_or_default();
         let message_id = record.header(&self.config.headers.id).map(|id| String::from_utf8_lossy(id).into_owned());
-        let Record { topic, key, value, headers, .. } = record;
+        let Record { topic, key, value, headers, partition_hash } = record;
+        let by_key = self.router.partition_hash(key.as_ref(), message_id.as_deref().unwrap_or_default().as_bytes());
+        // Without an id, the table makes one up, which would give a message without a key another hash.
+        let follows_key =
+            partition_hash == by_key && (message_id.is_some() || key.as_ref().is_some_and(|key| !key.is_empty()));
         let message = ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
-        self.park(ticket, message.by_reference(self.lookup.as_ref()));
+        let message = message.by_reference(self.lookup.as_ref());
+        self.park(ticket, if follows_key { message } else { message.with_partition_hash(partition_hash) });
     }
 
     /// A ticket for a row that bypasses the sink. None if there is no room to park it.
@@ -150,7 +157,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 // The topics and keys of its rows are unknown.
                 Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),
                 Some(OrderingScope { topic, key }) => {
-                    self.sink.waits_before(ticket, &topic, self.router.partition_hash(Some(&key), &[]))
+                    let hash = stored_partition_hash(message.row.as_deref());
+                    let hash = hash.unwrap_or_else(|| self.router.partition_hash(Some(&key), &[]));
+                    self.sink.waits_before(ticket, &topic, hash)
                 }
             };
             if injected_bug!(ConfirmsBeforeItIsParked) && !must_wait {

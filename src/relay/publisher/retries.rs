@@ -16,7 +16,7 @@ use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use crate::store::parking::{OrderingScope, reroute};
+use crate::store::parking::{OrderingScope, reroute, stored_partition_hash};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The value of the header `origin`.
@@ -163,8 +163,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return Err(Poison::new(PoisonReason::ValueGone, why));
         }
         let with_table = parked.scope().is_some_and(|scope| scope.is_table());
+        let stored_hash = stored_partition_hash(parked.row.as_deref());
         let mut record = match (&parked.row, parked.topic, parked.value) {
-            (Some(columns), _, None) if parked.headers.is_empty() => {
+            (Some(columns), _, None) if parked.headers.is_empty() && stored_hash.is_none() => {
                 let (mut row, mapping) = reroute::read(columns, self.config, self.router, |was| tables.called(was))?;
                 for (index, text) in parked.large_columns {
                     row.set_text(index, &text);
@@ -180,7 +181,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 }
             }
             (_, Some(topic), value) => {
-                let partition_hash = self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
+                let by_key = || self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
+                let partition_hash = stored_hash.unwrap_or_else(by_key);
                 let (mut headers, name) = (parked.headers, &self.config.headers.token);
                 // The epoch may have advanced since the record was parked.
                 for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {

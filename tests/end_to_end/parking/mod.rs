@@ -1,4 +1,5 @@
 //! Messages that cannot be sent as they are.
 
 mod queues;
+mod retries;
 mod stop_and_skip;

@@ -1,0 +1,53 @@
+//! A retried message is the record that the stream would have sent, and a request about one message does not wait for
+//! unrelated ones.
+
+use crate::kit::*;
+
+/// An outbox with a column `part`, and a topic of four partitions that takes no record above 2,000 bytes.
+fn outbox_with_small_topic(postgres: &Postgres) -> (OutboxFixture, String) {
+    let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), Table::Walpost);
+    fixture.sql().execute("alter table outbox_messages add part int, alter aggregate_id drop not null");
+    let topic = format!("outbox.event.{}", fixture.name);
+    Kafka::shared().create_topic(&topic, 4, &[("max.message.bytes", "2000")]);
+    (fixture, topic)
+}
+
+/// `key` and `part` are SQL. The event type is the row's number.
+fn insert_row(fixture: &OutboxFixture, number: u64, key: &str, part: &str, bytes: usize) {
+    fixture.sql().execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, part)
+         values ('{}', {key}, '{number}', '\"{}\"', {part})",
+        fixture.name,
+        noise(&mut Random::new(number), bytes)
+    ));
+}
+
+#[track_caller]
+fn wait_parked(relay: &Walpost, messages: u64) {
+    let what = format!("{messages} parked messages");
+    relay.wait_status(seconds(40), &what, |status| (status["parked"]["messages"] == messages).then_some(()));
+}
+
+#[test]
+fn retried_messages_go_to_the_partition_that_their_rows_name() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let (fixture, topic) = outbox_with_small_topic(&postgres);
+    let walpost = |arguments: &str| fixture.walpost(arguments).env("WALPOST_COLUMNS_PARTITION", "part");
+    walpost("setup").succeeds(seconds(30));
+    let named = (partition(b"k", 4) + 1) % 4;
+    for (number, bytes) in [(1, 16), (2, 20_000), (3, 16)] {
+        insert_row(&fixture, number, "'k'", &named.to_string(), bytes);
+    }
+    walpost("run --until-caught-up").succeeds(seconds(60));
+
+    kafka.alter_topic(&topic, &[]);
+    let relay = walpost("run").spawn();
+    wait_parked(&relay, 2);
+    wait_for(seconds(40), "the retries", || {
+        walpost("parked retry --all").succeeds(seconds(20));
+        kafka.count(&[&topic]) == 3
+    });
+    let place = |record: &ConsumedRecord| (record.partition, record.header("eventType").expect("a number"));
+    let places: Vec<_> = kafka.read(&[&topic]).iter().map(place).collect();
+    assert_eq!(places, ["1", "2", "3"].map(|number| (named, number.to_owned())));
+}
