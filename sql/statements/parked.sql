@@ -57,7 +57,7 @@ FROM (
     SELECT p.*, sum(p.value_bytes) OVER (ORDER BY (p.system_identifier = $2::text), p.commit_lsn, p.ordinal, p.id) AS total
     FROM (
         SELECT q.*,
-               q.topic IS NOT NULL AND length(q.key) > 0
+               q.topic IS NOT NULL AND coalesce(length(q.key), 0) > 0
                AND bool_or(q.state = 'parked') OVER (
                    PARTITION BY q.topic, q.key
                    ORDER BY (q.system_identifier = $2::text), q.commit_lsn, q.ordinal, q.id) AS blocked

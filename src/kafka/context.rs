@@ -109,6 +109,7 @@ impl ProducerContext for ReportingContext {
                 let mut report = FailedReport::new(self.generation, ticket, code_of(error), self.record_of(message));
                 // SAFETY: the message is alive for the whole call, and its text is copied.
                 report.detail = unsafe { ffi::string(native::rd_kafka_message_produce_errstr(message.ptr())) };
+                report.detail.take_if(|detail| detail.is_empty());
                 let status = unsafe { native::rd_kafka_message_status(message.ptr()) };
                 report.possibly_persisted = status != RD_KAFKA_MSG_STATUS_NOT_PERSISTED;
                 self.mailbox.put(|inbox| inbox.failed.push(report));

@@ -118,7 +118,14 @@ impl FailedReport {
     }
 
     pub fn text(&self) -> String {
-        self.detail.clone().unwrap_or_else(|| self.code.to_string())
+        match &self.detail {
+            Some(detail) => detail.clone(),
+            // librdkafka does not always pass on the broker's message.
+            None if self.code == Code::InvalidRecord && self.record.key.is_none() => {
+                format!("{}; the record has no key, and a compacted topic requires one", self.code)
+            }
+            None => self.code.to_string(),
+        }
     }
 }
 

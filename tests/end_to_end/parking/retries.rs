@@ -51,3 +51,32 @@ fn retried_messages_go_to_the_partition_that_their_rows_name() {
     let places: Vec<_> = kafka.read(&[&topic]).iter().map(place).collect();
     assert_eq!(places, ["1", "2", "3"].map(|number| (named, number.to_owned())));
 }
+
+#[test]
+fn the_second_of_two_parked_messages_without_a_key_can_be_discarded_first() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (fixture, _) = outbox_with_small_topic(&postgres);
+    fixture.walpost("setup").succeeds(seconds(30));
+    let relay = fixture.walpost("run").spawn();
+    (1..=2).for_each(|number| insert_row(&fixture, number, "null", "null", 16));
+    wait_parked(&relay, 2);
+    let id = |which: &str| fixture.sql().value(&format!("select {which}(id) from walpost.parked_messages"));
+    let first = id("min");
+    fixture.walpost("parked discard --yes").arg(id("max")).succeeds(seconds(20));
+    wait_parked(&relay, 1);
+    assert_eq!(id("max"), first);
+}
+
+#[test]
+fn a_record_that_a_compacted_topic_rejects_is_parked_with_a_reason() {
+    let postgres = Postgres::start_major(MAJOR);
+    let (fixture, topic) = outbox_with_small_topic(&postgres);
+    Kafka::shared().alter_topic(&topic, &[("cleanup.policy", "compact")]);
+    let walpost = |arguments: &str| fixture.walpost(arguments).env("WALPOST_ON_NULL_KEY", "allow");
+    walpost("setup").succeeds(seconds(30));
+    insert_row(&fixture, 1, "null", "null", 16);
+    walpost("run --until-caught-up").succeeds(seconds(60));
+    let parked = &walpost("parked list --json").succeeds(seconds(20)).json()["messages"][0];
+    assert_eq!(parked["reason"], "invalid_record");
+    assert!(parked["error"].as_str().is_some_and(|error| error.contains("compacted")), "{parked}");
+}
