@@ -217,7 +217,8 @@ impl Topics {
             fix: failure.problem.fix(&topic.name, &self.commands),
             retry_suffices: failure.problem.retry_suffices(),
             since: failure.since,
-            refused_since: failure.refused_since,
+            // While the topic is being asked for again, or has been found since, the refusal may be out of date.
+            refused_since: failure.refused_since.filter(|_| matches!(topic.state, TopicState::RetryAt(_))),
         })
     }
 }

@@ -80,3 +80,22 @@ fn a_record_that_a_compacted_topic_rejects_is_parked_with_a_reason() {
     assert_eq!(parked["reason"], "invalid_record");
     assert!(parked["error"].as_str().is_some_and(|error| error.contains("compacted")), "{parked}");
 }
+
+#[test]
+fn new_rows_are_not_parked_once_a_missing_topic_exists() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Walpost);
+    fixture.sql().execute("alter table outbox_messages add part int");
+    let run = fixture.walpost("run --setup --topics-create never").env("WALPOST_ON_ROUTE_ERROR", "park");
+    let relay = run.spawn();
+    relay.wait_streaming();
+    insert_row(&fixture, 1, "'first'", "null", 16);
+    wait_parked(&relay, 1);
+
+    let topic = format!("outbox.event.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    hold(seconds(11), "the relay lives beyond the 10 s for which a refusal counts", || relay.is_running());
+    (2..=20).for_each(|number| insert_row(&fixture, number, &format!("'key{number}'"), "null", 16));
+    relay.wait_published(19, seconds(20));
+    assert_eq!(relay.status()["parked"]["messages"], 1);
+}
