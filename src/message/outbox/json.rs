@@ -40,18 +40,25 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de RawValue)> Visitor<'de> for MemberVisitor
 
 /// What Postgres' `->` and `->>` find. Of two members of one name the last counts, as there.
 pub fn member(json: &Bytes, path: &[PathStep], as_json: bool) -> Result<Option<Bytes>, serde_json::Error> {
-    let mut deserializer = serde_json::Deserializer::from_slice(json);
-    let found = PathVisitor(path).deserialize(&mut deserializer)?;
-    deserializer.end()?;
-    found.map_or(Ok(None), |found| value_bytes(json, found, as_json))
+    find(json, path)?.map_or(Ok(None), |found| value_bytes(json, found, as_json))
 }
 
-/// The text of `value`, which lies in `json`. A string loses its quotes unless `as_json`; null is None.
+fn find<'a>(json: &'a [u8], path: &[PathStep]) -> serde_json::Result<Option<&'a RawValue>> {
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let found = match (path, json.trim_ascii_start().first()) {
+        ([_, ..], Some(b'{' | b'[')) => deserializer.deserialize_any(PathVisitor(path))?,
+        // A scalar has no members. It is validated but not converted, because a number may exceed any machine type.
+        _ => Some(<&RawValue as serde::Deserialize>::deserialize(&mut deserializer)?).filter(|_| path.is_empty()),
+    };
+    deserializer.end().map(|()| found)
+}
+
+/// The text of `value`, which lies in `json`. Unless `as_json` is set, a string loses its quotes and null is None.
 pub fn value_bytes(json: &Bytes, value: &RawValue, as_json: bool) -> serde_json::Result<Option<Bytes>> {
     let text = value.get();
     let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).filter(|_| !as_json);
     Ok(Some(match quoted {
-        None if text == "null" => return Ok(None),
+        None if text == "null" && !as_json => return Ok(None),
         None => json.slice_ref(text.as_bytes()),
         Some(plain) if !plain.contains('\\') => json.slice_ref(plain.as_bytes()),
         Some(_) => Bytes::from(serde_json::from_str::<String>(text)?),
@@ -64,9 +71,10 @@ impl<'de> DeserializeSeed<'de> for PathVisitor<'_> {
     type Value = Option<&'de RawValue>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        let value = <&'de RawValue as serde::Deserialize>::deserialize(deserializer)?;
         match self.0 {
-            [] => <&'de RawValue as serde::Deserialize>::deserialize(deserializer).map(Some),
-            [..] => deserializer.deserialize_any(self),
+            [] => Ok(Some(value)),
+            path => find(value.get().as_bytes(), path).map_err(serde::de::Error::custom),
         }
     }
 }
@@ -108,25 +116,5 @@ impl<'de> Visitor<'de> for PathVisitor<'_> {
         let found = elements.next_element_seed(PathVisitor(&self.0[1..]))?.flatten();
         while elements.next_element::<IgnoredAny>()?.is_some() {}
         Ok(found)
-    }
-
-    // A member of something that has none.
-    fn visit_bool<E>(self, _: bool) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_i64<E>(self, _: i64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_u64<E>(self, _: u64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_f64<E>(self, _: f64) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_str<E>(self, _: &str) -> Result<Self::Value, E> {
-        Ok(None)
-    }
-    fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(None)
     }
 }

@@ -91,7 +91,7 @@ impl FieldReader {
         })
     }
 
-    /// The value; a plain column as Postgres prints it. None for NULL, a missing member and JSON null. The error is for the user.
+    /// The value; a plain column as Postgres prints it. None for NULL, a missing member and `->>` of JSON null. The error is for the user.
     #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         match self.plain() {
@@ -164,12 +164,16 @@ mod tests {
             ("body->'a'->'b'->>9", None),
             ("body->'a'", Some(r#"{"b": [1.10, "x\"y", null]}"#)),
             ("body->>'z'", None),
+            ("body->'z'", Some("null")),
             ("body->>'absent'", None),
             ("body->'n'->>'a'", None),
             ("body->'s'->>'a'", None),
             ("Body->>'n'", Some("5")),
         ] {
             assert_eq!(read(path, json), Ok(wanted.map(str::to_owned)), "{path}");
+        }
+        for json in [r#"{"a": 1e400}"#, "1e400"] {
+            assert_eq!(read("body->'a'->>'b'", json), Ok(None), "{json}");
         }
         assert!(read("body->>'a'", "no JSON").unwrap_err().contains("cannot be read as JSON"));
         assert!(read("body->>'a'", r#"{"a": 1} x"#).is_err());

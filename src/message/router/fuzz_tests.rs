@@ -43,7 +43,7 @@ fn nearly_json() -> impl Strategy<Value = String> {
 fn append(json: &str) -> Result<Vec<Header>, Poison> {
     let (mut names, mut written) = (InternedNames::default(), Vec::new());
     let reserved: [Arc<str>; 2] = ["id".into(), "token".into()];
-    let column = headers::HeadersColumn { name: "headers", is_base64: false };
+    let column = headers::HeadersColumn { name: "headers", is_base64: false, is_guessed: false };
     headers::append(&json.to_owned().into(), column, &reserved, &mut names, &mut written).map(|()| written)
 }
 
@@ -56,6 +56,7 @@ proptest! {
         match (serde_json::from_str::<BTreeMap<String, IgnoredAny>>(&json), &whole) {
             (Ok(members), Ok(written)) => prop_assert!(written.len() >= members.len()),
             (Ok(_), Err(refused)) => prop_assert!(!refused.sentence.is_empty()),
+            (Err(_), outcome) if json.trim_ascii() == "null" => prop_assert!(outcome.as_ref().is_ok_and(Vec::is_empty)),
             // An array may hold them, too.
             (Err(_), outcome) => {
                 let may_be = json.contains("\\u") || json.trim_start().starts_with('[');

@@ -18,6 +18,8 @@ pub(super) struct HeadersColumn<'a> {
     pub name: &'a str,
     /// Each value is base64.
     pub is_base64: bool,
+    /// No setting names the column, so it may hold other data. A member that cannot be a header is omitted.
+    pub is_guessed: bool,
 }
 
 /// Adds a header for each member of `json`, the text of the headers column.
@@ -29,14 +31,13 @@ pub(super) fn append(
     headers: &mut Vec<Header>,
 ) -> Result<(), Poison> {
     // What most rows have, without a parser. An empty PHP array is written [].
-    if matches!(json.as_ref(), b"{}" | b"[]") {
+    if matches!(json.as_ref(), b"{}" | b"[]") || json.trim_ascii() == b"null" {
         return Ok(());
     }
     let first = json.iter().find(|byte| !byte.is_ascii_whitespace());
     let kind = match first {
         Some(b'{' | b'[') => None,
         Some(b'"') => Some("a string"),
-        Some(b'n') => Some("null"),
         Some(b't' | b'f') => Some("a boolean"),
         Some(b'-' | b'0'..=b'9') => Some("a number"),
         Some(_) => Some("no JSON"),
@@ -61,7 +62,7 @@ pub(super) fn append(
         _ => for_each_member(json, |name, value| push(&name, value)),
     };
     parsed.map_err(|error| poison(format!("cannot be read as a JSON object of headers: {error}")))?;
-    refused.map_or(Ok(()), Err)
+    refused.filter(|_| !column.is_guessed).map_or(Ok(()), Err)
 }
 
 /// `[{"key": "a", "value": "b"}]`, `[["a", "b"]]` or `[{"a": "b"}]`.

@@ -96,7 +96,7 @@ impl OwnHeaders {
         if let Some(json) = &message.headers {
             let own = headers.len();
             let (name, is_base64) = (&*binding.headers_column, binding.headers_are_base64);
-            let column = headers::HeadersColumn { name, is_base64 };
+            let column = headers::HeadersColumn { name, is_base64, is_guessed: binding.headers_are_by_name };
             match headers::append(json, column, &self.reserved, names, &mut headers) {
                 Err(_) if binding.headers_are_by_name => headers.truncate(own),
                 read => read?,

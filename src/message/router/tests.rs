@@ -372,7 +372,6 @@ fn headers_may_be_in_base64() {
 fn headers_that_are_no_object_are_poison() {
     for (json, said) in [
         ("[1]", "an array"),
-        ("null", "null"),
         ("\"x\"", "a string"),
         ("1", "a number"),
         ("-1", "a number"),

@@ -226,3 +226,17 @@ fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
     wait_for(seconds(40), "the parked rows", || table.values() == ["other", "old", "new"]);
     assert_eq!(table.records()[1].header("eventType"), None);
 }
+
+#[test]
+fn null_headers_mean_none_and_a_reserved_name_in_a_guessed_column_costs_only_itself() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (column, second) in [("headers", "null"), ("metadata", r#"{"origin": "web", "tenant": "acme"}"#)] {
+        let table = OwnTable::new(&postgres, &format!("(key text, body text, {column} jsonb, id serial)"), "");
+        table.run("setup");
+        table.insert(&format!(r#"values ('k', '1', '{{"tenant": "acme"}}'), ('k', '2', '{second}')"#));
+        table.run("run --until-caught-up");
+        let headers = |record: &ConsumedRecord| (record.header("tenant").is_some(), record.header("origin"));
+        let headers: Vec<_> = table.records().iter().map(headers).collect();
+        assert_eq!(headers, [(true, None), (column == "metadata", None)], "{column}");
+    }
+}
