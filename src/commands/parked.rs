@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::message::outbox::{PoisonReason, QuotedBytes};
+use crate::message::outbox::{PoisonReason, Printable, QuotedBytes};
 use crate::postgres::{QueryError, Session};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::{counted, human_bytes, human_seconds};
@@ -146,7 +146,7 @@ fn list(
         }
         writeln!(out)?;
         if !message.error.is_empty() {
-            writeln!(out, "        {}", message.error)?;
+            writeln!(out, "        {}", Printable(&message.error))?;
         }
         if let Some(topic) = message.topic.as_deref().filter(|_| message.reason == PoisonReason::TooLarge.as_str()) {
             let command = commands.raise_limit(topic, message.value_bytes);
@@ -178,13 +178,13 @@ fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> CommandRe
     for (name, value) in document.as_object().into_iter().flatten() {
         match value {
             Json::Null => {}
-            Json::String(text) => writeln!(out, "{name:<11}  {text}")?,
+            Json::String(text) => writeln!(out, "{name:<11}  {}", Printable(text))?,
             Json::Array(members) => {
                 for member in members {
-                    writeln!(out, "{name:<11}  {member}")?;
+                    writeln!(out, "{name:<11}  {}", Printable(&member.to_string()))?;
                 }
             }
-            other => writeln!(out, "{name:<11}  {other}")?,
+            other => writeln!(out, "{name:<11}  {}", Printable(&other.to_string()))?,
         }
     }
     Ok(())

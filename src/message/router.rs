@@ -16,8 +16,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW,
-    column_names, nearest_name, table_name, topic_column,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Printable, QuotedBytes,
+    REPLACE_ROW, column_names, nearest_name, table_name, topic_column,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -66,7 +66,7 @@ impl Record {
         let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
         let headers: Vec<String> =
-            headers.take(3).map(|(name, value)| format!("{name} {}", QuotedBytes(value))).collect();
+            headers.take(3).map(|(name, value)| format!("{} {}", Printable(name), QuotedBytes(value))).collect();
         let bytes = self.value.as_ref().map_or(0, Bytes::len);
         format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
     }

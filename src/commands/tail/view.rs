@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
 use crate::config::Config;
-use crate::message::outbox::{Mapping, MappingError, Poison, row_json};
+use crate::message::outbox::{Mapping, MappingError, Poison, Printable, row_json};
 use crate::message::router::{Record, RouteResult, Router, TemplateError, Token};
 use crate::pgoutput::{Relation, Row, StoredText};
 use crate::units::Lsn;
@@ -97,7 +97,7 @@ impl RowPreview {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
                 let headers: Vec<String> = headers
                     .iter()
-                    .map(|header| format!("{}={}", header.name, plain(header.value.as_ref(), VALUE_CHARS)))
+                    .map(|header| format!("{}={}", Printable(&header.name), plain(header.value.as_ref(), VALUE_CHARS)))
                     .collect();
                 let (key, value) = (plain(key.as_ref(), VALUE_CHARS), plain(value.as_ref(), VALUE_CHARS));
                 format!("{topic}  {key}  {}  {value}\n", headers.join(" "))

@@ -62,6 +62,21 @@ fn whole(value: &[u8]) -> Json {
     }
 }
 
+/// A user's text for a terminal: whole and without quotes, but with control characters escaped.
+pub struct Printable<'a>(pub &'a str);
+
+impl fmt::Display for Printable<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for part in self.0.split_inclusive(char::is_control) {
+            match part.char_indices().next_back().filter(|(_, last)| last.is_control()) {
+                Some((at, control)) => write!(f, "{}{}", &part[..at], control.escape_debug())?,
+                None => f.write_str(part)?,
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Bytes of a user in a sentence: quoted, control characters escaped, at most 64 characters, and then how long it is.
 pub struct QuotedBytes<'a>(pub &'a [u8]);
 

@@ -119,3 +119,37 @@ fn a_comparison_finds_a_missed_row_by_its_time_where_the_id_is_a_uuid() {
     let report = output.json();
     assert_eq!((&report["marked"], &report["marked_and_not_in_the_log"]), (&1.into(), &1.into()), "{report}");
 }
+
+#[test]
+fn control_characters_of_a_row_reach_no_terminal() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    kafka.create_topic(&format!("outbox.event.{}", fixture.name), 1, &[("max.message.bytes", "2000")]);
+    let text = "E'\\x1b[31mred\\u009b0m\\nstate streaming'";
+    let insert = format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, headers)
+         values ('{}', {text}, {text}, to_jsonb({text} || repeat('x', 5000)), jsonb_build_object({text}, {text}))",
+        fixture.name
+    );
+    let mut printed = vec![("tail", tail(&fixture, "tail -n 1", |sql| sql.execute(&insert)).stdout)];
+
+    // Without its own headers, the relay describes a record by those of the row.
+    let stopping = fixture.walpost("run").env("WALPOST_ON_POISON", "stop");
+    let relay = stopping.env("WALPOST_HEADERS_EVENT_TYPE", "").spawn();
+    relay.wait_state("stopped", seconds(40));
+    let status = fixture.walpost("status").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port));
+    printed.push(("status", status.output(seconds(30)).stdout));
+    relay.stop();
+
+    fixture.catch_up(seconds(60));
+    let id = fixture.sql().value("select id from walpost.parked_messages");
+    printed.push(("parked list", fixture.walpost("parked list").succeeds(seconds(30)).stdout));
+    printed.push(("parked show", fixture.walpost("parked show").arg(id).succeeds(seconds(30)).stdout));
+    for (command, output) in printed {
+        assert!(output.contains("[31mred"), "{command} does not show the row: {output}");
+        assert!(
+            !output.contains(['\u{1b}', '\u{9b}']) && !output.contains("\nstate streaming"),
+            "{command}: {output:?}"
+        );
+    }
+}
