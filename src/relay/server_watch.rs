@@ -23,6 +23,8 @@ const STANDBY_WAIT: &str = "WaitForStandbyConfirmation";
 /// for us to confirm everything. An idle one rarely asks, because it hears from us every second.
 const SHUTDOWN_KEEPALIVES: u32 = 50;
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(15);
+/// The error of a walsender that ends arrives much sooner, if the connection still works.
+const LAST_WORDS_WITHIN: Duration = Duration::from_secs(4);
 /// A server clock that was set back is accepted after twice this time.
 const CLOCK_PERIOD: Duration = Duration::from_secs(10);
 
@@ -36,6 +38,10 @@ pub(super) struct ServerWatch {
     unanswered_since: Option<Instant>,
     /// Since when every poll has found it waiting for a standby, and what had been received then.
     standby_wait: Option<(Instant, Lsn)>,
+    /// The process that served the slot at the first poll of this session.
+    walsender: Option<i32>,
+    /// Since when the polls have found the slot without that process, and nothing has arrived.
+    walsender_gone_since: Option<Instant>,
     standbys: SynchronousStandbys,
     pub(super) counts_us_as_standby: bool,
     /// When the first one since the last row arrived, and how many there were.
@@ -49,6 +55,7 @@ impl ServerWatch {
 
     pub(super) fn on_read(&mut self) {
         self.unanswered_since = None;
+        self.walsender_gone_since = None;
     }
 
     pub(super) fn on_data(&mut self, sent: SystemTime, now: Instant) {
@@ -70,6 +77,16 @@ impl ServerWatch {
         let event = slot.and_then(|slot| slot.holder.as_ref()?.wait_event.as_deref());
         let since = self.standby_wait.filter(|(_, before)| *before == received);
         self.standby_wait = (event == Some(STANDBY_WAIT)).then(|| since.unwrap_or((now, received)));
+        let pid = slot.and_then(|slot| slot.holder.as_ref()).map(|holder| holder.pid);
+        self.walsender = self.walsender.or(pid);
+        let is_gone = !slot.is_some_and(|slot| slot.active) || pid.is_some_and(|pid| Some(pid) != self.walsender);
+        self.walsender_gone_since = is_gone.then(|| self.walsender_gone_since.unwrap_or(now));
+    }
+
+    /// The walsender has ended, and the connection does not show it. A proxy that has lost its connection to the server
+    /// still acknowledges everything, so no TCP timeout would end the stream.
+    pub(super) fn has_lost_walsender(&self, now: Instant) -> bool {
+        self.walsender_gone_since.is_some_and(|since| now - since >= LAST_WORDS_WITHIN)
     }
 
     /// True if the server must be told at once that we are not a standby.

@@ -350,6 +350,10 @@ impl<'a, S: Transport> Session<'a, S> {
                 show_slot(self.telemetry, slot.as_deref());
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
                 self.reporter.slot = slot;
+                // While reading is paused, the socket may still hold rows and the walsender's own error.
+                if self.may_read() && self.server.has_lost_walsender(now) {
+                    return Err(SessionError::WalsenderGone);
+                }
             }
             ControlEvent::Closes(at) => self.closes_at = Some(at),
             ControlEvent::Synchronous(standbys) => {

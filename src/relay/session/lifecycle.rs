@@ -83,6 +83,10 @@ pub struct DrainResult {
 pub enum SessionError {
     #[error("the replication connection failed")]
     Stream(#[from] StreamError),
+    #[error(
+        "the walsender has ended, but the replication connection stayed open; a proxy may have dropped it silently"
+    )]
+    WalsenderGone,
     #[error("the server sent invalid pgoutput")]
     Decode(#[from] DecodeError),
     #[error("the Kafka client cannot tell what it has stored ({0}); unconfirmed rows are published again")]

@@ -32,6 +32,8 @@ struct ProxyState {
 struct State {
     upstream: u16,
     frozen: bool,
+    /// One connection that is frozen on its own.
+    frozen_connection: Option<u64>,
     delay: Duration,
     closed: bool,
     next: u64,
@@ -79,6 +81,16 @@ impl Proxy {
         self.shared.lock().frozen = true;
     }
 
+    /// Freezes only the connection that the server knows by this client port.
+    #[track_caller]
+    pub fn freeze_connection(&self, client_port: u16) {
+        let mut state = self.shared.lock();
+        let is_it =
+            |ends: &Vec<TcpStream>| ends.iter().any(|end| end.local_addr().is_ok_and(|at| at.port() == client_port));
+        let (connection, _) = state.connections.iter().find(|(_, ends)| is_it(ends)).expect("such a connection");
+        state.frozen_connection = Some(*connection);
+    }
+
     /// Every byte passes so much later, each way.
     pub fn delay(&self, delay: Duration) {
         self.shared.lock().delay = delay;
@@ -87,7 +99,7 @@ impl Proxy {
     /// Undoes freeze and delay. What was held back passes, in order.
     pub fn resume(&self) {
         let mut state = self.shared.lock();
-        (state.frozen, state.delay) = (false, Duration::ZERO);
+        (state.frozen, state.frozen_connection, state.delay) = (false, None, Duration::ZERO);
         self.shared.changed.notify_all();
     }
 
@@ -113,7 +125,9 @@ impl ProxyState {
     /// Waits while the line is frozen. How much later to pass on; None: the connection was cut.
     fn gate(&self, connection: u64) -> Option<Duration> {
         let mut state = self.lock();
-        while state.frozen && state.connections.contains_key(&connection) {
+        while (state.frozen || state.frozen_connection == Some(connection))
+            && state.connections.contains_key(&connection)
+        {
             state = self.changed.wait(state).unwrap_or_else(|poisoned| poisoned.into_inner());
         }
         state.connections.contains_key(&connection).then_some(state.delay)

@@ -185,3 +185,18 @@ fn a_first_start_under_load_publishes_every_row_after_the_slot() {
     assert!(seam >= 300, "row {seam} was there before the slot");
     assert_eq!(arrived, Vec::from_iter(seam..written));
 }
+
+#[test]
+fn a_stream_that_a_proxy_drops_silently_is_replaced() {
+    let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
+    let (outbox, proxy) = (NumberedOutbox::new(&postgres, Kafka::shared()), Proxy::before(postgres.port));
+    let url = postgres.url_by(&proxy, &outbox.fixture.name);
+    let relay = outbox.fixture.walpost("run").env("WALPOST_DATABASE_URL", url).spawn();
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    proxy.freeze_connection(outbox.sql.number("select client_port from pg_stat_replication") as u16);
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    relay.wait_streaming();
+    assert_eq!(relay.metric("walpost_retries_total", "session"), Some(1.0));
+}
