@@ -53,6 +53,10 @@ SELECT jsonb_build_object(
                        SELECT oid::int8 FROM base WHERE typbasetype = 0),
                    'type', format_type(a.atttypid, a.atttypmod),
                    'not_null', a.attnotnull,
+                   -- For a type with a modifier, such as timestamp(0), Postgres also stores DEFAULT NULL.
+                   'has_default', EXISTS (SELECT FROM pg_attrdef d
+                                          WHERE d.adrelid = c.oid AND d.adnum = a.attnum
+                                            AND pg_get_expr(d.adbin, d.adrelid) NOT LIKE 'NULL::%'),
                    'identity', a.attidentity <> '',
                    'generated', a.attgenerated,
                    'key', EXISTS (SELECT FROM pg_index i

@@ -1,5 +1,5 @@
 //! Updates that move a row to another partition. In the log such an UPDATE is a DELETE and an INSERT, and the INSERT looks like that of a new
-//! row. It is recognized by [`MARK`], which no new row has, and which is therefore published where rows may move.
+//! row. If new rows have no value in [`MARK`], that column identifies a moved row, so it is published where rows may move.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,12 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::quote_ident;
+
+/// Whether new rows have a value in [`MARK`], for example because it is the time of the event. It then cannot identify a moved
+/// row, and every INSERT is published.
+pub fn new_rows_are_marked(table: &TableFacts) -> bool {
+    table.columns.iter().any(|column| column.name == MARK && (column.not_null || column.has_default))
+}
 
 /// Of a table's [`TableFacts::moving_columns`] those that may be updated: what an event consists of never is.
 pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
@@ -21,13 +27,23 @@ pub fn moving_columns_of<'a>(columns: &'a [String], config: &Config, mapping: &M
 
 /// Which updates would publish a row of this table once more, and what to do. None: none that are known of.
 pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis> {
-    let used = mapped.iter().map(String::as_str).collect();
-    let moving = moving_columns(&table.moving_columns, &used).into_iter().filter(|column| *column != MARK);
+    let (used, always_set) = (mapped.iter().map(String::as_str).collect(), new_rows_are_marked(table));
+    let moving =
+        moving_columns(&table.moving_columns, &used).into_iter().filter(|column| *column != MARK || always_set);
     let moving = moving.map(quote_ident).collect::<Vec<_>>().join(", ");
     if moving.is_empty() {
         return None;
     }
     let sql = table.sql();
+    if always_set {
+        return Some(Diagnosis::new(
+            format!(
+                "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the WAL, and the \
+                 row is published again, because {MARK} has a default or is NOT NULL and so cannot identify it"
+            ),
+            format!("do not update {moving}"),
+        ));
+    }
     let add = if table.columns.iter().any(|column| column.name == MARK) {
         String::new()
     } else {

@@ -32,6 +32,7 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
         value_type_oid: 25,
         type_name: type_name.into(),
         not_null: false,
+        has_default: false,
         identity: false,
         generated: GeneratedColumn::No,
         key: name == "id",

@@ -85,6 +85,8 @@ pub struct ColumnFacts {
     #[serde(rename = "type")]
     pub type_name: String,
     pub not_null: bool,
+    /// The column has a default other than NULL.
+    pub has_default: bool,
     pub identity: bool,
     pub generated: GeneratedColumn,
     /// Part of the primary key.

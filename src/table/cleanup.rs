@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 
 use super::published::created_at;
 pub use super::published::{Outbox, PublishedRows};
+use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Config};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::MARK;
@@ -172,7 +173,7 @@ impl Cleaner {
             (CleanupMode::Mark, Some(mark), _) => {
                 let column = &mark.column;
                 let moves = format!("{name} is partitioned by {column}, so a marked row would be published again");
-                if table.moving_columns.contains(column) && column != MARK {
+                if table.moving_columns.contains(column) && (column != MARK || new_rows_are_marked(table)) {
                     return unsupported(moves, "name another column with columns.published_at");
                 } else if table.moving_columns.contains(column) && !outbox.publishes_mark {
                     return unsupported(moves, "run `walpost setup`, which adds the column to the publication");

@@ -30,11 +30,18 @@ pub struct KnownTable {
     pub name: TableName,
     /// See [`TableFacts::moving_columns`].
     pub moving_columns: Vec<String>,
+    /// See [`row_moves::new_rows_are_marked`].
+    pub new_rows_are_marked: bool,
 }
 
 impl KnownTable {
     pub fn of(table: &TableFacts) -> KnownTable {
-        KnownTable { oid: table.oid, name: table.table_name(), moving_columns: table.moving_columns.clone() }
+        KnownTable {
+            oid: table.oid,
+            name: table.table_name(),
+            moving_columns: table.moving_columns.clone(),
+            new_rows_are_marked: row_moves::new_rows_are_marked(table),
+        }
     }
 }
 
@@ -82,11 +89,12 @@ pub(super) struct RowMapper {
     /// Tables, partitions and logical messages. The last is that of the latest row.
     mapped: Vec<MappedTable>,
     early_warned_at: Option<Instant>,
+    warned_of_moves: bool,
 }
 
 impl RowMapper {
     pub(super) fn new(known: KnownTables, epoch: u64) -> RowMapper {
-        RowMapper { known, epoch, mapped: Vec::new(), early_warned_at: None }
+        RowMapper { known, epoch, mapped: Vec::new(), early_warned_at: None, warned_of_moves: false }
     }
 
     pub(super) fn publish(
@@ -113,6 +121,14 @@ impl RowMapper {
         let Some(MappedTable { mapping, mark, .. }) = self.mapped.last() else { return };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
             // An UPDATE moved it here. It was published when it was inserted.
+            if !std::mem::replace(&mut self.warned_of_moves, true) {
+                tracing::warn!(
+                    "a row of {}.{} is not published because its {MARK} is set, which identifies a row that an UPDATE has moved to \
+                     another partition; if the application sets {MARK} in new rows, give the column a default and restart walpost",
+                    row.relation.schema,
+                    row.relation.name
+                );
+            }
             return metrics.ignored(IgnoredChange::Update.as_str());
         }
         let routed = match mapping.message(row) {
@@ -230,7 +246,8 @@ impl RowMapper {
         let config = publisher.config.of_table(&relation.schema, &relation.name);
         let known = self.known.find(relation).or(self.known.tables.first().filter(|_| self.known.any_name));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
-        let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| !moving.is_empty());
+        let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
+        let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| identifies_moves);
         if mark.is_none() && !moving.is_empty() || moving.iter().any(|column| *column != MARK) {
             let moving = moving.join(", ");
             tracing::warn!(

@@ -69,6 +69,10 @@ fn a_marked_row_that_moves_to_another_partition_is_not_published_again() {
     for major in [14, 18] {
         let postgres = Postgres::start_major(major);
         let fixture = partitioned(&postgres, "status", ["'new'", "'sent'"]);
+        // Doctrine declares an optional time like this, and Postgres stores that default.
+        fixture
+            .sql()
+            .execute("alter table outbox_messages drop published_at, add published_at timestamp(0) default null");
         let setup = fixture.walpost("setup").succeeds(seconds(30)).stdout;
         assert!(setup.contains("partitioned by status"), "{setup}");
         let doctor = fixture.walpost("doctor").output(seconds(60)).stdout;
@@ -82,4 +86,37 @@ fn a_marked_row_that_moves_to_another_partition_is_not_published_again() {
         assert_eq!(published(&fixture), "1 2 3 4", "{major}");
         assert_eq!(relay.metric("walpost_changes_ignored_total", "update"), Some(3.0));
     }
+}
+
+#[test]
+fn inserts_are_published_if_new_rows_have_a_published_at() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (change, value) in [("set default now()", "default"), ("set not null", "now()")] {
+        let fixture = partitioned(&postgres, "status", ["'new'", "'sent'"]);
+        fixture.sql().execute(&format!("alter table outbox_messages alter published_at {change}"));
+        fixture.walpost("setup").succeeds(seconds(30));
+        fixture.sql().execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, published_at)
+             values ('{0}', 'a', 'n', '1', {value}), ('{0}', 'a', 'n', '2', {value})",
+            fixture.name
+        ));
+        fixture.catch_up(seconds(60));
+        assert_eq!(published(&fixture), "1 2", "{change}");
+    }
+}
+
+#[test]
+fn rows_are_not_marked_if_the_mark_moves_them_and_cannot_identify_them() {
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::without_setup(&postgres, Kafka::shared(), Table::Walpost);
+    fixture.sql().execute(
+        "drop table outbox_messages;
+         create table outbox_messages (id bigserial, aggregate_type text, aggregate_id text, payload jsonb,
+             published_at bigint default 0) partition by list (published_at);
+         create table outbox_new partition of outbox_messages for values in (0, null);
+         create table outbox_done partition of outbox_messages default",
+    );
+    fixture.walpost("setup").succeeds(seconds(30));
+    let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+    relay.wait_log("is partitioned by published_at, so a marked row would be published again", seconds(10));
 }
