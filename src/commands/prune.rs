@@ -10,14 +10,14 @@ use crate::catalog::{self, TableFacts};
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
-use crate::message::outbox::{MARK, Mapping};
+use crate::message::outbox::Mapping;
 use crate::names::TableName;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Connector, Session};
-use crate::store::shard_layout;
+use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{Cleaner, CleanupMode, CleanupScan, CleanupUnsupported};
 use crate::table::days;
-use crate::table::published::{Outbox, PublishedRows, PublishedUnknown};
+use crate::table::published::{Outbox, PublishedRows, PublishedUnknown, SlotPublication};
 use crate::units::{counted, human_seconds};
 
 #[derive(Clone, Debug, clap::Args)]
@@ -186,39 +186,24 @@ pub(crate) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
     }
     let (slot, table) = (&config.postgres.slot, find_table(session, config).await?);
     let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
-    // Together, the publications of several shards pass all rows.
-    let Some(whole) = shard_layout::read(session, slot).await?.whole(config) else {
-        let recorded_oid = table.oid;
-        return Ok(Outbox {
-            name: slot.clone(),
-            recorded_oid,
-            table,
-            mapping,
-            row_filter: None,
-            publishes_mark: true,
-            fingerprint: None,
-        });
-    };
-    let recorded = catalog::recorded_table(session, &config.postgres, &table).await?;
-    let (version, name) = (session.server_version(), &whole.postgres.publication);
-    let fingerprint = || catalog::fingerprint(session, version, name, &recorded.schema, &recorded.name);
-    let before = fingerprint().await?;
-    let publication = catalog::publication(session, version, name, Some(&table)).await?;
-    let row_filter = publication.as_ref().and_then(|publication| publication.row_filter()).map(str::to_owned);
-    if fingerprint().await? != before {
-        return Err(PublishedUnknown::PublicationChanged.into());
+    let layout = shard_layout::read(session, slot).await?;
+    let mut shards: Vec<Config> = layout.in_state(ShardState::Open).map(|shard| shard.config(config)).collect();
+    if shards.is_empty() {
+        shards.push(config.clone());
     }
-    let publishes_mark = publication.is_none_or(|publication| publication.without(&[MARK.to_owned()]).is_empty());
-    let recorded_oid = recorded.oid;
-    Ok(Outbox {
-        name: slot.clone(),
-        table,
-        recorded_oid,
-        mapping,
-        row_filter,
-        publishes_mark,
-        fingerprint: Some(before),
-    })
+    let recorded = catalog::recorded_table(session, &config.postgres, &table).await?;
+    let (version, mut publications) = (session.server_version(), Vec::new());
+    for shard in shards {
+        let name = &shard.postgres.publication;
+        let read_fingerprint = || catalog::fingerprint(session, version, name, &recorded.schema, &recorded.name);
+        let fingerprint = read_fingerprint().await?;
+        let facts = catalog::publication(session, version, name, Some(&table)).await?;
+        if read_fingerprint().await? != fingerprint {
+            return Err(PublishedUnknown::PublicationChanged.into());
+        }
+        publications.push(SlotPublication { slot: shard.postgres.slot, fingerprint, facts });
+    }
+    Ok(Outbox { name: slot.clone(), table, recorded_oid: recorded.oid, mapping, publications })
 }
 
 /// Adds the remedy for a missing privilege to mark or delete.

@@ -175,7 +175,7 @@ impl Cleaner {
                 let moves = format!("{name} is partitioned by {column}, so a marked row would be published again");
                 if table.moving_columns.contains(column) && (column != MARK || new_rows_are_marked(table)) {
                     return unsupported(moves, "name another column with columns.published_at");
-                } else if table.moving_columns.contains(column) && !outbox.publishes_mark {
+                } else if table.moving_columns.contains(column) && !outbox.publishes_mark() {
                     return unsupported(moves, "run `walpost setup`, which adds the column to the publication");
                 }
                 (candidate, assignment) = (format!("{} IS NULL AND {candidate}", mark.value), mark.assignment.clone());

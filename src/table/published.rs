@@ -6,8 +6,9 @@
 use tokio_postgres::Client;
 
 use super::recovery::{self, COMPARABLE};
-use crate::catalog::{self, TableFacts};
+use crate::catalog::{self, PublicationFacts, PublishedTable, RelationKind, RelationName, TableFacts};
 use crate::message::outbox::{Field, MARK, Mapping};
+use crate::names::quote_literal;
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::store::checkpoint::{self, CheckpointState};
@@ -51,19 +52,55 @@ pub struct Outbox {
     /// The table that the checkpoint names: this one, or the first of several.
     pub recorded_oid: u32,
     pub mapping: Mapping,
-    /// The publication's filter: rows that it excludes are never in Kafka.
-    pub row_filter: Option<String>,
-    /// The publication includes [`MARK`], which distinguishes a row that moves to another partition from a new one.
-    pub publishes_mark: bool,
-    /// Of the publication and the table. None: each shard has its own publication.
-    pub fingerprint: Option<String>,
+    /// One for each open shard. Together they pass every row that is for Kafka.
+    pub publications: Vec<SlotPublication>,
+}
+
+/// The publication that one slot streams.
+#[derive(Clone, Debug)]
+pub struct SlotPublication {
+    pub slot: String,
+    /// Of the publication and the table, as they were when `facts` was read.
+    pub fingerprint: String,
+    /// None if the publication does not exist.
+    pub facts: Option<PublicationFacts>,
 }
 
 impl Outbox {
+    /// Whether the publications include [`MARK`], which distinguishes a row that moves to another partition from a new one.
+    pub(super) fn publishes_mark(&self) -> bool {
+        self.publication_facts().all(|publication| publication.without(&[MARK.to_owned()]).is_empty())
+    }
+
+    fn publication_facts(&self) -> impl Iterator<Item = &PublicationFacts> {
+        self.publications.iter().filter_map(|publication| publication.facts.as_ref())
+    }
+
+    /// SQL condition: the row passes the filter of some publication. None if one of them has no filter.
+    fn row_filter(&self) -> Option<String> {
+        let filters: Option<Vec<&str>> = self.publication_facts().map(PublicationFacts::row_filter).collect();
+        filters.filter(|filters| !filters.is_empty()).map(|filters| format!("({})", filters.join(") OR (")))
+    }
+
+    /// SQL condition: the row is not in a child table that the publications lack. It lists the tables that are published,
+    /// because a child can be created at any time.
+    fn is_in_published_table(&self) -> String {
+        if self.table.kind == RelationKind::Partitioned {
+            return "true".to_owned();
+        }
+        let is_published = |child: &&RelationName| {
+            let is_child = |table: &PublishedTable| table.schema == child.schema && table.name == child.name;
+            self.publication_facts().all(|publication| publication.published.iter().any(is_child))
+        };
+        let children = self.table.children.iter().filter(is_published);
+        let children = children.map(|child| format!(", to_regclass({})::oid", quote_literal(&child.sql())));
+        format!("tableoid IN ({}::oid{})", self.table.oid, children.collect::<String>())
+    }
+
     /// SQL condition: the row passes the publication.
     pub(super) fn passes(&self) -> String {
         let mark = self.table.columns.iter().find(|column| column.name == MARK);
-        let filter = match (&self.row_filter, mark) {
+        let filter = match (self.row_filter(), mark) {
             (None, _) => "true".to_owned(),
             (Some(filter), None) => format!("({filter})"),
             // Evaluated as at the insert: the inner name hides the table's column.
@@ -73,7 +110,7 @@ impl Outbox {
         };
         // Another table may have just taken the name, and its rows were never published.
         let name = self.table.sql().replace('\'', "''");
-        format!("'{name}'::regclass = {} AND {filter}", self.table.oid)
+        format!("'{name}'::regclass = {} AND {} AND {filter}", self.table.oid, self.is_in_published_table())
     }
 
     /// SQL condition: the row is from before walpost.
@@ -115,8 +152,8 @@ impl Outbox {
                 return Ok(Err(PublishedUnknown::OtherDatabase(slot)));
             }
             // A closing shard has another publication.
-            let recorded = (division.in_state(ShardState::Open).count() < 2).then_some(&checkpoint.fingerprint);
-            if state == ShardState::Open && self.fingerprint.as_ref() != recorded {
+            let is_unchanged = |seen: &SlotPublication| seen.slot == slot && seen.fingerprint == checkpoint.fingerprint;
+            if state == ShardState::Open && !self.publications.iter().any(is_unchanged) {
                 return Ok(Err(PublishedUnknown::PublicationChanged));
             }
             let Some(horizon) = checkpoint.horizon else { return Ok(Err(PublishedUnknown::NoCheckpoint(slot))) };

@@ -1,0 +1,99 @@
+//! Rows that no publication carries, or that a backfill did not send, are neither marked nor deleted.
+
+use crate::kit::*;
+
+/// A Laravel outbox whose rows are a month old. Each row has its name as its key.
+struct OldRows {
+    fixture: OutboxFixture,
+    sql: Sql,
+}
+
+impl OldRows {
+    fn new(postgres: &Postgres) -> OldRows {
+        let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), Table::Laravel);
+        OldRows { sql: fixture.sql(), fixture }
+    }
+
+    /// Inserts the rows `{prefix}0` to `{prefix}9`, whose event type is the prefix.
+    fn insert_ten(&self, table: &str, prefix: &str) {
+        self.sql.execute(&format!(
+            "insert into {table} (message_id, aggregate_type, aggregate_id, event_type, payload, created_at)
+             select gen_random_uuid(), '{}', '{prefix}' || n, '{prefix}', '1', now() - interval '30 days'
+             from generate_series(0, 9) n",
+            self.fixture.name
+        ));
+    }
+
+    fn in_table(&self, prefix: &str) -> i64 {
+        self.sql.number(&format!("select count(*) from outbox_messages where event_type = '{prefix}'"))
+    }
+
+    fn in_kafka(&self, prefix: &str) -> i64 {
+        let records = Kafka::shared().read(&[&format!("outbox.event.{}", self.fixture.name)]);
+        records.iter().filter(|record| record.header("eventType").as_deref() == Some(prefix)).count() as i64
+    }
+
+    /// Runs a relay that deletes published rows until ten newer rows of the type `event` are gone. Clean-up goes by id, so
+    /// it has then seen every older row.
+    fn delete_published(&self, run: WalpostCommand) {
+        let relay = run.env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+        self.insert_ten("outbox_messages", "event");
+        self.wait_deleted("event");
+        relay.stop();
+    }
+
+    #[track_caller]
+    fn wait_deleted(&self, prefix: &str) {
+        wait_for(seconds(60), "the published rows to be deleted", || {
+            self.sql.grow_wal();
+            self.in_table(prefix) == 0
+        });
+    }
+}
+
+#[test]
+fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
+    let postgres = Postgres::start_major(MAJOR);
+    let rows = OldRows::new(&postgres);
+    let filtered =
+        |arguments: &str| rows.fixture.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", "event_type <> 'mail'");
+    filtered("setup --shards 2").succeeds(seconds(60));
+    rows.insert_ten("outbox_messages", "mail");
+    rows.delete_published(filtered("run"));
+    assert_eq!((rows.in_table("mail"), rows.in_kafka("mail"), rows.in_kafka("event")), (10, 0, 10));
+
+    // These commands go by the publications, even if they are run without the setting.
+    let prune = rows.fixture.walpost("prune --older-than 1d --yes --json");
+    assert_eq!(prune.succeeds(seconds(30)).json()["deleted"], 0);
+    let replay = rows.fixture.walpost("replay --all --dry-run --json").succeeds(seconds(30));
+    assert_eq!(replay.json()["would_publish"], 0);
+
+    // A wider filter does not publish the earlier rows.
+    let publication = rows.sql.value("select min(pubname::text) from pg_publication");
+    rows.sql.execute(&format!("alter publication {publication} set table outbox_messages"));
+    assert_eq!(prune.output(seconds(30)).code, 75);
+    assert_eq!(rows.in_table("mail"), 10);
+}
+
+#[test]
+fn rows_of_a_child_table_are_deleted_only_if_it_is_published() {
+    let postgres = Postgres::start_major(MAJOR);
+    let rows = OldRows::new(&postgres);
+    // A child table inherits a default, but not an identity.
+    rows.sql.execute(
+        "create sequence ids; alter table outbox_messages alter id drop identity, alter id set default nextval('ids')",
+    );
+    rows.sql.execute("create table early_child () inherits (outbox_messages)");
+    rows.sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
+    rows.fixture.walpost("setup").succeeds(seconds(30));
+    let _relay = rows.fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
+    rows.insert_ten("early_child", "early");
+    rows.wait_deleted("early");
+    assert_eq!(rows.in_kafka("early"), 10);
+
+    rows.sql.execute("create table late_child () inherits (outbox_messages)");
+    rows.insert_ten("late_child", "late");
+    rows.insert_ten("outbox_messages", "event");
+    rows.wait_deleted("event");
+    assert_eq!((rows.in_table("late"), rows.in_kafka("late")), (10, 0));
+}
