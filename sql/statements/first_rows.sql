@@ -2,6 +2,10 @@
 -- $1 outbox, $2 the table's oid.
 SELECT row_id FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
 
+-- name: recorded_by
+-- The transaction that recorded the first row. The same parameters as `read`.
+SELECT xmin::text FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
+
 -- name: set
 -- $1 outbox, $2 the table's oid, $3 the row's id.
 INSERT INTO walpost.first_rows (outbox, table_oid, row_id) VALUES ($1::text, $2::oid, $3::int8)

@@ -20,7 +20,7 @@ const EARLIER_ROWS: &str = "earlier_rows";
 /// In place of a first row: the earlier rows are unknown.
 const UNLISTED: i64 = i64::MAX;
 /// In place of a first row: the earlier rows are listed. Older releases only write `UNLISTED`, so they cannot leave a stale list valid.
-pub const LISTED: i64 = i64::MAX - 1;
+const LISTED: i64 = i64::MAX - 1;
 /// Bounds the time that `setup` takes, and the list to about 100 MB.
 const MAX_LISTED_ROWS: &str = "10000000";
 
@@ -119,6 +119,22 @@ pub async fn read(
         Some(_) => integer_id(table, mapping).is_some(),
     };
     Ok(first.filter(|_| is_valid))
+}
+
+/// SQL condition: the row is from before walpost. `first` is what [`read`] returned.
+pub fn is_earlier(outbox: &str, table: &TableFacts, mapping: &Mapping, first: i64) -> String {
+    match (first, integer_id(table, mapping)) {
+        (LISTED, _) => KeyHash::new(outbox, table, mapping).is_earlier(),
+        (first, Some(id)) => format!("{id} < {first}"),
+        (first, None) => (first > 0).to_string(),
+    }
+}
+
+/// SQL condition: the row was last written after the first row was recorded, which must have happened.
+pub async fn is_written_since(client: &Client, outbox: &str, table: &TableFacts) -> Result<String, QueryError> {
+    let xid: String =
+        query::read(client, WHAT).one(statement!(first_rows, recorded_by), &[&outbox, &table.oid]).await?;
+    Ok(format!("age(xmin) BETWEEN -100000000 AND age({}::xid)", quote_literal(&xid)))
 }
 
 /// Records the first row.

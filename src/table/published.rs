@@ -12,7 +12,7 @@ use crate::names::quote_literal;
 use crate::pgoutput::oid::{DATE, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::query::{self, QueryError};
 use crate::store::checkpoint::{self, CheckpointState};
-use crate::store::first_rows::{self, KeyHash, LISTED, integer_id};
+use crate::store::first_rows;
 use crate::store::shard_layout::{self, ShardState};
 
 /// The rows that the checkpoint proves to be in Kafka.
@@ -115,11 +115,7 @@ impl Outbox {
 
     /// SQL condition: the row is from before walpost.
     pub fn is_earlier(&self, published: PublishedRows) -> String {
-        match (published.first_row, integer_id(&self.table, &self.mapping)) {
-            (LISTED, _) => KeyHash::new(&self.name, &self.table, &self.mapping).is_earlier(),
-            (first, Some(id)) => format!("{id} < {first}"),
-            (first, None) => (first > 0).to_string(),
-        }
+        first_rows::is_earlier(&self.name, &self.table, &self.mapping, published.first_row)
     }
 
     /// Reads the checkpoints of all shards in one snapshot, because a new division may take over at any time.

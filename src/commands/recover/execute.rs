@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::plan::RecoveryPlan;
-use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
+use super::{BACKFILL, RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
 use crate::commands::slot_admin::{
     CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
@@ -24,9 +24,10 @@ use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::relay::table_publisher::TableSource;
+use crate::store::backlog;
 use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplacedCheckpoint};
 use crate::store::first_rows::{self, FirstRow};
-use crate::store::{backlog, shard_layout};
+use crate::store::shard_layout::{self, ShardState};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
 use crate::units::Lsn;
@@ -73,8 +74,7 @@ impl Recovery<'_> {
         let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
         *is_recovering = false;
         if plan.at_risk == RowsAtRisk::All {
-            // Every row is in Kafka now, whichever relay has published it.
-            if let Err(error) = self.save_first_rows(plan, FirstRow::All).await {
+            if let Err(error) = self.release_earlier_rows(plan).await {
                 tracing::warn!("after_publish and `walpost prune` will leave older rows alone: {error}");
             }
             if let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await {
@@ -100,6 +100,37 @@ impl Recovery<'_> {
             replaces: ReplacedCheckpoint::Nothing,
         };
         Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
+    }
+
+    /// Lets clean-up reach the rows from before walpost, if every one of them is in Kafka now.
+    async fn release_earlier_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
+        let why = if plan.tables().any(|rows| rows.leaves_earlier_rows) {
+            "some unmarked rows were written during `walpost setup` or in an accepted gap, and may not be in Kafka"
+        } else if !self.other_shards_are_backfilled(plan).await? {
+            "the rows of other shards are not known to be in Kafka yet"
+        } else {
+            return self.save_first_rows(plan, FirstRow::All).await;
+        };
+        tracing::info!(
+            "after_publish and `walpost prune` leave the rows from before walpost alone, because {why}; `walpost prune \
+             --include-earlier` deletes them"
+        );
+        Ok(())
+    }
+
+    /// True without shards. A shard counts only until a relay has started on it, because that replaces the evidence.
+    async fn other_shards_are_backfilled(&self, plan: &RecoveryPlan<'_>) -> CommandResult<bool> {
+        let outbox = shard_layout::outbox_of(&self.control, &self.config.postgres.slot).await?;
+        let layout = shard_layout::read(&self.control, &outbox).await?;
+        for shard in layout.in_state(ShardState::Open).filter(|shard| shard.slot != plan.checkpoint.slot_name) {
+            let is_backfilled = checkpoint::read(&self.control, &shard.slot).await?.is_some_and(|other| {
+                other.state == CheckpointState::SignedOff && other.holder.is_some_and(|name| name.starts_with(BACKFILL))
+            });
+            if !is_backfilled {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn save_first_rows(&self, plan: &RecoveryPlan<'_>, first: FirstRow) -> CommandResult {

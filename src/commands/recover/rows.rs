@@ -10,8 +10,9 @@ use crate::config::Config;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_ident;
 use crate::pgoutput::Relation;
-use crate::postgres::ErrorKind;
-use crate::store::shards;
+use crate::postgres::{ErrorKind, query};
+use crate::store::backlog::PreSlotRows;
+use crate::store::{first_rows, shard_layout, shards};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RowSelection, RowsAtRisk, StreamedColumn};
 
@@ -23,6 +24,8 @@ pub(super) struct TableRows<'a> {
     pub relation: Arc<Relation>,
     pub select: String,
     pub row_filter: Option<String>,
+    /// A late backfill may leave unmarked rows from before walpost that are not known to be in Kafka.
+    pub leaves_earlier_rows: bool,
 }
 
 impl TableRows<'_> {
@@ -58,7 +61,10 @@ impl Recovery<'_> {
         let columns = recovery::columns(&self.control, table.oid).await?;
         let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, database.version));
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
-        let backlog = self.late_backlog(database).await?.map(|backlog| backlog.condition());
+        let (backlog, leaves_earlier_rows) = match self.late_backlog(database).await? {
+            Some(backlog) => self.late_rows(&backlog, table, &mapping, row_filter.as_deref()).await?,
+            None => (None, false),
+        };
         let conditions: Vec<String> = row_filter.iter().chain(&backlog).map(|part| format!("({part})")).collect();
         let select = RowSelection {
             table,
@@ -70,7 +76,32 @@ impl Recovery<'_> {
             unmarked_only: self.args.unmarked_only,
         }
         .sql();
-        Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter })
+        Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter, leaves_earlier_rows })
+    }
+
+    /// The condition for the rows of a late backfill, and whether it leaves out rows that clean-up protects.
+    ///
+    /// An UPDATE renews `xmin`, so a row from before the slot on which the polling relay has counted an attempt is not in
+    /// `backlog` any more. Such a row is found by its key instead.
+    async fn late_rows(
+        &self,
+        backlog: &PreSlotRows,
+        table: &TableFacts,
+        mapping: &Mapping,
+        row_filter: Option<&str>,
+    ) -> CommandResult<(Option<String>, bool)> {
+        let client = &self.control;
+        let outbox = shard_layout::outbox_of(client, &self.config.postgres.slot).await?;
+        let first = first_rows::read(client, &outbox, table, mapping).await?;
+        let (Some(first), Some(mark)) = (first, mapping.mark()) else { return Ok((Some(backlog.condition()), true)) };
+        let is_earlier = first_rows::is_earlier(&outbox, table, mapping, first);
+        let is_updated = first_rows::is_written_since(client, &outbox, table).await?;
+        let selected = format!("({}) OR ({is_earlier}) AND {is_updated}", backlog.condition());
+        let (name, passes) = (table.sql(), row_filter.unwrap_or("true"));
+        let others =
+            format!("{name} WHERE ({is_earlier}) AND {} IS NULL AND ({passes}) AND NOT ({selected})", mark.value);
+        let left: i64 = query::read(client, &name).one(&format!("SELECT count(*) FROM {others}"), &[]).await?;
+        Ok((Some(selected), left > 0))
     }
 }
 

@@ -97,3 +97,56 @@ fn rows_of_a_child_table_are_deleted_only_if_it_is_published() {
     rows.wait_deleted("event");
     assert_eq!((rows.in_table("late"), rows.in_kafka("late")), (10, 0));
 }
+
+const BACKFILL: &str = "backfill --where-unpublished --yes";
+
+#[test]
+fn a_late_backfill_sends_rows_on_which_the_polling_relay_counted_an_attempt() {
+    let postgres = Postgres::start_major(MAJOR);
+    for key in ["id", "message_id"] {
+        let rows = OldRows::new(&postgres);
+        if key == "message_id" {
+            rows.sql.execute("alter table outbox_messages drop id, add primary key (message_id)");
+        }
+        rows.insert_ten("outbox_messages", "old");
+        rows.fixture.walpost("setup").succeeds(seconds(30));
+        rows.sql.execute("update outbox_messages set attempts = attempts + 1 where aggregate_id < 'old4'");
+        rows.insert_ten("outbox_messages", "streamed");
+        rows.fixture.catch_up(seconds(60));
+        rows.fixture.walpost(BACKFILL).succeeds(seconds(60));
+        assert_eq!((rows.in_kafka("old"), rows.in_kafka("streamed")), (10, 10), "{key}");
+        rows.delete_published(rows.fixture.walpost("run"));
+        assert_eq!(rows.in_table("old"), 0, "{key}");
+    }
+}
+
+#[test]
+fn a_late_backfill_does_not_expose_the_rows_of_an_accepted_gap_to_clean_up() {
+    let postgres = Postgres::start_major(MAJOR);
+    let rows = OldRows::new(&postgres);
+    rows.insert_ten("outbox_messages", "old");
+    rows.fixture.walpost("setup").succeeds(seconds(30));
+    rows.fixture.catch_up(seconds(60));
+    let drop_slot = format!("select pg_drop_replication_slot('{}')", rows.fixture.name);
+    wait_for(seconds(10), "the slot to be free", || rows.sql.try_execute(&drop_slot).is_ok());
+    rows.insert_ten("outbox_messages", "gap");
+    rows.fixture.walpost("setup --accept-gap").succeeds(seconds(30));
+    rows.fixture.catch_up(seconds(60));
+    rows.fixture.walpost(BACKFILL).succeeds(seconds(60));
+    rows.delete_published(rows.fixture.walpost("run"));
+    assert_eq!((rows.in_kafka("old"), rows.in_kafka("gap"), rows.in_table("gap")), (10, 0, 10));
+}
+
+#[test]
+fn earlier_rows_are_deleted_only_after_every_shard_is_backfilled() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (option, all_sent) in [("--shard 0", false), ("", true)] {
+        let rows = OldRows::new(&postgres);
+        rows.insert_ten("outbox_messages", "old");
+        rows.fixture.walpost("setup --shards 2").succeeds(seconds(60));
+        rows.fixture.walpost(BACKFILL).args(option).succeeds(seconds(60));
+        assert_eq!(rows.in_kafka("old") == 10, all_sent);
+        rows.delete_published(rows.fixture.walpost("run"));
+        assert_eq!(rows.in_table("old"), if all_sent { 0 } else { 10 }, "{option}");
+    }
+}
