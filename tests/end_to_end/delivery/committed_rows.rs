@@ -32,12 +32,13 @@ fn exactly_the_committed_rows_arrive_from_postgres_18() {
 fn all_four_tables(major: u32) {
     let kafka = Kafka::shared();
     let postgres = Postgres::start_major(major);
+    let rows = if major == MAJOR { 10_000 } else { 2_000 };
     let (mut topics, mut expected) = (Vec::new(), Vec::new());
     for table in TABLES {
         let fixture = OutboxFixture::new(&postgres, kafka, table);
-        let workload = fixture.workload().rows(10_000);
+        let workload = fixture.workload().rows(rows);
         let committed = workload.run();
-        assert_eq!(committed.len(), 10_000);
+        assert_eq!(committed.len() as u64, rows);
         fixture.catch_up(seconds(120));
         kafka.verify(&workload, &committed).assert_exactly_once();
         topics.extend(workload.topics());

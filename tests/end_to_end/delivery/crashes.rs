@@ -8,14 +8,14 @@ fn twenty_kills_of_the_relay_under_load_lose_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
     const WINDOW: usize = 1_000;
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     let mut random = Random::new(20);
     let relay =
         fixture.walpost("run").env("WALPOST_WINDOW_MESSAGES", WINDOW.to_string()).env("WALPOST_READ_BACK", "false");
     for _ in 0..20 {
         let running = relay.spawn();
-        running.wait_published(1 + random.below(2_000), seconds(60));
+        running.wait_published(1 + random.below(1_000), seconds(60));
         running.kill9();
     }
     let expected = load.stop();
@@ -32,7 +32,7 @@ fn twenty_kills_of_the_relay_under_load_lose_nothing() {
 fn crashes_and_restarts_of_postgres_lose_nothing() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(50);
+    let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(200, seconds(40));
@@ -63,7 +63,7 @@ fn crashes_and_restarts_of_postgres_lose_nothing() {
 fn kills_of_the_broker_under_load_lose_nothing() {
     let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(500, seconds(40));

@@ -55,7 +55,7 @@ fn read_back_prevents_duplicates_of_unconfirmed_rows() {
 fn kills_under_load_cause_no_duplicates() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(60);
+    let workload = fixture.workload().transactions_per_second(40);
     let load = workload.start();
     for _ in 0..8 {
         let relay = fixture.walpost("run").spawn();

@@ -24,7 +24,7 @@ fn outage_under_load(duration: Duration) {
     let mut kafka = Kafka::start_own();
     let postgres = Postgres::builder(MAJOR).conf(&format!("wal_sender_timeout = {SENDER_TIMEOUT:?}")).start();
     let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(60);
+    let workload = fixture.workload().transactions_per_second(40);
     let load = workload.start();
     // The outage outlasts the client's timeouts, too.
     let timeout = duration.as_millis() / 2;

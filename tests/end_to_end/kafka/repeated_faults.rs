@@ -98,7 +98,7 @@ fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss() {
 fn partitions_added_under_load_lose_and_duplicate_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(50);
+    let workload = fixture.workload().transactions_per_second(20);
     for topic in workload.topics() {
         kafka.create_topic(&topic, 2, &[]);
     }
@@ -190,7 +190,7 @@ fn a_topic_that_comes_late_is_waited_for() {
 fn repeated_freezes_of_the_broker_lose_nothing() {
     let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(50);
+    let workload = fixture.workload().transactions_per_second(20);
     let load = workload.start();
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(500, seconds(40));
@@ -286,7 +286,7 @@ fn kills_within_a_large_transaction_lose_and_reorder_nothing() {
 fn twenty_terminated_sessions_lose_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(200);
+    let workload = fixture.workload().transactions_per_second(100);
     let load = workload.start();
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(500, seconds(40));

@@ -1,11 +1,12 @@
 //! A blocking SQL connection for tests. `tokio_postgres` needs a runtime; the kit has one, on threads of its own.
 
-use std::sync::LazyLock;
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage};
+use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage, Statement};
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
@@ -18,6 +19,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 pub struct Sql {
     pub client: Client,
+    prepared: Mutex<HashMap<String, Statement>>,
 }
 
 impl Sql {
@@ -38,7 +40,7 @@ impl Sql {
         config.connect_timeout(Duration::from_secs(5)).application_name("walpost-tests");
         let (client, connection) = block_on(config.connect(NoTls))?;
         RUNTIME.spawn(connection);
-        Ok(Sql { client })
+        Ok(Sql { client, prepared: Mutex::default() })
     }
 
     /// Any number of statements, no results.
@@ -91,7 +93,11 @@ impl Sql {
     }
 
     pub fn try_execute_with(&self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Error> {
-        block_on(self.client.execute(sql, parameters))
+        let mut prepared = self.prepared.lock().expect("no panic under this lock");
+        if !prepared.contains_key(sql) {
+            prepared.insert(sql.to_owned(), block_on(self.client.prepare(sql))?);
+        }
+        block_on(self.client.execute(&prepared[sql], parameters))
     }
 }
 

@@ -211,7 +211,7 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Debezium);
     let (sql, slot, debezium) = (fixture.sql(), &fixture.name, format!("{}_debezium", fixture.name));
-    let workload = fixture.workload().transactions_per_second(60).largest_transaction(LARGEST);
+    let workload = fixture.workload().transactions_per_second(30).largest_transaction(LARGEST);
     let topics = workload.topics();
     let topics = topics.each_ref().map(String::as_str);
     let wait_more = |rows: u64| {

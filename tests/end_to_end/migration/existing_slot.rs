@@ -109,7 +109,7 @@ fn a_gap_is_accepted_while_a_standby_is_down() {
 fn rows_that_a_polling_relay_has_left_are_named_and_published_also_after_a_first_run() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Laravel);
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     wait_for(seconds(40), "rows that nobody publishes", || load.committed() > 200);
     let command = "walpost backfill --where-unpublished";

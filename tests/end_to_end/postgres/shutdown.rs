@@ -12,8 +12,8 @@ fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
     let mut relays: Vec<_> = MAJORS.map(|major| BlockedRelay::new(major, &kafka)).into();
     kafka.kill9();
     for one in &mut relays {
-        // Beyond the window of 500 rows and all the buffers on the way.
-        one.expected.extend(one.workload.clone().rows(50_000).run());
+        // These 32 MB exceed the window of 500 rows and all the buffers on the way.
+        one.expected.extend(one.workload.clone().rows(4_000).filler_bytes(8_000).run());
         one.relay.wait_status(seconds(40), "a full window", |status| {
             (status["in_flight"]["messages"].as_u64()? >= 400).then_some(())
         });

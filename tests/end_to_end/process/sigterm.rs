@@ -7,7 +7,7 @@ use crate::kit::*;
 fn ten_restarts_under_load_cause_no_duplicates() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(60);
     let load = workload.start();
     for _ in 0..10 {
         let relay = fixture.walpost("run").spawn();

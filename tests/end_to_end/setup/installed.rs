@@ -47,6 +47,8 @@ fn run(command: &mut Command) -> String {
 /// Returns the path of the package.
 fn package(kind: &str, folder: &Path) -> String {
     let mut script = Command::new(repository().join("scripts/package"));
+    // Compressing a binary with debug information would take most of the test.
+    script.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let paths = run(script.args([kind, "--binary", env!("CARGO_BIN_EXE_walpost"), "--into"]).arg(folder));
     paths.lines().next().expect("a path").to_owned()
 }

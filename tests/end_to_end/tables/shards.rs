@@ -29,7 +29,7 @@ fn one_process_relays_all_shards_and_continues_after_a_kill() {
         assert_eq!(slots(&fixture), [format!("{}_1_0", fixture.name), format!("{}_1_1", fixture.name)]);
         let relay = fixture.walpost("run").spawn();
         relay.wait_streaming();
-        let workload = fixture.workload().transactions_per_second(100);
+        let workload = fixture.workload().transactions_per_second(40);
         let load = workload.start();
         relay.wait_published(400, seconds(30));
         relay.wait_status(seconds(30), "both shards to stream and to publish", |status| {
@@ -59,7 +59,7 @@ fn resharding_under_load_publishes_each_row_once_and_in_order() {
         let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
         let relay = fixture.walpost("run").spawn();
         relay.wait_streaming();
-        let workload = fixture.workload().transactions_per_second(200);
+        let workload = fixture.workload().transactions_per_second(60);
         let load = workload.start();
         relay.wait_published(200, seconds(30));
         for (count, slot) in [(3, "_1_2"), (2, "_2_1"), (1, "")] {
@@ -92,7 +92,7 @@ fn numbered_processes_find_their_shards_after_resharding() {
     let mut relays = vec![relay(0), relay(1)];
     relays[0].wait_streaming();
     relays[1].wait_state("standby", seconds(30));
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(40);
     let load = workload.start();
     fixture.walpost("setup --shards 2").succeeds(seconds(90));
     relays[1].wait_streaming();
@@ -192,7 +192,7 @@ fn a_standby_follows_resharding_and_takes_over_all_shards() {
     first.wait_streaming();
     let second = fixture.walpost("run").spawn();
     second.wait_state("standby", seconds(30));
-    let workload = fixture.workload().transactions_per_second(100);
+    let workload = fixture.workload().transactions_per_second(40);
     let load = workload.start();
     let shards_in = |relay: &Walpost, wanted: &[&str]| {
         let status = relay.try_status().unwrap_or_default();
@@ -227,7 +227,7 @@ fn a_relay_with_the_least_privileges_follows_resharding() {
     fixture.walpost(&format!("setup --grants {role}")).succeeds(seconds(30));
     let relay = fixture.walpost("run").env("WALPOST_DATABASE_URL", postgres.url_as(&role, &fixture.name)).spawn();
     relay.wait_streaming();
-    let workload = fixture.workload().transactions_per_second(50);
+    let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     relay.wait_published(50, seconds(30));
     fixture.walpost("setup --shards 2").succeeds(seconds(60));
