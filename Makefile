@@ -46,6 +46,8 @@ checks ?= licenses bans sources
 deny: ## licences and origin of every dependency, by cargo-deny
 	$$(scripts/deps deny) --log-level error --locked check --hide-inclusion-graph $(checks)
 
+# The property tests try the same cases in every run. `make fuzz` tries others.
+unit: export PROPTEST_RNG_SEED ?= 1
 unit:
 	cargo test --locked --lib --bins --test tidy
 	cargo test --locked --features simulation --test simulation

@@ -194,7 +194,7 @@ impl State {
         if std::mem::replace(&mut self.names_topics, true) {
             return;
         }
-        self.note(|| "somebody mends route.topic, and restarts the relays".to_owned());
+        self.note(|| "an operator corrects route.topic and restarts the relays".to_owned());
         for relay in &self.relays {
             relay.stop.send_replace(true);
         }
