@@ -35,7 +35,7 @@ package: ## a Debian package, and an archive for other distributions: target/pac
 
 check: lint unit ## formatting, lints, documentation, unit tests and the simulation; no servers
 
-lint:
+lint: ## formatting, Clippy, rustdoc and ShellCheck
 	cargo fmt --check
 	cargo clippy --locked --all-targets --features simulation -- -D warnings
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
@@ -48,25 +48,24 @@ deny: ## licences and origin of every dependency, by cargo-deny
 
 # The property tests try the same cases in every run. `make fuzz` tries others.
 unit: export PROPTEST_RNG_SEED ?= 1
-unit:
+unit: ## unit tests, tests/tidy and the short form of the simulation
 	cargo test --locked --lib --bins --test tidy
 	cargo test --locked --features simulation --test simulation
 	cargo test --locked --doc
 
-test-deps:
+test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps examples
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
-test: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
-test: test-deps programs ## every test, on real servers
+test end-to-end: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
+test: test-deps programs ## all tests except the longer forms, on real servers
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	@$(MAKE) --no-print-directory unit postgres on-servers
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-# The wire protocol and every statement of sql/, on every major version.
-postgres:
+postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 18
 	cargo test --locked --test wire --test sql --no-run
 	printf '%s\n' $(majors) | xargs -n 1 -P $$(nproc) scripts/test-postgres
 
@@ -75,7 +74,9 @@ on-servers:
 	$(nextest) --test end_to_end --test torture --test packaging
 
 end-to-end: programs ## the end-to-end tests, or those whose name contains a text (only=kafka::outage)
+	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	$(nextest) --test end_to_end $(only)
+	@sort -u $(WALPOST_TEST_SKIPPED)
 
 packaging: ## every way to install, with the binary as it is handed out, and the Helm chart; builds for minutes the first time
 	cargo test --locked --no-default-features --features vendored --test packaging -- --include-ignored

@@ -22,10 +22,15 @@ fn script(path: &str, arguments: &[&str], environment: &[(&str, &str)]) -> Outpu
 fn at_hand(kind: &str) -> Vec<String> {
     let wanted = std::env::var("WALPOST_TEST_EXAMPLES").unwrap_or_else(|_| USUAL.to_owned());
     let is_here = |language: &String| {
+        // A check exits with 2 for a language that it does not know.
+        let has_example = |kind: &str| script(&format!("{kind}/check"), &[language], &[]).status.code() != Some(2);
+        if !has_example(kind) {
+            assert!(has_example("consumers") || has_example("producers"), "there is no example in {language:?}");
+            return false;
+        }
         let check = script(&format!("{kind}/check"), &[language], &[]);
         let said = String::from_utf8_lossy(&check.stdout) + String::from_utf8_lossy(&check.stderr);
-        // 2: there is no example in this language.
-        if !check.status.success() && check.status.code() != Some(2) {
+        if !check.status.success() {
             skip(&format!("the {kind} in {language} cannot be built: {}", said.trim()));
         }
         check.status.success()
@@ -161,7 +166,7 @@ fn cloudevents_arrive_in_their_binary_mode() {
 #[test]
 fn a_schema_registry_client_decodes_the_framed_payload() {
     if at_hand("consumers").iter().all(|language| language != "python") {
-        return;
+        return skip("the example in Python is not among those that are tested");
     }
     let venv = cache().join("examples/schema_registry");
     let python = venv.join("bin/python");
