@@ -67,7 +67,7 @@ test: test-deps programs ## all tests except the longer forms, on real servers
 
 postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 18
 	cargo test --locked --test wire --test sql --no-run
-	printf '%s\n' $(majors) | xargs -n 1 -P $$(nproc) scripts/test-postgres
+	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 
 # The built binary: the end-to-end tests, two minutes of torture with a fixed seed, and the packages.
 on-servers:

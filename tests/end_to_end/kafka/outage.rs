@@ -52,7 +52,7 @@ fn outage_under_load(duration: Duration) {
     relay.wait_streaming();
     assert!(relay.readyz().0);
     let expected = load.stop();
-    relay.wait_published(expected.len() as u64, seconds(60));
+    kafka.wait_arrived(&workload, &expected, seconds(60));
     assert_eq!(postgres.walsender(&fixture.name), walsender, "a Kafka fault touched the Postgres session");
     relay.stop();
     kafka.verify(&workload, &expected).assert_at_least_once();

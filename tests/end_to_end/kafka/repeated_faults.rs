@@ -234,13 +234,12 @@ fn freezes_while_records_are_sent_singly_lose_nothing() {
     expected.extend(workload.run());
     relay.wait_published(400, seconds(40));
     for round in 0..2 {
-        let before = relay.published();
         kafka.pause();
         expected.extend(workload.clone().rows(50).run());
         hold(FREEZE, "the relay lives", || relay.is_running());
         kafka.resume();
         let resumed = Instant::now();
-        relay.wait_published(before + 50, seconds(100));
+        kafka.wait_arrived(&workload, &expected, seconds(100));
         println!("round {round}: {:?}", resumed.elapsed());
     }
     assert!(!relay.log().contains("records are sent in batches again"), "too many rows to test what is to be tested");
@@ -295,7 +294,7 @@ fn twenty_terminated_sessions_lose_nothing() {
         fixture.sql().execute("select pg_terminate_backend(pid) from pg_stat_replication");
     }
     let expected = load.stop();
-    relay.wait_published(expected.len() as u64, seconds(60));
+    kafka.wait_arrived(&workload, &expected, seconds(60));
     relay.wait_streaming();
     relay.stop();
     fixture.catch_up(seconds(60));

@@ -138,7 +138,7 @@ fn a_large_transaction_passes_when_the_stuck_partition_recovers() {
     assert!(window <= 50_000, "{window} messages in flight");
     let began = Instant::now();
     unblock(kafka, &topics[1]);
-    relay.wait_published(rows as u64, seconds(60));
+    wait_count(seconds(60), "records", rows as u64, || kafka.count(&topics.each_ref().map(String::as_str)));
     let memory = relay.memory().expect("a running relay");
     println!("{rows} rows: {:?} after the partition recovered, peak {} MiB", began.elapsed(), memory.peak / MIB);
     assert!(memory.peak < 128 * MIB, "peak of resident memory: {} MiB", memory.peak / MIB);

@@ -334,7 +334,8 @@ impl Walpost {
         self.get("/metrics").is_ok_and(|(_, body)| sum(&body, "walpost_leader", "") == Some(1.0))
     }
 
-    /// Waits until the relay has published (and had confirmed) at least this many messages since its start.
+    /// Waits until the relay has published (and had confirmed) at least this many messages since its start. A record that the
+    /// relay finds by reading a topic back is not counted, so after a fault use `Kafka::wait_arrived` for an exact number.
     #[track_caller]
     pub fn wait_published(&self, messages: u64, patience: Duration) {
         wait_count(patience, "published messages", messages, || self.published());
