@@ -39,8 +39,8 @@ const SHUTDOWN_MAX: Duration = seconds(30);
 /// `shutdown.timeout` is 25 s and holds whatever hangs; the rest is for a machine that is busy.
 const STOP_MAX: Duration = seconds(30);
 
-/// A process that is so young may not have come to its `main` yet, and dies of SIGTERM like any other.
-const YOUNG: Duration = seconds(1);
+/// walpost logs this after it has installed its signal handlers. Until then it dies of SIGTERM like any other process.
+const HANDLES_SIGNALS: &str = "walpost starts";
 
 pub struct Relay {
     /// `a` or `b`.
@@ -50,7 +50,6 @@ pub struct Relay {
     /// Between it and Postgres.
     pub line: Proxy,
     starts: usize,
-    started_at: Instant,
     pub frozen: bool,
     /// At the last look.
     published: u64,
@@ -104,7 +103,6 @@ impl Cluster {
             process: None,
             line: Proxy::before(postgres.port),
             starts: 0,
-            started_at: Instant::now(),
             frozen: false,
             published: 0,
             state: String::new(),
@@ -168,7 +166,7 @@ impl Cluster {
         let command = command.env("WALPOST_WINDOW_MESSAGES", window).env("WALPOST_KAFKA_LINGER_MS", linger);
         let command = command.env("WALPOST_READ_BACK", self.read_back.to_string());
         relay.process = Some(command.spawn());
-        (relay.starts, relay.started_at) = (relay.starts + 1, Instant::now());
+        relay.starts += 1;
         self.progress.starts += 1;
         (relay.published, relay.frozen, relay.state) = (0, false, String::new());
     }
@@ -193,7 +191,7 @@ impl Cluster {
         let Some(process) = relay.process.take() else { return };
         let code = process.exit_code().expect("a relay that has ended");
         let _ = fs::write(self.logs.join(relay.log_name()), process.log());
-        let killed_young = code == 128 + libc::SIGTERM && relay.started_at.elapsed() < YOUNG;
+        let killed_young = code == 128 + libc::SIGTERM && !process.log().contains(HANDLES_SIGNALS);
         if clean && code != 0 && !killed_young {
             self.event_log.finding(format!("relay {} ended with code {code} after SIGTERM", relay.name));
         } else if !clean && code != 128 + libc::SIGKILL {
