@@ -54,7 +54,7 @@ impl Kafka {
         let mut assignment = TopicPartitionList::new();
         for topic in topics {
             for partition in 0..partitions(&consumer, topic) {
-                let (low, high) = watermarks(&consumer, topic, partition);
+                let (low, high) = watermarks(self, &consumer, topic, partition);
                 if high > low {
                     assignment.add_partition_offset(topic, partition, Offset::Offset(low)).expect("an offset");
                     ends.insert(((*topic).to_owned(), partition), high);
@@ -86,7 +86,7 @@ impl Kafka {
     pub fn count(&self, topics: &[&str]) -> u64 {
         let consumer: BaseConsumer = self.client_config().create().expect("a consumer");
         let of_partition = |topic: &str, partition| {
-            let (low, high) = watermarks(&consumer, topic, partition);
+            let (low, high) = watermarks(self, &consumer, topic, partition);
             (high - low) as u64
         };
         topics.iter().flat_map(|topic| (0..partitions(&consumer, topic)).map(|p| of_partition(topic, p))).sum()
@@ -156,8 +156,11 @@ fn partitions(consumer: &BaseConsumer, topic: &str) -> i32 {
 
 /// Where a partition begins and ends. One that has just been made has no leader for a moment, and that of a broker that was frozen for
 /// longer.
-fn watermarks(consumer: &BaseConsumer, topic: &str, partition: i32) -> (i64, i64) {
-    wait_some(seconds(120), "a partition's leader", || consumer.fetch_watermarks(topic, partition, seconds(5)).ok())
+fn watermarks(kafka: &Kafka, consumer: &BaseConsumer, topic: &str, partition: i32) -> (i64, i64) {
+    let fetch = |consumer: &BaseConsumer| consumer.fetch_watermarks(topic, partition, seconds(5)).ok();
+    // A client that has seen the partition without a leader can keep that answer for minutes, so each retry uses a new one.
+    let fetch_anew = || fetch(&kafka.client_config().create().expect("a consumer"));
+    fetch(consumer).unwrap_or_else(|| wait_some(seconds(120), "a partition's leader", fetch_anew))
 }
 
 fn seen(message: &impl Message) -> ConsumedRecord {
