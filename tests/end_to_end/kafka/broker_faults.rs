@@ -65,16 +65,23 @@ fn a_slow_broker_causes_no_restart_and_no_duplicate() {
     let mut fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();
     let workload = fixture.workload().transactions_per_second(20);
+    // A connection carries five requests at a time, each for one partition. With more partitions than that, a record can wait
+    // for two round trips, and that is the 10 s after which the relay rightly reports a stall.
+    for topic in workload.topics() {
+        kafka.create_topic(&topic, 2, &[]);
+    }
     let relay = fixture.walpost("run").spawn();
     let load = workload.start();
-    // Every partition is open by then: to open one takes several answers, which slowly come to more than 10 s.
+    // Every partition is open by then. Opening one takes several round trips, which would also exceed 10 s.
     relay.wait_published(600, seconds(60));
     let walsender = postgres.walsender(&fixture.name);
     let proxy = kafka.brokers()[0].proxy.as_ref().expect("a proxy");
     proxy.delay(Duration::from_millis(2_500));
     let before = relay.published();
-    hold(seconds(12), "it is ready, and its session lives", || {
-        relay.readyz().0 && postgres.walsender(&fixture.name) == walsender
+    hold(seconds(12), "the replication session lives", || {
+        let (is_ready, reason) = relay.readyz();
+        assert!(is_ready, "{reason}");
+        postgres.walsender(&fixture.name) == walsender
     });
     assert!(relay.published() > before, "nothing was delivered through the slow line");
     proxy.resume();

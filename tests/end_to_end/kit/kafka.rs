@@ -16,7 +16,7 @@ use super::broker::Broker;
 use super::jvm::java;
 use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
 use super::sql::block_on;
-use super::wait::{seconds, wait_for};
+use super::wait::{seconds, wait_for, wait_some};
 
 pub struct Kafka {
     pub(super) brokers: Vec<Broker>,
@@ -215,7 +215,9 @@ impl Kafka {
 
     /// Every topic whose name does not begin with two underscores.
     pub fn topics(&self) -> Vec<String> {
-        let metadata = self.admin().inner().fetch_metadata(None, seconds(20)).expect("metadata from Kafka");
+        let metadata = wait_some(seconds(120), "the list of topics", || {
+            self.admin().inner().fetch_metadata(None, seconds(20)).ok()
+        });
         let names = metadata.topics().iter().map(|topic| topic.name().to_owned());
         names.filter(|name| !name.starts_with("__")).collect()
     }

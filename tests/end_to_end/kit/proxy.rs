@@ -3,7 +3,7 @@
 //! Two threads for each connection, one a direction. What is frozen stays open on both sides, and not even an end passes:
 //! neither peer can tell it from a network that lost the other.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use super::wait::pace;
 
-/// A delay holds back so much at a time, which is also the most that passes within one.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// A delayed connection holds this many reads in each direction. Beyond that, the sender has to wait.
+const DELAYED_CHUNKS: usize = 256;
 
 pub struct Proxy {
     pub port: u16,
@@ -122,15 +123,15 @@ impl ProxyState {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Waits while the line is frozen. How much later to pass on; None: the connection was cut.
-    fn gate(&self, connection: u64) -> Option<Duration> {
+    /// Waits while the connection is frozen. Returns None if it was cut.
+    fn gate(&self, connection: u64) -> Option<()> {
         let mut state = self.lock();
         while (state.frozen || state.frozen_connection == Some(connection))
             && state.connections.contains_key(&connection)
         {
             state = self.changed.wait(state).unwrap_or_else(|poisoned| poisoned.into_inner());
         }
-        state.connections.contains_key(&connection).then_some(state.delay)
+        state.connections.contains_key(&connection).then_some(())
     }
 
     /// None: the proxy is closed, or the connection was cut.
@@ -157,7 +158,7 @@ impl ProxyState {
 
 fn serve(shared: &Arc<ProxyState>, client: TcpStream) -> Option<()> {
     let connection = shared.register(None, &client)?;
-    let server = shared.gate(connection).and_then(|_| {
+    let server = shared.gate(connection).and_then(|()| {
         let upstream = shared.lock().upstream;
         TcpStream::connect(("127.0.0.1", upstream)).ok()
     });
@@ -184,18 +185,30 @@ fn copy(shared: &ProxyState, connection: u64, mut from: TcpStream, mut to: TcpSt
     }
 }
 
+/// Keeps reading while earlier bytes are delayed, so that each byte is delayed once and does not also wait for those before it.
 fn pass(shared: &ProxyState, connection: u64, from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
+    // When each chunk is due. An empty chunk is the end of the stream.
+    let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     loop {
-        let count = from.read(&mut buffer)?;
-        let came = Instant::now();
-        let delay = shared.gate(connection).ok_or(io::ErrorKind::ConnectionAborted)?;
-        if !delay.is_zero() {
-            pace(came + delay);
+        let has_room = delayed.len() < DELAYED_CHUNKS && delayed.back().is_none_or(|(_, chunk)| !chunk.is_empty());
+        if delayed.front().is_some_and(|(due, _)| !has_room || *due <= Instant::now())
+            && let Some((due, chunk)) = delayed.pop_front()
+        {
+            pace(due);
+            shared.gate(connection).ok_or(io::ErrorKind::ConnectionAborted)?;
+            if chunk.is_empty() {
+                return to.shutdown(Shutdown::Write);
+            }
+            to.write_all(&chunk)?;
+            continue;
         }
-        match count {
-            0 => return to.shutdown(Shutdown::Write),
-            _ => to.write_all(&buffer[..count])?,
+        let until_due = delayed.front().map(|(due, _)| due.saturating_duration_since(Instant::now()));
+        from.set_read_timeout(until_due.map(|timeout| timeout.max(Duration::from_millis(1))))?;
+        match from.read(&mut buffer) {
+            Ok(count) => delayed.push_back((Instant::now() + shared.lock().delay, buffer[..count].to_vec())),
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error) => return Err(error),
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
 
@@ -53,7 +53,7 @@ impl Kafka {
         let mut ends: HashMap<(String, i32), i64> = HashMap::new();
         let mut assignment = TopicPartitionList::new();
         for topic in topics {
-            for partition in 0..partitions(&consumer, topic) {
+            for partition in 0..partitions(self, &consumer, topic) {
                 let (low, high) = watermarks(self, &consumer, topic, partition);
                 if high > low {
                     assignment.add_partition_offset(topic, partition, Offset::Offset(low)).expect("an offset");
@@ -89,11 +89,11 @@ impl Kafka {
             let (low, high) = watermarks(self, &consumer, topic, partition);
             (high - low) as u64
         };
-        topics.iter().flat_map(|topic| (0..partitions(&consumer, topic)).map(|p| of_partition(topic, p))).sum()
+        topics.iter().flat_map(|topic| (0..partitions(self, &consumer, topic)).map(|p| of_partition(topic, p))).sum()
     }
 
     pub fn partition_count(&self, topic: &str) -> i32 {
-        partitions(&self.client_config().create::<BaseConsumer>().expect("a consumer"), topic)
+        partitions(self, &self.client_config().create::<BaseConsumer>().expect("a consumer"), topic)
     }
 
     /// Reads `count` records of these topics with Kafka's own console consumer. It does not tell topic and time.
@@ -149,18 +149,22 @@ impl Kafka {
     }
 }
 
-fn partitions(consumer: &BaseConsumer, topic: &str) -> i32 {
-    let metadata = consumer.fetch_metadata(Some(topic), seconds(20)).expect("metadata from Kafka");
+fn partitions(kafka: &Kafka, consumer: &BaseConsumer, topic: &str) -> i32 {
+    let metadata = ask(kafka, consumer, "a topic's metadata", |client| client.fetch_metadata(Some(topic), seconds(5)));
     metadata.topics().iter().map(|topic| topic.partitions().len() as i32).sum()
 }
 
-/// Where a partition begins and ends. One that has just been made has no leader for a moment, and that of a broker that was frozen for
-/// longer.
+/// The first and the next offset of a partition.
 fn watermarks(kafka: &Kafka, consumer: &BaseConsumer, topic: &str, partition: i32) -> (i64, i64) {
-    let fetch = |consumer: &BaseConsumer| consumer.fetch_watermarks(topic, partition, seconds(5)).ok();
-    // A client that has seen the partition without a leader can keep that answer for minutes, so each retry uses a new one.
-    let fetch_anew = || fetch(&kafka.client_config().create().expect("a consumer"));
-    fetch(consumer).unwrap_or_else(|| wait_some(seconds(120), "a partition's leader", fetch_anew))
+    ask(kafka, consumer, "a partition's leader", |client| client.fetch_watermarks(topic, partition, seconds(5)))
+}
+
+/// Repeats a request until it is answered. A new partition has no leader for a moment, and a broker that was frozen may not
+/// answer until it has registered again.
+fn ask<T>(kafka: &Kafka, consumer: &BaseConsumer, what: &str, request: impl Fn(&BaseConsumer) -> KafkaResult<T>) -> T {
+    // A client that has seen a partition without a leader can keep that answer for minutes, so each retry uses a new one.
+    let retry = || request(&kafka.client_config().create().expect("a consumer")).ok();
+    request(consumer).unwrap_or_else(|_| wait_some(seconds(120), what, retry))
 }
 
 fn seen(message: &impl Message) -> ConsumedRecord {
