@@ -1,6 +1,6 @@
 # `make demo` and `make test` install what they need on Debian and Ubuntu, and name what is missing elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check lint deny unit test postgres on-servers end-to-end packaging examples torture fuzz simulation pictures demo bench bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check lint deny unit test postgres on-servers end-to-end packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
 majors := 14 15 16 17 18
 
@@ -97,6 +97,12 @@ examples: programs ## every example, also those that take minutes to build
 
 pictures: programs ## the page in every state, into docs/states; needs Chromium
 	cargo test --locked --test end_to_end -- --ignored pictures::
+
+combinations: programs ## clean-up with features in random combination (range=1..100); about 20 s for each seed
+	WALPOST_TEST_SEEDS=$(or $(range),1..100) cargo test --locked --test end_to_end -- --ignored --nocapture cleanup::combinations::
+
+upgrade: programs ## an upgrade from the previous release, both side by side, and a rollback; builds that release once
+	WALPOST_TEST_PREVIOUS=$$(scripts/previous-release) cargo test --locked --test end_to_end -- --ignored earlier_release::
 
 torture: programs ## faults at random, for MINUTES (10), chosen by SEED (the time)
 	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row

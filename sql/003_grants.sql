@@ -8,5 +8,7 @@ GRANT USAGE ON SCHEMA walpost TO relay;
 GRANT SELECT ON TABLE walpost.schema_version TO relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.checkpoint TO relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.parked_messages TO relay;
+GRANT SELECT, INSERT, UPDATE, DELETE
+    ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, walpost.unsent_messages, walpost.definitions TO relay;
 -- Where PUBLIC has lost CONNECT. Anyone who does not own the database gets a warning for it.
 DO $grant$ BEGIN EXECUTE 'GRANT CONNECT ON DATABASE ' || quote_ident(current_database()) || $role$ TO relay$role$; END $grant$;

@@ -313,6 +313,20 @@ tests:
         eval_time: 200m
         exp_samples: [{labels: '{alertname="WalpostOutboxNotPruned", database="db:5432/shop"}', value: 1}]
 
+  - name: clean-up fails for five minutes, and later for good, while the other replica does none
+    interval: 1m
+    input_series:
+      - *a
+      - *b
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x60"}
+      - {series: 'walpost_cleanup_failing{job="walpost", instance="a:9464"}', values: "0x4 1x4 0x19 1x30"}
+      - {series: 'walpost_cleanup_failing{job="walpost", instance="b:9464"}', values: "NaN+0x60"}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 40m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
+
   - name: certificates have three days left, or 23 hours of 24, or were renewed half an hour ago; and there is none
     interval: 1m
     input_series:

@@ -240,6 +240,19 @@ groups:
             The settings ask the relay to delete published rows, and it cannot: usually it lacks the right. Events flow all the same.
           runbook: docs/alerts.md#walpostoutboxnotpruned
 
+      - alert: WalpostCleanupFailing
+        expr: >-
+          max by (cluster, namespace, job, database, slot) (
+            (walpost_cleanup_failing == 1) * ignoring (database, slot) group_left (database, slot) walpost_relay_info
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Published rows of {{ $labels.slot }} at {{ $labels.database }} are not marked or deleted"
+          description: >-
+            The settings ask the relay to mark or delete published rows, and every attempt fails. Events are still published.
+          runbook: docs/alerts.md#walpostcleanupfailing
+
       # Those that are short-lived are renewed late by design, so a share of their time counts, too.
       - alert: WalpostCertificateEnds
         expr: >-

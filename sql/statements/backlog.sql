@@ -4,6 +4,10 @@ SELECT snapshot::text FROM walpost.backlogs
 WHERE slot_name = $1::text AND table_oid = $2::oid
   AND pg_snapshot_xmax(pg_current_snapshot())::text::int8 - pg_snapshot_xmax(snapshot)::text::int8 < 2000000000
 
+-- name: is_pending
+-- $1 slot.
+SELECT EXISTS (SELECT FROM walpost.backlogs WHERE slot_name = $1::text)
+
 -- name: note
 -- $1 slot, $2 the table's oid, $3 the snapshot.
 INSERT INTO walpost.backlogs (slot_name, table_oid, snapshot) VALUES ($1::text, $2::oid, $3::text::pg_snapshot)
@@ -12,6 +16,12 @@ ON CONFLICT (slot_name, table_oid) DO NOTHING
 -- name: forget
 -- $1 slot.
 DELETE FROM walpost.backlogs WHERE slot_name = $1::text
+
+-- name: slot_xmin
+-- The slot's catalog_xmin in the 64 bits that do not wrap. $1 slot.
+SELECT next.id - age(s.catalog_xmin)
+FROM pg_replication_slots s, (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8) next (id)
+WHERE s.slot_name = $1::text AND s.catalog_xmin IS NOT NULL
 
 -- name: rows
 -- A condition on rows, part of other statements: committed in the snapshot, which is put in place of {snapshot}. It names every transaction

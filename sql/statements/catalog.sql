@@ -25,12 +25,20 @@ SELECT jsonb_build_object(
         SELECT coalesce(jsonb_agg(t.relid::text), '[]')
         FROM pg_partition_tree(c.oid) t JOIN pg_class pc ON pc.oid = t.relid
         WHERE c.relkind = 'p' AND t.isleaf AND pc.relpersistence <> 'p'),
+    'foreign_partitions', (
+        SELECT coalesce(jsonb_agg(t.relid::text), '[]')
+        FROM pg_partition_tree(c.oid) t JOIN pg_class pc ON pc.oid = t.relid
+        WHERE c.relkind = 'p' AND pc.relkind = 'f'),
+    'default_partitions', (
+        SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
+        FROM pg_partition_tree(c.oid) t JOIN pg_partitioned_table p ON p.partrelid = t.relid
+        WHERE p.partdefid <> 0),
     'children', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object(
-                   'oid', i.inhrelid::int8, 'schema', cn.nspname, 'name', cc.relname)), '[]')
-        FROM pg_inherits i
-        JOIN pg_class cc ON cc.oid = i.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace
-        WHERE c.relkind = 'r' AND i.inhparent = c.oid),
+        WITH RECURSIVE heirs AS (
+            SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
+            UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
+        SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)), '[]')
+        FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
     'moving_columns', (
         SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
         FROM (SELECT relid FROM pg_partition_tree(c.oid)
@@ -41,7 +49,9 @@ SELECT jsonb_build_object(
         JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
         WHERE p.partstrat <> 'h'
           AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
-                   AND (a.attnotnull OR a.atthasdef))),
+                   AND (a.attnotnull OR EXISTS (SELECT FROM pg_attrdef f
+                                                WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum
+                                                  AND pg_get_expr(f.adbin, f.adrelid) NOT LIKE 'NULL::%')))),
     'columns', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
                    'name', a.attname,
@@ -82,13 +92,16 @@ ORDER BY n.nspname, c.relname
 -- name: publication
 -- The publication, and whether and how it carries the table. $1 publication, $2 schema, $3 name and $4 oid of the table
 -- (0: there is none). The view's columns attnames and rowfilter exist on 15+, pubgencols on 18.
-WITH family AS MATERIALIZED (
+WITH RECURSIVE heirs AS (
+    SELECT inhrelid FROM pg_inherits WHERE inhparent = $4::oid
+    UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid
+), family AS MATERIALIZED (
     -- The table, the partitions below it, the partitioned tables above it, and what inherits from it.
     SELECT n.nspname, c.relname
     FROM (SELECT $4::oid AS relid
           UNION SELECT relid FROM pg_partition_tree($4::oid)
           UNION SELECT relid FROM pg_partition_ancestors($4::oid) AS a (relid)
-          UNION SELECT inhrelid FROM pg_inherits WHERE inhparent = $4::oid) relatives
+          UNION SELECT inhrelid FROM heirs) relatives
     JOIN pg_class c ON c.oid = relatives.relid JOIN pg_namespace n ON n.oid = c.relnamespace
     UNION SELECT $2::text, $3::text
 )
@@ -106,6 +119,8 @@ SELECT jsonb_build_object(
         SELECT FROM pg_publication_rel r JOIN pg_partition_ancestors($4::oid) AS a (relid) ON r.prrelid = a.relid
         WHERE r.prpubid = p.oid AND r.prrelid <> $4::oid),
     'in_schema', {in_schema},
+    'has_column_list', EXISTS (
+        SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = $4::oid AND to_jsonb(r) ->> 'prattrs' IS NOT NULL),
     'tables', (
         SELECT coalesce(jsonb_agg(jsonb_build_object('schema', n.nspname, 'name', c.relname)), '[]')
         FROM (SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50) r
@@ -154,6 +169,25 @@ SELECT count(*)::int8 FROM {table} WHERE age(xmin) BETWEEN -100000000 AND age($1
 SELECT sum(c.reltuples) FILTER (WHERE c.reltuples >= 0)::float8
 FROM pg_class c
 WHERE c.relkind = 'r' AND c.oid IN (SELECT $1::oid UNION ALL SELECT relid FROM pg_partition_tree($1::oid))
+
+-- name: row_activity
+-- How many rows were inserted into a table and its partitions since the statistics were reset, and how many were updated. $1 its oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT sum(pg_stat_get_tuples_inserted(oid))::int8, sum(pg_stat_get_tuples_updated(oid))::int8 FROM tree
+
+-- name: is_replaced
+-- Whether another table has this name now. $1 schema, $2 name, $3 the oid of the table that had it.
+SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+               WHERE n.nspname = $1::text AND c.relname = $2::text AND c.oid <> $3::oid)
+
+-- name: hides_rows
+-- Whether row security may hide rows of a table from this role. $1 its oid, $2 the command as pg_policy.polcmd names it. No row is
+-- hidden if policies pass every row both for that command and for SELECT.
+SELECT row_security_active($1::oid) AND NOT (
+    SELECT coalesce(bool_or(passes_all AND polcmd IN ('*', 'r')) AND bool_or(passes_all AND polcmd::text IN ('*', $2::text))
+                    AND bool_and(polpermissive), false)
+    FROM (SELECT *, polpermissive AND pg_get_expr(polqual, polrelid) = 'true' AS passes_all FROM pg_policy) policies
+    WHERE polrelid = $1::oid AND EXISTS (SELECT FROM unnest(polroles) grantee WHERE grantee = 0 OR pg_has_role(grantee, 'USAGE')))
 
 -- name: outbox_elsewhere
 -- The outbox of which a checkpoint speaks, if it is there still and published by another publication than ours. $1 the table's oid, $2 the oid of

@@ -25,16 +25,6 @@ SELECT name FROM (
 WHERE ends <= now() - make_interval(secs => $2::float8)
 ORDER BY ends
 
--- name: unpublished
--- Whether a partition holds a row that is not known to be in Kafka. $1 horizon. The placeholders are those of cleanup.sql.
-SELECT EXISTS (
-    SELECT FROM partition_name
-    WHERE (is_earlier)
-       OR (is_candidate) IS NOT TRUE
-       OR age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
-       OR row_message_id IS NULL
-       OR rtrim(row_message_id) IN (SELECT rtrim(message_id) FROM walpost.parked_messages))
-
 -- name: is_by_day
 -- Whether walpost keeps the partitions of the table. $1 its oid.
 SELECT coalesce(obj_description($1::oid, 'pg_class') LIKE 'walpost: a partition for each day%', false)

@@ -17,6 +17,15 @@ concat_ws(' ',
      FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
      JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
      WHERE p.pubname = $1::text HAVING count(*) > 1),
+    -- A table that inherits from a published one is not published with it. Its rows can be read through the outbox, but are in no stream.
+    (WITH RECURSIVE named AS (
+         SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = $1::text
+     ), heirs AS (
+         SELECT i.inhrelid FROM named JOIN pg_class c ON c.oid = named.prrelid AND c.relkind = 'r'
+         JOIN pg_inherits i ON i.inhparent = c.oid
+         UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
+     SELECT 'children=' || left(md5(string_agg(inhrelid::text, ',' ORDER BY inhrelid)), 8)
+     FROM heirs WHERE inhrelid NOT IN (SELECT prrelid FROM named)),
     'schemas=' || {schemas},
     'table=' || coalesce(
         (SELECT c.oid::text || '/' || CASE WHEN EXISTS (

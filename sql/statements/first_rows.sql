@@ -2,30 +2,40 @@
 -- $1 outbox, $2 the table's oid.
 SELECT row_id FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
 
--- name: recorded_by
--- The transaction that recorded the first row. The same parameters as `read`.
-SELECT xmin::text FROM walpost.first_rows WHERE outbox = $1::text AND table_oid = $2::oid
-
 -- name: set
 -- $1 outbox, $2 the table's oid, $3 the row's id.
 INSERT INTO walpost.first_rows (outbox, table_oid, row_id) VALUES ($1::text, $2::oid, $3::int8)
 ON CONFLICT (outbox, table_oid) DO UPDATE SET row_id = excluded.row_id
 
 -- name: forget
--- The outbox is torn down, or a table comes to it, maybe again. $1 outbox, $2 the table's oid (null: all of them).
+-- $1 outbox, $2 the table's oid (null: all of them).
 DELETE FROM walpost.first_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid)
 
--- name: list
--- Replaces the list of earlier rows, in one transaction. `KeyHash` fills in the placeholders. The list of a table with more than
--- max_rows rows stays empty, without a header.
-SET LOCAL row_security = off;
-DELETE FROM walpost.earlier_rows WHERE (outbox, table_oid) = (list_id);
-INSERT INTO walpost.earlier_rows
-SELECT list_id, bucket, hashes FROM (
-    SELECT hash & 65535, array_agg(hash) FROM (SELECT key_hash FROM outbox_messages) keys (hash) GROUP BY 1
-    UNION ALL SELECT -1, ARRAY[hashtextextended(key_definition, 0)]
-) list (bucket, hashes)
-WHERE NOT EXISTS (SELECT FROM outbox_messages OFFSET max_rows)
+-- name: attached
+-- The partitions that existed as tables before they were attached, if that happened after the first row was recorded. Their
+-- older rows were never in the stream, and neither is any row of a foreign table. A system column's catalog row is written once, by the transaction that creates the table.
+-- (pg_partition_tree() would wait for the locks of DDL.)
+WITH RECURSIVE tree AS (
+    SELECT outbox_oid AS oid, false AS is_attached
+    UNION ALL
+    SELECT i.inhrelid,
+           tree.is_attached OR c.relkind = 'f' OR NOT i.xmin = a.xmin AND NOT EXISTS (
+               SELECT FROM walpost.first_rows f
+               WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid AND age(f.xmin) BETWEEN 0 AND age(i.xmin))
+    FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid
+    JOIN pg_class c ON c.oid = i.inhrelid AND c.relispartition
+    JOIN pg_attribute a ON a.attrelid = i.inhrelid AND a.attnum = -1
+)
+SELECT oid FROM tree WHERE is_attached
+
+-- name: attaching_transactions
+-- A transaction can create a table, fill it and attach it. Those rows were never in the stream either.
+WITH RECURSIVE tree AS (
+    SELECT inhrelid, xmin AS written_by FROM pg_inherits WHERE inhparent = outbox_oid
+    UNION ALL
+    SELECT i.inhrelid, i.xmin FROM tree JOIN pg_inherits i ON i.inhparent = tree.inhrelid
+)
+SELECT written_by FROM tree
 
 -- name: has_list
 SELECT EXISTS (SELECT FROM walpost.earlier_rows

@@ -50,26 +50,34 @@ SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM aske
 SELECT pg_current_wal_flush_lsn()::text
 
 -- name: actionable
--- What the relay may work on: all that stands before the first message of its queue that waits for a decision. Oldest first.
--- $1 slot, $2 system identifier, $3 how many, $4 bytes of values (the first one always).
-SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, value_bytes
-FROM (
-    SELECT p.*, sum(p.value_bytes) OVER (ORDER BY (p.system_identifier = $2::text), p.commit_lsn, p.ordinal, p.id) AS total
-    FROM (
-        SELECT q.*,
-               q.topic IS NOT NULL AND coalesce(length(q.key), 0) > 0
-               AND bool_or(q.state = 'parked') OVER (
-                   PARTITION BY q.topic, q.key
-                   ORDER BY (q.system_identifier = $2::text), q.commit_lsn, q.ordinal, q.id) AS blocked
-        FROM walpost.parked_messages q
-        WHERE q.slot_name = $1::text
-    ) p
-    WHERE p.state <> 'parked' AND NOT p.blocked
-    ORDER BY (p.system_identifier = $2::text), p.commit_lsn, p.ordinal, p.id
-    LIMIT $3::int8
-) found
-WHERE total - value_bytes < $4::int8
-ORDER BY (system_identifier = $2::text), commit_lsn, ordinal, id
+-- What the relay may work on: all that stands before the first message of its queue that waits for a decision. Oldest first, and
+-- messages from another server's WAL before those of this one. $1 slot, $2 system identifier, $3 how many, $4 bytes of values (the
+-- first one always). Each branch reads an index in order and stops at its limit, so a long queue is not sorted for each batch.
+-- The first undecided message of each queue is looked up in a JSON object, which leaves the planner no join to get wrong.
+WITH placed AS NOT MATERIALIZED (
+    SELECT *, CASE WHEN length(key) > 0 THEN topic || ' ' || md5(key) END AS queue,
+           concat((system_identifier = $2::text)::int, lpad((commit_lsn - '0/0')::text, 20, '0'), lpad(ordinal::text, 19, '0'),
+                  lpad(id::text, 19, '0')) COLLATE "C" AS rank
+    FROM walpost.parked_messages WHERE slot_name = $1::text
+), heads AS MATERIALIZED (
+    SELECT jsonb_object_agg(queue, rank) AS ranks
+    FROM (SELECT queue, min(rank) AS rank FROM placed WHERE state = 'parked' AND queue IS NOT NULL GROUP BY queue) undecided
+), open AS NOT MATERIALIZED (
+    SELECT id, system_identifier, commit_lsn, ordinal, value_bytes FROM placed
+    WHERE state <> 'parked' AND (rank > (SELECT ranks FROM heads) ->> queue) IS NOT TRUE
+), oldest AS (
+    SELECT id, value_bytes, row_number() OVER in_order AS place, sum(value_bytes) OVER in_order AS total
+    FROM ((SELECT * FROM open WHERE system_identifier < $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
+          UNION ALL
+          (SELECT * FROM open WHERE system_identifier > $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)
+          UNION ALL
+          (SELECT * FROM open WHERE system_identifier = $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)) found
+    WINDOW in_order AS (ORDER BY system_identifier = $2::text, commit_lsn, ordinal, id)
+)
+SELECT p.id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, p.value_bytes
+FROM oldest, LATERAL (SELECT * FROM walpost.parked_messages WHERE id = oldest.id OFFSET 0) p
+WHERE place <= $3::int8 AND total - oldest.value_bytes < $4::int8
+ORDER BY place
 
 -- name: settle
 -- Ends what was published or discarded, and sets aside again what was refused once more. $1 slot, $2 the ids that are done,
@@ -164,5 +172,8 @@ WHERE p.slot_name = $1::text AND p.id = n.id
       SELECT FROM walpost.checkpoint c WHERE c.slot_name = $1::text AND c.holder = $2::text))
 
 -- name: ids
--- The messages that are parked, by their id. $1 slot.
-SELECT message_id FROM walpost.parked_messages WHERE slot_name = $1::text
+-- The messages that are parked: each id, with a digest of the value or of the columns. A large value that stayed in the outbox has no
+-- digest. $1 slot.
+SELECT message_id, CASE WHEN value IS NOT NULL THEN sha256(value)
+                        WHEN strpos(row::text, '"in_table"') = 0 THEN sha256(convert_to(row::text, 'UTF8')) END
+FROM walpost.parked_messages WHERE slot_name = $1::text

@@ -65,7 +65,13 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
            'type_oid', made_of.oid::int8,
            'generated', a.attgenerated,
            'sequence', made_of.oid IN (20, 21, 23) AND (
-               a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, d.adrelid) LIKE '%nextval(%', false)))
+               a.attidentity <> '' OR coalesce(pg_get_expr(d.adbin, d.adrelid) LIKE '%nextval(%', false)),
+           'pooled', EXISTS (
+               SELECT FROM pg_sequence s JOIN pg_depend link
+                   ON link.classid = 'pg_class'::regclass AND link.objid = s.seqrelid
+                      AND (link.refobjid, link.refobjsubid) = (a.attrelid, a.attnum)
+                   OR link.classid = 'pg_attrdef'::regclass AND link.objid = d.oid AND link.refobjid = s.seqrelid
+               WHERE s.seqincrement <> 1 OR s.seqcache > 1))
            ORDER BY a.attnum), '[]')::text
 FROM pg_attribute a
 LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
@@ -82,6 +88,14 @@ WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 -- Rows to be published from the table. The words columns, outbox_messages, conditions and ordering are put in; among the
 -- conditions the one of `rows_at_risk` of catalog.sql, which compares with the horizon.
 SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
+
+-- name: ids_are_out_of_order
+-- Whether, for some key, both the transaction and the creation time say that a row is older than the one with the next lower id.
+SELECT EXISTS (
+    SELECT FROM (SELECT age(xmin) > lag(age(xmin)) OVER by_id AND row_created_at < lag(row_created_at) OVER by_id
+                 FROM outbox_messages WHERE conditions
+                 WINDOW by_id AS (PARTITION BY row_key ORDER BY row_id)) pairs (is_older)
+    WHERE is_older)
 
 -- name: next_transaction
 -- The id that the next transaction gets, or a later one.

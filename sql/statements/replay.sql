@@ -1,17 +1,20 @@
 -- name: replayed_rows
--- The ids of published rows that are chosen, and of those that came after them for the same keys, in their order. $1 horizon. Put in
--- are outbox_messages, row_id, row_message_id, row_key (what has an order of its own), is_earlier, among_them (what the publication
--- passes), chosen, and followed: whether later ones are wanted.
+-- The ids of the chosen rows, and of those that came after them for the same keys, in their order, each with the reason why it is
+-- left out, if it is. row_key is what has an order of its own, and followed says whether the later rows are wanted. Without them, a
+-- topic would end with an old state of the key.
 --
--- Without the later ones a topic would end with an old state of the key. So they come also where it is not known yet that they are
--- in Kafka: then they repeat. Ages are compared as in `rows_at_risk` of catalog.sql.
-WITH ours AS (
-    SELECT row_id AS id, row_key AS key, age(xmin) NOT BETWEEN -100000000 AND age($1::text::xid8::xid) AND (chosen) AS is_chosen
+-- A row that the publication would not pass now did pass when it was inserted, if it has a receipt.
+WITH filtered AS MATERIALIZED (
+    SELECT row_id AS filtered_id FROM outbox_messages WHERE NOT (is_passed) AND has_no_receipt
+), ours AS (
+    SELECT row_id AS id, row_key AS key, (chosen) IS TRUE AS is_chosen, row_number() OVER (ORDER BY ordering) AS place,
+           CASE WHEN rtrim(row_message_id) IN (parked_ids) THEN 'parked'
+                WHEN rtrim(row_message_id) IN (discarded_ids) THEN 'discarded' END AS left_out,
+           NOT (is_passed) AS may_be_filtered
     FROM outbox_messages
-    WHERE NOT (is_earlier) AND (among_them)
-      AND coalesce(row_message_id::text, row_id::text) NOT IN (SELECT message_id FROM walpost.parked_messages)
-), marked AS (
-    SELECT id, is_chosen OR followed AND bool_or(is_chosen) OVER (PARTITION BY key ORDER BY id) AS is_wanted
-    FROM ours
+), wanted AS (
+    SELECT id, place, is_chosen OR followed AND bool_or(is_chosen) OVER (PARTITION BY key ORDER BY place) AS is_wanted,
+           coalesce(left_out, CASE WHEN may_be_filtered AND filtered_id IS NOT NULL THEN 'filtered' END) AS left_out
+    FROM ours LEFT JOIN (SELECT DISTINCT filtered_id FROM filtered) ids ON filtered_id = id
 )
-SELECT id::int8 FROM marked WHERE is_wanted ORDER BY id
+SELECT id::int8, left_out FROM wanted WHERE is_wanted ORDER BY place

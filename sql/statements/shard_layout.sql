@@ -54,7 +54,3 @@ ON CONFLICT (slot_name) DO NOTHING
 -- Sets the end of a shard that is closing: after the publication was changed any position will do. $1 slot.
 UPDATE walpost.shards SET closes_at = pg_current_wal_insert_lsn(), updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'closing' AND closes_at IS NULL
-
--- name: outbox_of_slot
--- To which outbox a slot belongs. $1 slot.
-SELECT outbox FROM walpost.shards WHERE slot_name = $1::text

@@ -2,16 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use super::row_moves::moving_columns;
+use super::row_moves::{moving_columns, moving_columns_of};
 use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedColumn, PublicationFacts, TableFacts};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping, MappingError};
+use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
+use crate::pgoutput::decoder::BYTEA_OID;
+use crate::pgoutput::oid::{JSON, JSONB};
 
 /// PostgreSQL's OID of the type `oid`.
 const OID: u32 = 26;
+/// PostgreSQL's OID of the type `xml`.
+const XML: u32 = 142;
 
 /// Why the settings do not fit the table.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +67,44 @@ pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>
     Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
 }
 
+/// Whether the publication should list the mapped columns. A list makes Postgres refuse migrations of these columns, so it is
+/// used only if it keeps a column that is large by its type out of the stream, or if a generated column is not sent without it.
+pub fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
+    let is_large = |column: &ColumnFacts| matches!(column.value_type_oid, JSON | JSONB | BYTEA_OID | XML);
+    table.columns.iter().any(|column| !mapped.contains(&column.name) && is_large(column))
+        || has_generated(table, mapped)
+}
+
+/// Whether a mapped column is generated. Postgres sends such a column only if the publication lists it.
+pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
+    table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedColumn::No)
+}
+
+/// Chooses the columns for the table's receipts. `mapped` are the columns of [`mapped_columns`].
+pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
+    let name = |field| mapping.column_name(field).map(ToString::to_string);
+    let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
+    // A polling relay sets the mark, and postpones a row through `available_at`.
+    let mark = mapping.mark().map(|mark| mark.column.clone());
+    let changing: Vec<String> = moving.chain(mark).chain(name(Field::AvailableAt)).collect();
+    let is_constant = |name: &String| !changing.contains(name);
+    let primary_key = table.columns.iter().filter(|column| column.key).map(|column| column.name.clone());
+    let primary_key: Vec<String> = primary_key.filter(is_constant).collect();
+    let keys = [primary_key, Vec::from_iter(name(Field::Id)), Vec::from_iter(name(Field::MessageId))];
+    let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
+    // Two rows with the same UUID and content are the same message, so the creation time may change. A UUID alone is not enough,
+    // because an application can derive it from something that recurs.
+    let uuid = name(Field::MessageId).or(name(Field::Id)).filter(is_unique);
+    let time = uuid.and(name(Field::CreatedAt));
+    let witness = mapped.iter().filter(|name| Some(*name) != time.as_ref()).cloned();
+    ReceiptPlan {
+        table_oid: table.oid,
+        keys: keys.into_iter().filter(|key| !key.is_empty()).collect(),
+        witness: witness.filter(is_constant).collect(),
+        changing,
+    }
+}
+
 /// Mapped columns that Postgres computes and does not send.
 pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
     let is_sent = |generated| match generated {
@@ -89,7 +132,8 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
             "rows of {sql} have no message_id of type uuid, NOT NULL, and among several tables their ids could collide"
         ),
         format!(
-            "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), or give this table a relay and a slot of its own"
+            "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), and set columns.message_id to it; or \
+             give this table a relay and a slot of its own"
         ),
     ))
 }

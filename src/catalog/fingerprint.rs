@@ -72,6 +72,8 @@ pub enum PublicationChange {
     TableCount,
     #[error("one of the tables was renamed or replaced")]
     TableNames,
+    #[error("a table inherits from the outbox but is not in the publication")]
+    Children,
     #[error("the schemas of the publication were changed")]
     Schemas,
     #[error("the table is gone")]
@@ -112,13 +114,14 @@ pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
         ("tables", ..) => Some(PublicationChange::Tables),
         ("names", Some(_), Some(_)) => Some(PublicationChange::TableNames),
         ("names", ..) => Some(PublicationChange::TableCount),
+        ("children", _, after) => after.map(|_| PublicationChange::Children),
         ("schemas", ..) => Some(PublicationChange::Schemas),
         (_, _, None) => Some(PublicationChange::TableDropped),
         _ if same_oid(key) => Some(PublicationChange::Persistence),
         _ => Some(PublicationChange::TableReplaced),
     };
     let changes: Vec<_> =
-        ["publication", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
+        ["publication", "children", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
     FingerprintDifference(match changes[..] {
         // A dropped table would have left the publication; a publication of all tables names none.
         [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
@@ -145,8 +148,18 @@ pub fn publication(fingerprint: &str) -> Option<&str> {
 
 /// Whether a fingerprint of several tables includes this one.
 pub fn names(fingerprint: &str, table_oid: u32) -> bool {
-    let names = value(fingerprint, "names").and_then(|names| names.split_once(':'));
-    names.is_some_and(|(_, oids)| oids.split(',').any(|oid| oid == table_oid.to_string()))
+    table_oids(fingerprint).is_some_and(|oids| oids.contains(&table_oid))
+}
+
+fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
+    value(fingerprint, "names")?.split_once(':')?.1.split(',').map(|oid| oid.parse().ok()).collect()
+}
+
+/// Returns the oids of the recorded tables, if there were several and only the list of tables has changed.
+pub fn tables_if_only_they_differ(recorded: &str, now: &str) -> Option<Vec<u32>> {
+    let is_same = |key| value(recorded, key) == value(now, key);
+    let others_are_same = ["publication", "children", "schemas", "table"].into_iter().all(is_same);
+    table_oids(recorded).filter(|_| others_are_same && !is_same("tables") && !recorded.ends_with(CHANGED))
 }
 
 #[cfg(test)]

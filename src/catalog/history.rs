@@ -274,6 +274,9 @@ fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
         PublicationChange::PublicationDropped | PublicationChange::NoTables => {
             "if not yet done, first fix the publication with `walpost setup`; then "
         }
+        PublicationChange::Children => {
+            "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then "
+        }
         PublicationChange::OtherTable
         | PublicationChange::TableReplaced
         | PublicationChange::Persistence

@@ -28,6 +28,8 @@ pub struct Inspection {
     pub slot: Option<SlotFacts>,
     /// Of schema `walpost`. None: it is not set up. A schema that the role may not read counts as current.
     pub schema_version: Option<i32>,
+    /// See [`CurrentState::lacks_added_tables`].
+    pub lacks_added_tables: bool,
     pub checkpoint: Option<Checkpoint>,
     /// Why `walpost.checkpoint` could not be read.
     pub checkpoint_error: Option<QueryError>,
@@ -66,6 +68,7 @@ impl Inspection {
             // After the checkpoint: otherwise a position that was stored in between looks as if the WAL had lost its end.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
+            lacks_added_tables: checkpoint_error.is_none() && !catalog::has_own_table(client, "definitions").await?,
             table_name: name.clone(),
             version,
             lookup,
@@ -142,6 +145,7 @@ impl Inspection {
             publication: self.publication.as_ref(),
             slot: self.slot.as_ref(),
             schema_version: self.schema_version,
+            lacks_added_tables: self.lacks_added_tables,
             current_schema: &self.current_schema,
         }
     }
@@ -183,7 +187,7 @@ impl Inspection {
         config: &Config,
     ) -> Result<Result<Vec<TableFacts>, Diagnosis>, QueryError> {
         let mut entries = Vec::new();
-        for config in &config.further {
+        for config in config.tables().skip(1) {
             let name = TableName::parse(&config.postgres.table);
             let name = name.map_err(|error| query::read(client, "the table").unreadable(error))?;
             let lookup = catalog::table(client, &name).await?;

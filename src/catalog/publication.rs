@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::setup_plan::alter_locked;
+use super::setup_plan::{alter_locked, filter_clause};
 use super::{COLUMN_LISTS, RelationKind, RelationName, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, quote_ident};
@@ -26,6 +26,8 @@ pub struct PublicationFacts {
     pub in_ancestor: bool,
     /// Its schema is in it (15+).
     pub in_schema: bool,
+    /// The table's entry lists columns, which Postgres then refuses to alter or drop.
+    pub has_column_list: bool,
     /// Up to 50 of the tables that it names.
     pub tables: Vec<RelationName>,
     /// Of our table and its relatives, those whose rows are published.
@@ -101,14 +103,51 @@ impl PublicationFacts {
         }
         let names: Vec<String> = self.other_tables.iter().map(RelationName::sql).collect();
         let (first, more) = (names.first()?, if names.len() > 1 { " and others" } else { "" });
+        let mut remedy =
+            "give this outbox a publication and a slot of its own: set postgres.publication and postgres.slot to new \
+                          names, then run `walpost setup`"
+                .to_owned();
+        if self.other_tables.iter().all(|other| self.tables.contains(other)) {
+            let drop = format!("ALTER PUBLICATION {name} DROP TABLE {}", names.join(", "));
+            remedy = format!(
+                "if {first} is a former outbox that is no longer written to, run {drop} and try again; otherwise {remedy}"
+            );
+        }
         Some(Diagnosis::new(
             format!(
                 "the publication {name} carries {first}{more} beside the outbox: their rows would come with its rows, and \
                  nothing but the publication tells them apart"
             ),
-            "give this outbox a publication and a slot of its own: set postgres.publication and postgres.slot to new names, then run \
-             `walpost setup`",
+            remedy,
         ))
+    }
+
+    /// Returns the tables that inherit from `table` and are not published, and the statement that adds them.
+    pub fn unpublished_children(&self, table: &TableFacts) -> Option<Diagnosis> {
+        let is_missing = |child: &&RelationName| !self.publishes(child) && !self.all_tables;
+        let missing: Vec<String> = table.children.iter().filter(is_missing).map(RelationName::sql).collect();
+        let (name, filter) = (quote_ident(&self.name), self.row_filter().map(filter_clause).unwrap_or_default());
+        let add: Vec<String> = missing.iter().map(|child| format!("ADD TABLE ONLY {child}{filter}")).collect();
+        let list = missing.join(", ");
+        (!add.is_empty()).then(|| Diagnosis::new(format!("not in {name}: {list}"), alter_locked(&name, &list, &add)))
+    }
+
+    /// Whether it carries the rows of this relative of the table.
+    pub fn publishes(&self, relative: &RelationName) -> bool {
+        self.published.iter().any(|table| table.schema == relative.schema && table.name == relative.name)
+    }
+
+    /// Returns which migrations of the table Postgres refuses because of this publication.
+    pub fn blocked_migrations(&self) -> Option<&'static str> {
+        match (self.has_column_list, self.row_filter()) {
+            (true, _) => {
+                Some("Postgres refuses to change the type of a column in the publication's column list, or to drop it")
+            }
+            (false, Some(_)) => {
+                Some("Postgres refuses to change the type of a column in the publication's row filter, or to drop it")
+            }
+            (false, None) => None,
+        }
     }
 
     /// Why a relay must not stream `table` through it.

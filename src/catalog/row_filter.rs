@@ -1,21 +1,25 @@
-//! Whether the publication's row filter is the one that `route.row_filter` names.
+//! Whether the row filter that a publication stores agrees with `route.row_filter` and with the message key.
 
 use super::setup_plan::alter_locked;
-use super::{PublicationFacts, TableFacts};
+use super::{PublicationFacts, TableFacts, columns};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
+use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::postgres::error::may_pass;
 use crate::postgres::{Client, ErrorKind, QueryError, query};
 
-/// None: the filters agree, or the settings name none. `setup` never replaces a filter: rows that the old one left out would then count as
-/// published, and be cleaned up.
+/// Returns None if the filters agree, or if the settings name none. `setup` never replaces a filter, because the rows that the old
+/// one left out would then be covered by the horizon.
 pub async fn mismatch(
     client: &Client,
     config: &Config,
     table: &TableFacts,
     publication: &PublicationFacts,
 ) -> Result<Option<Diagnosis>, QueryError> {
+    if let mismatch @ Some(_) = shard_key_mismatch(config, table, publication) {
+        return Ok(mismatch);
+    }
     let (wanted, name, sql) = (&config.route.row_filter, quote_ident(&publication.name), table.sql());
     let filter = match publication.row_filter() {
         _ if wanted.is_empty() => return Ok(None),
@@ -27,8 +31,8 @@ pub async fn mismatch(
             return Ok(Some(Diagnosis::new(reason, "run `walpost setup`, which adds it")));
         }
     };
-    let of_shard = without_shard(filter);
-    let actual = of_shard.as_deref().unwrap_or(filter);
+    let RowFilter { own, shard: of_shard } = RowFilter::parse(Some(filter));
+    let actual = own.as_deref().unwrap_or("true");
     if are_equal(client, table, wanted, actual).await? {
         return Ok(None);
     }
@@ -45,10 +49,60 @@ pub async fn mismatch(
     Ok(Some(Diagnosis::new(reason, format!("change the setting back, or {change}"))))
 }
 
-/// A shard's filter, as Postgres prints it, without the last term, which selects the shard. None: it has no such term.
-fn without_shard(filter: &str) -> Option<String> {
-    let (own, _) = filter.rsplit_once("(((COALESCE(").filter(|(_, shard)| shard.contains("& 2147483647) %"))?;
-    Some(own.strip_suffix(" AND ").map_or("true".to_owned(), |own| format!("{own})")))
+/// A publication's row filter as Postgres prints it, taken apart.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RowFilter {
+    /// The user's condition.
+    pub own: Option<String>,
+    /// The term that selects a shard, which is the last one.
+    pub shard: Option<String>,
+}
+
+impl RowFilter {
+    pub fn parse(filter: Option<&str>) -> RowFilter {
+        let Some(filter) = filter else { return RowFilter::default() };
+        let start = filter.rfind("(((COALESCE(").filter(|start| filter[*start..].contains("& 2147483647) %"));
+        let Some((own, shard)) = start.map(|start| filter.split_at(start)) else {
+            return RowFilter { own: Some(filter.to_owned()), shard: None };
+        };
+        match own.strip_suffix(" AND ").zip(shard.strip_suffix(')')) {
+            Some((own, shard)) => RowFilter { own: Some(format!("{own})")), shard: Some(shard.to_owned()) },
+            None if own.is_empty() => RowFilter { own: None, shard: Some(filter.to_owned()) },
+            None => RowFilter { own: Some(filter.to_owned()), shard: None },
+        }
+    }
+
+    /// Returns the columns of the table that a condition names.
+    pub fn columns_in<'a>(condition: &str, table: &'a TableFacts) -> Vec<&'a str> {
+        // Every second part is a string literal. A quote within a column's name would shift that, so such names are searched whole.
+        let code: Vec<&str> = condition.split('\'').step_by(2).collect();
+        let words: Vec<&str> =
+            code.iter().flat_map(|code| code.split(|c: char| !c.is_alphanumeric() && c != '_')).collect();
+        let is_named = |name: &&str| {
+            let quoted = format!("\"{}\"", name.replace('"', "\"\""));
+            condition.contains(&quoted) || words.contains(name)
+        };
+        table.columns.iter().map(|column| column.name.as_str()).filter(is_named).collect()
+    }
+}
+
+/// Returns a diagnosis if the publication selects a shard by another column than the message key. The rows of one key would
+/// then come through several slots, in no order.
+fn shard_key_mismatch(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+    let shard = RowFilter::parse(publication.row_filter()).shard?;
+    let mapping = columns::mapping(config, table).ok()?;
+    let (hashed, key) = (RowFilter::columns_in(&shard, table), mapping.found(Field::AggregateId)?);
+    let is_hashed = key.alternatives().all(|it| it.plain().is_some() && hashed.contains(&&**it.name()));
+    let (hashed, key) = (hashed.join(", "), key.alternatives().map(|it| &**it.name()).collect::<Vec<_>>().join(" or "));
+    (!is_hashed).then(|| {
+        Diagnosis::new(
+            format!("the shards of {} are divided by {hashed}, but the message key is {key}, so its records would be reordered", table.sql()),
+            format!(
+                "set columns.aggregate_id back to {hashed}. To change the key, merge the shards first (`walpost setup --shards 1`), \
+                 then change the setting and divide them again"
+            ),
+        )
+    })
 }
 
 /// Postgres stores a filter in its own spelling, so the planner prints both. The table's row type stands in for the table, which needs no
@@ -67,5 +121,27 @@ async fn are_equal(client: &Client, table: &TableFacts, one: &str, other: &str) 
         (_, Err(error)) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(true),
         (Err(error), _) if !may_pass(error.sqlstate()) => Ok(false),
         (one, other) => Ok(one? == other?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::setup_plan::preset_table;
+    use crate::config::Preset;
+
+    #[test]
+    fn a_filter_is_split_into_the_users_condition_and_the_shard() {
+        let shard = "(((COALESCE(hashtext(aggregate_id), 0) & 2147483647) % 2) = 0)";
+        let parts = |own: Option<&str>, shard: Option<&str>| RowFilter {
+            own: own.map(Into::into),
+            shard: shard.map(Into::into),
+        };
+        assert_eq!(RowFilter::parse(Some(shard)), parts(None, Some(shard)));
+        assert_eq!(RowFilter::parse(Some("(a = 1)")), parts(Some("(a = 1)"), None));
+        assert_eq!(RowFilter::parse(Some(&format!("((a = 1) AND {shard})"))), parts(Some("((a = 1))"), Some(shard)));
+        let table = preset_table(Preset::Walpost);
+        assert_eq!(RowFilter::columns_in(shard, &table), ["aggregate_id"]);
+        assert_eq!(RowFilter::columns_in("(topic <> 'payload'::text)", &table), ["topic"]);
     }
 }

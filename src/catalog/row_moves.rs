@@ -58,8 +58,21 @@ pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis
     ))
 }
 
+/// Warns about a default partition, whose rows maintenance usually moves with DELETE and INSERT.
+pub fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
+    let partitions = Some(table.default_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
+    Some(Diagnosis::new(
+        format!(
+            "{} has a default partition, {partitions}: a row that is moved out of it is an INSERT in the WAL, and is published again",
+            table.sql()
+        ),
+        "create partitions before rows arrive for them. To move rows, insert them into a separate table and attach that table \
+         afterwards, which publishes nothing",
+    ))
+}
+
 /// Of the columns that the mapping, the topic template and the headers use, those by which a table may be partitioned.
-fn used_columns<'a>(config: &'a Config, mapping: &'a Mapping) -> BTreeSet<&'a str> {
+pub fn used_columns<'a>(config: &'a Config, mapping: &'a Mapping) -> BTreeSet<&'a str> {
     let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
     // Without the filters. No table is partitioned by a column of JSON, so paths do not matter.
     let in_template = config.route.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());

@@ -3,15 +3,18 @@
 //! publication. Pure: `setup` runs the plan, `setup --print` writes it out.
 
 use super::checkpoint::SCHEMA_VERSION;
-use super::row_moves::unmarked_moves;
+use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
-use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts};
+use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
 use crate::config::{Config, Preset};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{fill, without_comments};
 
 /// How long a statement of the plan waits for a lock on the table: writers queue behind it meanwhile.
 pub const LOCK_TIMEOUT_S: u32 = 5;
+
+const SCHEMA_TOOLS: &str = "a tool that compares all schemas of the database must leave out schema walpost; Doctrine fails \
+                            without a schema_filter (docs/tables.md)";
 
 /// The state that setup is to reach.
 #[derive(Clone, Debug)]
@@ -21,6 +24,10 @@ pub struct DesiredState<'a> {
     pub slot: &'a str,
     /// The columns that the mapping uses; None: not known, all are published.
     pub columns: Option<Vec<String>>,
+    /// Use no column list, whatever it saves.
+    pub all_columns: bool,
+    /// Remove a column list that is not wanted, even if nothing else requires a change of the publication.
+    pub removes_list: bool,
     /// Make the table, in this preset's form, where there is none.
     pub create_table: Option<Preset>,
     /// With a partition for each day; of walpost's own form alone.
@@ -45,6 +52,8 @@ impl<'a> DesiredState<'a> {
             publication: &config.postgres.publication,
             slot: &config.postgres.slot,
             columns: None,
+            all_columns: false,
+            removes_list: false,
             create_table: None,
             by_day: false,
             grants: None,
@@ -65,6 +74,8 @@ pub struct CurrentState<'a> {
     pub slot: Option<&'a SlotFacts>,
     /// The version of schema `walpost`.
     pub schema_version: Option<i32>,
+    /// An earlier release has created the schema, and it lacks what [`schema_completion`] adds.
+    pub lacks_added_tables: bool,
     /// Where a table without a schema is made.
     pub current_schema: &'a str,
 }
@@ -164,13 +175,21 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     }
     let title = format!("schema walpost, version {SCHEMA_VERSION}");
     steps.push(match present.schema_version {
-        Some(version) if version >= SCHEMA_VERSION => SetupStep::done(StepKind::Schema, title),
+        Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
+            SetupStep::done(StepKind::Schema, title)
+        }
         // What an older version has stays as it is: its statements only add.
-        _ => SetupStep::todo(StepKind::Schema, title, without_comments(include_str!("../../sql/002_schema.sql"))),
+        _ => {
+            notes.push(SCHEMA_TOOLS.to_owned());
+            let schema = without_comments(include_str!("../../sql/002_schema.sql"));
+            let added = if present.schema_version.is_some() { schema_completion() } else { added_tables() };
+            SetupStep::todo(StepKind::Schema, title, format!("{schema}\n{added}"))
+        }
     });
     publication_steps(wanted, present, &table, &mut steps, &mut notes);
     if let (Some(table), Some(columns)) = (present.table, &wanted.columns) {
-        notes.extend(unmarked_moves(table, columns).map(|moves| moves.to_string()));
+        let moves = [unmarked_moves(table, columns), default_partition(table), table.unpublished_partitions()];
+        notes.extend(moves.iter().flatten().map(ToString::to_string));
     }
     if let Some(role) = wanted.grants {
         let schema = present.table.map(|table| table.schema.as_str()).or(wanted.table.schema.as_deref());
@@ -207,7 +226,18 @@ fn publication_steps(
 ) {
     let name = quote_ident(wanted.publication);
     let title = format!("publication {name} for table {table}");
-    let entry = table_entry(table, wanted.columns.as_deref(), present.version);
+    let has_list = present.publication.is_some_and(|publication| publication.in_itself && publication.has_column_list);
+    let listed = present.table.zip(wanted.columns.as_deref()).and_then(|(table, mapped)| {
+        // An existing list may keep columns private, so it stays unless it names them all.
+        let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
+        let hides = |publication: &PublicationFacts| {
+            publication.without(&names).iter().any(|it| !mapped.contains(&(*it).to_owned()))
+        };
+        let is_useful =
+            has_list && present.publication.is_some_and(hides) || !has_list && columns::needs_list(table, mapped);
+        (is_useful && !wanted.all_columns || columns::has_generated(table, mapped)).then_some(mapped)
+    });
+    let entry = table_entry(table, listed, present.version);
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
     let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s';\nLOCK TABLE {table} IN SHARE MODE;\n");
@@ -229,8 +259,10 @@ fn publication_steps(
     let missing: Vec<&str> = wanted.columns.as_deref().map_or(Vec::new(), |columns| publication.without(columns));
     if !publication.covers() {
         steps.push(locked(title, format!("ALTER PUBLICATION {name} ADD TABLE {filtered};")));
-    } else if publication.in_itself && !missing.is_empty() {
-        let title = format!("columns {} of {table} in publication {name}", missing.join(", "));
+    } else if publication.in_itself && (!missing.is_empty() || has_list && listed.is_none() && wanted.removes_list) {
+        let added =
+            if missing.is_empty() { "all columns".to_owned() } else { format!("columns {}", missing.join(", ")) };
+        let title = format!("{added} of {table} in publication {name}");
         // A filter goes with the entry that is dropped: without it, rows would come that somebody keeps away, such as those
         // of other shards.
         let filter = publication.row_filter().map(filter_clause).unwrap_or_default();
@@ -266,8 +298,25 @@ pub(crate) fn filter_clause(filter: &str) -> String {
     format!(" WHERE ({filter})")
 }
 
-/// The table as a publication lists it: on 15+ with the columns that are used, so that nothing else is printed and
-/// sent.
+/// The statements that create the tables for clean-up and for the stored mapping. Earlier releases ignore these tables, so the
+/// schema's version stays the same.
+fn added_tables() -> String {
+    let files = [
+        include_str!("../../sql/005_first_rows.sql"),
+        include_str!("../../sql/007_backlogs.sql"),
+        include_str!("../../sql/009_receipts.sql"),
+    ];
+    files.map(without_comments).join("\n")
+}
+
+/// Returns the SQL that gives a schema of an earlier release the added tables, and its roles the privileges on them.
+pub fn schema_completion() -> String {
+    // The block is one line, because some migration tools split statements at a semicolon that ends a line.
+    let privileges = without_comments(include_str!("../../sql/009_receipts_privileges.sql"));
+    format!("{}\n{}", added_tables(), privileges.lines().map(str::trim).collect::<Vec<_>>().join(" "))
+}
+
+/// The table as a publication names it, with a column list if one is given and the server supports it.
 pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32) -> String {
     match columns {
         Some(columns) if version >= COLUMN_LISTS && !columns.is_empty() => {

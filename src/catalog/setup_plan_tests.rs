@@ -19,6 +19,8 @@ fn table() -> TableFacts {
         has_primary_key: true,
         ancestors: Vec::new(),
         unlogged_partitions: Vec::new(),
+        foreign_partitions: Vec::new(),
+        default_partitions: Vec::new(),
         children: Vec::new(),
         moving_columns: Vec::new(),
         columns: columns.map(|name| column(name, "text")).into(),
@@ -26,10 +28,12 @@ fn table() -> TableFacts {
 }
 
 fn column(name: &str, type_name: &str) -> ColumnFacts {
+    // An unmapped column of JSON is what makes a column list worthwhile.
+    let type_oid = if name == "attempts" { crate::pgoutput::oid::JSONB } else { 25 };
     ColumnFacts {
         name: name.into(),
-        type_oid: 25,
-        value_type_oid: 25,
+        type_oid,
+        value_type_oid: type_oid,
         type_name: type_name.into(),
         not_null: false,
         has_default: false,
@@ -53,6 +57,7 @@ fn publication(columns: &[&str]) -> PublicationFacts {
         in_itself: true,
         in_ancestor: false,
         in_schema: false,
+        has_column_list: true,
         tables: vec![RelationName { oid: 16400, schema: "public".into(), name: "outbox_messages".into() }],
         published: vec![PublishedTable {
             schema: "public".into(),
@@ -94,6 +99,8 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        all_columns: false,
+        removes_list: false,
     };
     let current_schema = "public";
     plan(
@@ -104,6 +111,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
             publication,
             slot,
             schema_version: Some(SCHEMA_VERSION),
+            lacks_added_tables: false,
             current_schema,
         },
     )
@@ -128,6 +136,8 @@ fn an_empty_database_gets_everything_and_the_slot_last() {
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        all_columns: false,
+        removes_list: false,
     };
     let present = CurrentState {
         version: 170_000,
@@ -135,6 +145,7 @@ fn an_empty_database_gets_everything_and_the_slot_last() {
         publication: None,
         slot: None,
         schema_version: None,
+        lacks_added_tables: false,
         current_schema: "App",
     };
     let plan = plan(&wanted, &present);
@@ -245,6 +256,8 @@ fn odd_names_are_quoted_everywhere() {
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        all_columns: false,
+        removes_list: false,
     };
     let present = CurrentState {
         version: 180_000,
@@ -252,6 +265,7 @@ fn odd_names_are_quoted_everywhere() {
         publication: None,
         slot: None,
         schema_version: None,
+        lacks_added_tables: false,
         current_schema: "public",
     };
     let plan = plan(&wanted, &present);
@@ -259,10 +273,10 @@ fn odd_names_are_quoted_everywhere() {
     assert!(sql_of(&plan, StepKind::Table).contains(&format!("CREATE TABLE IF NOT EXISTS {table} (")));
     let publication = sql_of(&plan, StepKind::Publication);
     assert!(
-        publication
-            .starts_with(&format!("CREATE PUBLICATION \"Odd, Pub\" FOR TABLE {table} (\"Payload\", \"order\") ")),
+        publication.starts_with(&format!("CREATE PUBLICATION \"Odd, Pub\" FOR TABLE {table} WITH ")),
         "{publication}"
     );
+    assert_eq!(table_entry("t", wanted.columns.as_deref(), 180_000), "t (\"Payload\", \"order\")");
     assert!(sql_of(&plan, StepKind::Grants).contains("TO \"o'neil\";"));
 }
 

@@ -27,6 +27,10 @@ pub struct TableFacts {
     pub ancestors: Vec<RelationName>,
     /// Leaves that are not in the WAL.
     pub unlogged_partitions: Vec<String>,
+    /// Partitions that are foreign tables. Their rows are not in this server's WAL.
+    pub foreign_partitions: Vec<String>,
+    /// The partitions that take the rows for which there is no other.
+    pub default_partitions: Vec<String>,
     /// Tables that inherit from this one without being partitions, as time-series extensions make them.
     pub children: Vec<RelationName>,
     /// Columns that choose a row's partition and may be updated: see [`crate::catalog::row_moves`].
@@ -113,6 +117,26 @@ impl TableFacts {
     /// With its schema.
     pub fn table_name(&self) -> TableName {
         TableName { schema: Some(self.schema.clone()), name: self.name.clone() }
+    }
+
+    /// Warns about partitions that are foreign tables. They may be an archive that takes no new rows, so a relay still streams.
+    pub fn unpublished_partitions(&self) -> Option<Diagnosis> {
+        let partitions = Some(self.foreign_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
+        Some(Diagnosis::new(
+            format!(
+                "{} has foreign tables as partitions, and a row that is inserted there is never published: {partitions}",
+                self.sql()
+            ),
+            "let new rows go to local partitions only",
+        ))
+    }
+
+    pub fn has_column(&self, name: &str) -> bool {
+        self.column(name).is_some()
+    }
+
+    pub fn column(&self, name: &str) -> Option<&ColumnFacts> {
+        self.columns.iter().find(|column| column.name == name)
     }
 
     /// The table as a Relation message would describe it, for whatever resolves columns before a stream is open.
@@ -210,6 +234,40 @@ pub async fn rows_at_risk(client: &Client, table: &TableFacts, horizon: u64) -> 
 /// The planner's estimate of a table's rows, which needs no scan. None: it was never analyzed.
 pub async fn estimated_rows(client: &Client, table_oid: u32) -> Result<Option<f64>, QueryError> {
     query::read(client, "the table's size").one(statement!(catalog, estimated_rows), &[&table_oid]).await
+}
+
+/// Returns how many rows were inserted and how many were updated, according to the server's statistics.
+pub async fn row_activity(client: &Client, table_oid: u32) -> Result<(i64, i64), QueryError> {
+    query::read(client, "the table's statistics").one(statement!(catalog, row_activity), &[&table_oid]).await
+}
+
+/// What a statement does with the rows that it finds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowAccess {
+    Select,
+    Update,
+    Delete,
+}
+
+/// Returns a diagnosis if row security may hide rows of the table from such a statement of the session's role.
+pub async fn hidden_rows(
+    client: &Client,
+    table: &TableFacts,
+    access: RowAccess,
+) -> Result<Option<Diagnosis>, QueryError> {
+    let (code, commands) = match access {
+        RowAccess::Select => ("r", "SELECT"),
+        RowAccess::Update => ("w", "SELECT and UPDATE"),
+        RowAccess::Delete => ("d", "SELECT and DELETE"),
+    };
+    let policies = query::read(client, "the table's policies");
+    let hides: bool = policies.one(statement!(catalog, hides_rows), &[&table.oid, &code]).await?;
+    Ok(hides.then(|| {
+        Diagnosis::new(
+            format!("row security hides rows of {} from this role", table.sql()),
+            format!("as a superuser run ALTER ROLE ... BYPASSRLS, or give the role a policy with USING (true) for {commands}"),
+        )
+    }))
 }
 
 /// The table cannot be relayed.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  mark what is already published ▸ create a temporary slot, for its consistent point and the snapshot of that point
-//!       ▸ relay up to that point ▸ mark every row that the snapshot sees ▸ tear down
+//!       ▸ relay up to that point ▸ mark the rows of the snapshot that have evidence ▸ tear down
 //! ```
 //!
 //! After an interruption it can be run again, as long as the polling relay has not been started.
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::slot_admin::{SlotHeld, inspect, refuse, require_free};
 use super::teardown::{self, TeardownArgs};
-use super::{CommandError, CommandResult, Console, exit, prune};
+use super::{CommandError, CommandResult, Console, exit, outbox};
 use crate::catalog::slot;
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
@@ -24,11 +24,14 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
 use crate::store::checkpoint::{self, CheckpointState};
-use crate::store::parked;
+use crate::store::receipts::{self, BATCH_ROWS};
 use crate::store::shard_layout::{self, ShardState};
-use crate::table::cleanup::{BATCH_ROWS, Cleaner, CleanupMode, CleanupScan, RowVersion};
+use crate::store::{definition, parked};
+use crate::table::cleanup::{Cleaner, CleanupMode, DueRows};
 use crate::table::reader::TableReader;
+use crate::table::receipts::ReceiptScan;
 use crate::table::recovery;
+use crate::table::sweep::{CleanupScan, RowVersion};
 use crate::units::{Lsn, counted};
 
 /// Shows up in `pg_stat_activity`, and begins the checkpoint's `holder` once all rows are marked.
@@ -44,6 +47,7 @@ pub struct HandBackArgs {
 impl HandBackArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
+        let config = &definition::apply(&session, config).await?;
         let relayed = only_shard(&session, config).await?;
         let (slot, publication) = (&relayed.postgres.slot, &relayed.postgres.publication);
         let database = inspect(&session, &relayed).await?.permitted()?;
@@ -90,17 +94,25 @@ impl HandBackArgs {
             );
         }
         let shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
-        let outbox = prune::find(session, config).await?;
-        let cleaner = Cleaner::new(&outbox, CleanupMode::Mark)?;
+        receipts::create_if_missing(session).await?;
+        let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
+        if !cleaner.is_permitted(session).await? {
+            let reason = format!("this role may not {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
+            let remedy = "as the owner, run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE`";
+            return Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy));
+        }
+        // A role without REPLICATION fails here, before anything is marked.
+        let connector = Connector::new(&config.postgres)?;
+        drop(TableReader::connect(&connector, APPLICATION_NAME).await?);
         require_idle(session, config).await?;
-        let published = outbox.published(session, false).await??;
-        let earlier = cleaner.count_earlier(session, published).await?;
-        if earlier > 0 {
-            writeln!(
+        let evidence = &cleaner.outbox.horizon(session, false).await??;
+        // Unconfirmed rows are about to be published.
+        let rows = DueRows { unconfirmed: 0, ..cleaner.count(session, evidence).await? };
+        if let count @ 1.. = rows.without_evidence() {
+            write!(
                 console,
-                "unmarked rows from before walpost was set up: {earlier}. The polling relay will publish them, so first mark \
-                 those that must not be sent: {}",
-                outbox.is_earlier(published)
+                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so first mark \
+                 those that must not be sent.\n{rows}"
             )?;
         }
         let slot = &config.postgres.slot;
@@ -110,20 +122,22 @@ impl HandBackArgs {
         }
 
         // The bulk is marked first, while no snapshot is held.
-        let mut pass = CleanupScan::after(i64::MIN);
+        let (mut pass, mut marked) = (CleanupScan::after(i64::MIN), mark_by_receipts(session, cleaner).await?);
         while !pass.is_over {
-            cleaner.step(session, published, &mut pass).await?;
+            marked += cleaner.sweep(session, evidence, &mut pass).await?;
         }
-        let mut reader = TableReader::connect(&Connector::new(&config.postgres)?, APPLICATION_NAME).await?;
+        let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
         reader.begin().await?;
         tracing::info!("waiting for the transactions that are open on the server now");
         let end = reader.create_temporary_slot().await?;
         let columns = ["id", "xmin"].map(|name| Column { name: name.to_owned(), type_oid: 0, key: false }).into();
-        reader.open(&cleaner.unmarked(published), Arc::new(Relation { columns, ..outbox.table.relation() })).await?;
+        reader
+            .open(&cleaner.versions(evidence), Arc::new(Relation { columns, ..cleaner.outbox.table.relation() }))
+            .await?;
         relay_until(session, relayed, slot, end, shutdown).await?;
         require_idle(session, config).await?;
 
-        let (mut rows, mut marked) = (Vec::new(), pass.swept);
+        let mut rows = Vec::new();
         while !reader.is_at_end() {
             reader.fetch().await?;
             while let Some(read) = reader.row().await? {
@@ -137,8 +151,22 @@ impl HandBackArgs {
             }
         }
         reader.end().await?;
-        Ok(writeln!(console, "everything that committed before {end} is in Kafka; {} marked", counted(marked, "row"))?)
+        marked += mark_by_receipts(session, cleaner).await?;
+        writeln!(console, "everything that committed before {end} is in Kafka; {} marked", counted(marked, "row"))?;
+        let left = cleaner.count(session, evidence).await?;
+        if let count @ 1.. = left.without_evidence() {
+            write!(console, "unmarked rows that are left to the polling relay: {count}\n{left}")?;
+        }
+        Ok(())
     }
+}
+
+async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult<u64> {
+    let (mut pass, mut marked) = (ReceiptScan::default(), 0);
+    while !pass.is_over() {
+        marked += pass.step(session, &cleaner.outbox, Some(cleaner)).await?;
+    }
+    Ok(marked)
 }
 
 /// The settings of the outbox's only relay. Several shards would have no common LSN up to which rows are published.

@@ -13,6 +13,7 @@ pub mod demo;
 pub mod doctor;
 pub mod hand_back;
 pub mod man;
+mod outbox;
 pub mod parked;
 mod progress;
 pub mod prune;

@@ -13,6 +13,7 @@ use crate::message::router::Origin;
 use crate::postgres::{ConnectError, Connector, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, TableSource};
+use crate::store::definition;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
 
@@ -53,9 +54,21 @@ pub struct RecoverArgs {
     /// Leave out rows whose published_at is set; only if nothing but a relay sets it
     #[arg(long)]
     pub unmarked_only: bool,
+    /// What to do with rows at risk that the row filter excludes now, but may have passed before an UPDATE
+    #[arg(long, value_name = "ACTION")]
+    pub filtered_rows: Option<FilteredRows>,
     /// Take over from a polling relay. Even a healthy slot is recreated, as long as nothing was streamed from it.
     #[arg(skip)]
     backfill: bool,
+}
+
+/// The operator's decision about rows of which it is unknown whether they passed the row filter when they were inserted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum FilteredRows {
+    /// Leave them out; this is right if the filter's columns are never updated
+    Skip,
+    /// Publish them, including those that never passed the filter
+    Publish,
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -86,6 +99,7 @@ impl RecoverArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         for config in &shards::each(config).await {
             let (connector, control) = connect::postgres(config, RECOVER).await?;
+            let config = &definition::apply(&control, config).await?;
             // A row from the table has no token that read-back could look for.
             let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };

@@ -1,4 +1,4 @@
-//! `walpost replay`: publishes rows again that are already in Kafka, from the table, in the order of their ids, with the header
+//! `walpost replay`: publishes selected rows of the table again, in the order in which they were written, with the header
 //! `origin: replay`.
 //!
 //! To their own topics it goes only while no relay streams, and with everything that came later for the same keys: so a key's records
@@ -13,21 +13,22 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use crate::catalog;
+use crate::catalog::RowAccess;
 use crate::commands::error::by_sqlstate;
 use crate::commands::progress::bar;
-use crate::commands::prune;
-use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
+use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
-use crate::message::outbox::Field;
 use crate::message::router::{Origin, check_topic_name};
 use crate::postgres::Session;
+use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::table_publisher::{TablePublisher, TableSource};
-use crate::table::cleanup::Outbox;
+use crate::relay::table_publisher::{RowCounts, TablePublisher, TableSource};
+use crate::store::definition;
+use crate::table::evidence::Outbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
-use crate::table::replay::{self, ReplayFilter, ReplayFilterError};
+use crate::table::replay::{self, LeftOutRows, ReplayFilter, ReplayFilterError, ReplayedRows};
 use crate::units::counted;
 
 mod slot_lock;
@@ -60,7 +61,7 @@ pub struct ReplayArgs {
     /// The row of this message_id; may be given again
     #[arg(long = "message", value_name = "ID")]
     pub message_ids: Vec<String>,
-    /// Every row that is in Kafka
+    /// Every row of the table
     #[arg(long, conflicts_with_all = ["since", "until", "ids", "aggregate_type", "aggregate_ids", "message_ids"])]
     pub all: bool,
     /// Of several tables (`[tables]` in the settings), the one whose rows are meant; else postgres.table
@@ -120,20 +121,23 @@ impl ReplayArgs {
 async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> CommandResult {
     let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
     let (connector, session) = connect::postgres(config, APPLICATION_NAME).await?;
-    let outbox = prune::find(&session, config).await?;
+    let config = &definition::apply(&session, config).await?;
+    outbox::require_id_header(config)?;
+    let outbox = outbox::find(&session, config).await?;
     let table = &outbox.table;
+    outbox::require_all_rows(&session, table, RowAccess::Select).await?;
     let to_own_topics = args.to.is_none();
-    let mut ids = choose(args, &session, &outbox).await?;
+    let mut rows = choose(args, &session, &outbox).await?;
     if args.dry_run || !args.yes {
         if args.dry_run && args.json {
-            return Ok(writeln!(out, "{:#}", json!({ "published": 0, "would_publish": ids.len() }))?);
+            let report = json!({ "published": 0, "would_publish": rows.ids.len(), "left_out": rows.left_out });
+            return Ok(writeln!(out, "{report:#}")?);
         }
         let with = if to_own_topics { ", with all that came later for their keys" } else { "" };
-        writeln!(out, "{} of {}{with}", counted(ids.len() as u64, "row"), table.sql())?;
-        if args.dry_run || ids.is_empty() {
-            let why = "a row counts as published a moment later, and not while a transaction is open that is older";
-            writeln!(out, "nothing was published{}", if ids.is_empty() { format!(" ({why})") } else { String::new() })?;
-            return Ok(());
+        writeln!(out, "{} of {}{with}", counted(rows.ids.len() as u64, "row"), table.sql())?;
+        print_left_out(rows.left_out, &RowCounts::default(), out)?;
+        if args.dry_run || rows.ids.is_empty() {
+            return Ok(writeln!(out, "nothing was published")?);
         }
         out.confirm("yes", "publish them again")?;
     }
@@ -142,7 +146,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         let recorded = catalog::recorded_table(&session, &config.postgres, table).await?;
         lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
         // No relay publishes from here on, but one may have since the rows were counted.
-        ids = choose(args, &session, &outbox).await?;
+        rows = choose(args, &session, &outbox).await?;
     }
 
     let version = session.server_version();
@@ -166,8 +170,12 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let mut publisher = TablePublisher::new(Origin::Replay);
     publisher.to = args.to.as_deref().map(Arc::from);
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
-    let row_id = outbox.mapping.column_name(Field::Id).map(|name| name.to_string()).unwrap_or_default();
+    if to_own_topics {
+        let policy = ReceiptPolicy::read(&session, &config, table, publication.row_filter()).await?;
+        publisher.keep_receipts(&session, &config, Vec::from_iter(policy.map(Arc::new))).await?;
+    }
 
+    let ids = &rows.ids;
     let progress = bar("replayed", ids.len() as u64);
     let step = args.rate.map_or(BATCH_ROWS, |rate| BATCH_ROWS.min(rate as usize));
     let mut after = args.after.unwrap_or(ids.first().map_or(0, |first| first - 1));
@@ -175,7 +183,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         let due =
             args.rate.map(|rate| Instant::now() + Duration::from_secs(1).mul_f64(ids.len() as f64 / f64::from(rate)));
         reader.begin().await?;
-        let select = replay::select(table, &relation, &row_id, ids);
+        let select = rows.select(table, &relation, ids);
         reader.open(&select, relation.clone()).await?;
         let publishing = publisher.publish(&mut source, &mut reader, &mut sink);
         unless_stopped(async { Ok(publishing.await?) }, &mut shutdown, &mut lock, after).await?;
@@ -198,19 +206,53 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         );
     }
     if args.json {
-        writeln!(out, "{:#}", json!({ "published": tally.rows, "skipped": tally.skipped, "last_id": tally.last_id }))?;
-    } else {
-        writeln!(out, "{} published, {} left out", counted(tally.rows, "row"), tally.skipped)?;
+        let mut report = json!({ "published": tally.rows, "skipped": tally.skipped, "last_id": tally.last_id });
+        report["left_out"] = json!(rows.left_out);
+        report["left_out"]["in_own_topic"] = tally.in_own_topic.into();
+        report["left_out"]["dead_letter"] = tally.set_aside.into();
+        return Ok(writeln!(out, "{report:#}")?);
+    }
+    let LeftOutRows { parked, discarded, filtered } = rows.left_out;
+    let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside;
+    writeln!(out, "{} published, {left_out} left out", counted(tally.rows, "row"))?;
+    print_left_out(rows.left_out, tally, out)?;
+    if tally.early > 0 {
+        writeln!(out, "warning: {} published although available_at lies in the future", counted(tally.early, "row"))?;
     }
     Ok(())
 }
 
-/// The ids of the selected rows.
-async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<Vec<i64>> {
-    let published = outbox.published(session, false).await??;
-    let mut ids = replay::rows(session, outbox, published, &args.choice(), args.to.is_none()).await?;
-    ids.retain(|id| args.after.is_none_or(|after| *id > after));
-    Ok(ids)
+fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -> CommandResult {
+    let reasons = [
+        (rows.parked, "parked (`walpost parked list`)"),
+        (rows.discarded, "discarded after they were parked"),
+        (rows.filtered, "excluded by the publication"),
+        (tally.skipped, "skipped by the settings, or not publishable as they are (see the log)"),
+        (tally.set_aside, "sent to the dead-letter topic"),
+        (tally.in_own_topic, "in the topic that --to names already"),
+    ];
+    for (count, reason) in reasons.into_iter().filter(|(count, _)| *count > 0) {
+        writeln!(out, "  {} left out: {reason}", counted(count, "row"))?;
+    }
+    Ok(())
+}
+
+async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<ReplayedRows> {
+    let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
+    // An interrupted first batch names the id before the first one.
+    let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));
+    if let Some(id) = args.after.filter(|id| !is_start(*id))
+        && !rows.resume_after(id)
+    {
+        let reason =
+            format!("the row with id {id} is not among the selected ones, and their ids do not tell their order");
+        return Err(CommandError::new(
+            exit::USAGE,
+            reason,
+            "leave --after out, or select the remaining rows with --since",
+        ));
+    }
+    Ok(rows)
 }
 
 /// Runs one step. Its error tells the user to resume after the id `after`.

@@ -28,6 +28,8 @@ mod cleanup;
 mod systemd;
 pub mod to_stdout;
 
+use cleanup::CleanupThreads;
+
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
     /// Create what is missing first, as `walpost setup` does
@@ -88,9 +90,12 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost starts: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    cleanup::start(&config, &status, &shutdown)?;
+    let (cleanup, until_caught_up) = (CleanupThreads::start(&config, &status, &shutdown)?, options.until_caught_up);
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown).await;
+    if until_caught_up && outcome.is_ok() {
+        cleanup.finish().await;
+    }
     systemd::stopping();
     if let Some(traces) = traces {
         let _ = tokio::task::spawn_blocking(move || traces.end()).await;

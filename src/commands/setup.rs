@@ -12,7 +12,9 @@ use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
+use crate::store::backlog::PreSlotRows;
 use crate::store::checkpoint::{self, Checkpoint, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::definition;
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::table::cleanup::CleanupMode;
 
@@ -60,6 +62,9 @@ pub struct SetupArgs {
     /// Grant what the relay needs, and no more, to this role
     #[arg(long, value_name = "ROLE")]
     pub grants: Option<String>,
+    /// Remove the publication's column list, which makes Postgres refuse migrations of the listed columns
+    #[arg(long)]
+    pub all_columns: bool,
     /// Take over the checkpoint of another relay or Kafka cluster
     #[arg(long)]
     pub adopt: bool,
@@ -98,6 +103,8 @@ impl SetupArgs {
         DesiredState {
             create_table: self.create_table.then(|| config.preset.unwrap_or(Preset::Walpost)),
             by_day: self.partition_by.is_some(),
+            all_columns: self.all_columns,
+            removes_list: !self.at_start,
             grants: self.grants.as_deref(),
             grant_update: cleanup.contains(&CleanupMode::Mark).then(|| MARK.to_owned()),
             grant_delete: cleanup.iter().any(|mode| matches!(mode, CleanupMode::Delete { .. })),
@@ -125,6 +132,7 @@ impl SetupArgs {
                 .push(format!("rows of {} have no key, so no order is promised among their records", table.sql()));
         }
         plan.notes.extend(Mapping::warnings(&table.relation(), config).iter().map(ToString::to_string));
+        plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
         Ok(plan)
     }
 }
@@ -139,7 +147,8 @@ pub struct Setup<'a> {
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
     pub async fn run(&mut self, config: &Config) -> CommandResult {
-        let first_row = self.reset_first_row(config).await?;
+        let config = &definition::apply(self.client, config).await?;
+        let keeps_first_row = self.reset_first_row(config).await?;
         match self.args.shards {
             Some(count) => self.reshard(config, count).await?,
             None => self.each_shard(config).await?,
@@ -150,7 +159,7 @@ impl Setup<'_> {
         }
         if !self.args.print {
             for config in config.tables() {
-                self.finish_table(config, first_row).await?;
+                self.finish_table(config, keeps_first_row).await?;
             }
         }
         Ok(())
@@ -174,6 +183,7 @@ impl Setup<'_> {
         }
         self.check_server(&server, &database).await?;
         self.check_tables(config, &server).await?;
+        definition::follow_inspection(self.client, config, &mut database).await?;
         if self.args.adopt {
             self.adopt(config, &mut database).await?;
         }
@@ -193,8 +203,11 @@ impl Setup<'_> {
             return Err(gap::decision_required(diagnosis));
         }
         let has_schema = created?;
-        self.add_tables(config, database.usable_table()?).await?;
-        let backlog = self.ensure_slot(config, &server, &database, gap == Gap::RecreateSlot).await?;
+        self.add_tables(config, &database).await?;
+        let mut backlog = self.ensure_slot(config, &server, &database, gap == Gap::RecreateSlot).await?;
+        if database.slot.is_some() && database.checkpoint.is_none() {
+            backlog = PreSlotRows::of_existing_slot(self.client, &config.postgres.slot).await?;
+        }
         let current = inspect(self.client, config).await?;
         if let Err(problem) = current.all_tables(self.client, config).await? {
             writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
@@ -214,7 +227,9 @@ impl Setup<'_> {
             && shard_filter.is_none()
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
-            self.save_backlog(config, &backlog).await?;
+            for config in config.tables() {
+                self.save_backlog(config, &backlog).await?;
+            }
         }
         Ok(())
     }
@@ -276,7 +291,13 @@ impl Setup<'_> {
         for step in plan.steps.iter().filter(|step| !matches!(step.kind, StepKind::Table | StepKind::Slot)) {
             match self.run_step(step, follow.filter(|_| step.kind == StepKind::Publication)).await {
                 // insufficient_privilege
-                Err(error) if step.kind == StepKind::Schema && step_failed_with(&error, "42501") => has_schema = false,
+                Err(error) if step.kind == StepKind::Schema && step_failed_with(&error, "42501") => {
+                    has_schema = database.lacks_added_tables;
+                    if has_schema {
+                        let remedy = "run setup as the owner of schema walpost";
+                        writeln!(self.out, "warning: this role may not add the tables for clean-up; {remedy}")?;
+                    }
+                }
                 result => result?,
             }
         }

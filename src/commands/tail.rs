@@ -18,6 +18,7 @@ use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, Session};
 use crate::relay::shutdown::Shutdown;
+use crate::store::definition;
 use crate::store::shard_layout::{self, ShardState};
 use crate::units::{Lsn, counted, human_bytes};
 
@@ -79,6 +80,7 @@ impl TailArgs {
         }
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
+        let config = &definition::apply(&control, config).await?;
         let name = TableName::parse(&config.postgres.table)?;
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;

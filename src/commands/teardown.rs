@@ -10,7 +10,7 @@ use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, QueryError};
-use crate::store::{backlog, checkpoint, first_rows, shard_layout, steps};
+use crate::store::{backlog, checkpoint, first_rows, receipts, shard_layout, steps};
 use crate::units::counted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -49,7 +49,7 @@ impl TeardownArgs {
         for shard in &division.places {
             TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.config(config), console).await?;
         }
-        let _ = first_rows::forget(client, outbox).await;
+        forget_evidence(client, outbox).await;
         // Last, so that after an interruption a shard without its slot is reported.
         for shard in &division.places {
             shard_layout::forget(client, &shard.slot).await?;
@@ -111,13 +111,15 @@ impl TeardownArgs {
         }
         if database.checkpoint.is_some() {
             checkpoint::end(client, name).await?;
-            // Streaming does not depend on these, so a failure is ignored.
-            let _ = first_rows::forget(client, name).await;
+            forget_evidence(client, name).await;
             let _ = backlog::forget(client, name).await;
             writeln!(out, "checkpoint of slot {name}: deleted")?;
         }
         if let Some(reason) = keep_reason {
             writeln!(out, "publication {publication_name}: kept, because {reason}")?;
+            if let Some(blocked) = database.publication.as_ref().and_then(PublicationFacts::blocked_migrations) {
+                writeln!(out, "warning: while that publication exists, {blocked}")?;
+            }
         } else if let Some(publication) = &database.publication {
             drop_publication(client, publication, out).await?;
         }
@@ -126,6 +128,12 @@ impl TeardownArgs {
             "kept: the table, and schema walpost, which other relays and applications may use (DROP SCHEMA walpost CASCADE)"
         )?)
     }
+}
+
+/// Streaming does not depend on the evidence, and a new setup replaces the first rows, so a failure is ignored.
+async fn forget_evidence(client: &Client, outbox: &str) {
+    let _ = first_rows::forget(client, outbox, None).await;
+    let _ = receipts::forget(client, outbox).await;
 }
 
 /// Whether nothing is left to tear down.

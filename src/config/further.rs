@@ -45,9 +45,9 @@ fn section(name: &str) -> String {
 }
 
 impl Config {
-    /// The settings of each table whose rows come through the slot, `postgres.table` first.
+    /// The settings of each table whose rows come through the slot, `postgres.table` first. Dropped tables are left out.
     pub fn tables(&self) -> impl Iterator<Item = &Config> {
-        once(self).chain(&self.further)
+        once(self).chain(self.further.iter().filter(|further| further.postgres.dropped_oid.is_none()))
     }
 
     /// The settings of the table of this name: of `postgres.table` for every name that is no further table's.

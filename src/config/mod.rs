@@ -30,6 +30,7 @@ mod defaults;
 pub mod environment;
 mod file;
 mod further;
+mod inferred;
 pub mod kafka;
 pub mod load;
 pub mod problem;
@@ -45,6 +46,7 @@ mod values;
 mod written;
 
 pub use environment::Environment;
+pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 
@@ -172,6 +174,17 @@ pub struct Postgres {
     pub slot: String,
     /// `postgres.publication`: the bare name, unquoted.
     pub publication: String,
+    /// If `slot` is that of a shard, the slot that the settings name.
+    pub sharded_slot: Option<String>,
+    /// If this is a further table that has been dropped, the oid that it had. The WAL may still hold rows of it.
+    pub dropped_oid: Option<u32>,
+}
+
+impl Postgres {
+    /// The name of the whole outbox in schema `walpost`: `postgres.slot` as the settings have it.
+    pub fn outbox(&self) -> &str {
+        self.sharded_slot.as_deref().unwrap_or(&self.slot)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -235,8 +248,8 @@ pub enum Partitioner {
     Fnv1a,
 }
 
-/// `columns.<field>`: the names that a field's column may have, or paths into the JSON of one; the first that exists wins. Empty: the
-/// preset decides.
+/// `columns.<field>`: the names that a field's column may have, or paths into the JSON of one; a row's value comes from the first that
+/// exists and is not NULL. If the list is empty, the preset decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Columns {
     pub id: Vec<String>,
@@ -255,6 +268,8 @@ pub struct Columns {
     pub published_at: Vec<String>,
     /// `on_null_key = "allow"`: then there need not be a column of the key either.
     pub key_may_lack: bool,
+    /// What walpost chose earlier for the fields that no setting names. It comes from the database, not from the settings.
+    pub inferred: Option<InferredMapping>,
 }
 
 /// `headers.*`: names of the headers that walpost writes; an empty name switches that header off.
@@ -290,7 +305,8 @@ impl Preset {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Preset {
     Walpost,
     Laravel,
@@ -308,7 +324,7 @@ pub enum OnPoison {
     Stop,
     /// It goes to `dead_letter.topic`, with the reason in headers, and later messages of its key go on.
     DeadLetter,
-    /// The message is counted and logged whole, and the relay goes on.
+    /// The message is counted and logged, its row stays in the table, and the relay continues.
     Skip,
 }
 

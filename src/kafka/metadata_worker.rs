@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::Config;
+use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataResponse as Response, TopicInfo};
@@ -16,15 +16,19 @@ use crate::kafka::worker::{RequestReceiver, Worker};
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
 /// Few enough that a busy broker creates them all before the first one counts as missing.
 const CREATED_AT_ONCE: usize = 20;
+/// Of the missing topics in one batch, this many are asked for one by one, which tells the exact reason.
+const EXPLAINED_MAX: usize = 50;
 
 struct MetadataWorker {
     admin: AdminClient,
     mailbox: Arc<Mailbox>,
     known: BTreeMap<Arc<str>, TopicInfo>,
+    creates_topics: bool,
 }
 
 pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<Worker<Request>> {
-    let worker = MetadataWorker { admin: AdminClient::open(config)?, mailbox, known: BTreeMap::new() };
+    let creates_topics = config.topics.create != TopicsCreate::Never;
+    let worker = MetadataWorker { admin: AdminClient::open(config)?, mailbox, known: BTreeMap::new(), creates_topics };
     Worker::spawn("kafka-metadata", move |requests| worker.serve(requests))
 }
 
@@ -62,6 +66,11 @@ impl MetadataWorker {
             names.retain(|name| !found.contains_key(name));
             found.into_iter().for_each(|(name, info)| self.respond_topic(name, Ok(info)));
             reachable = true;
+            // Asking why each one is missing would delay the metadata of healthy topics for minutes.
+            if names.len() > EXPLAINED_MAX && !self.creates_topics {
+                let missing = || Err(TopicProblem::from(Code::UnknownTopicOrPartition));
+                names.drain(EXPLAINED_MAX..).for_each(|name| self.respond_topic(name, missing()));
+            }
         }
         for group in names.chunks(CREATED_AT_ONCE) {
             if reachable && group.len() > 1 {

@@ -213,7 +213,7 @@ impl KafkaSink {
         }
         for response in inbox.metadata.drain(..) {
             match response {
-                MetadataResponse::Cluster(identity) => self.brokers.on_cluster(identity),
+                MetadataResponse::Cluster(identity) => self.brokers.on_cluster(identity, now),
                 MetadataResponse::Probe(result) => self.on_probe(result, now),
                 MetadataResponse::Topic { name, info } => {
                     let topic = self.topics.id(&name);
@@ -230,6 +230,9 @@ impl KafkaSink {
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.probe_if_overdue(now);
+        if self.pending.is_idle() && self.pending.held.is_empty() && self.brokers.start_heartbeat(now) {
+            self.client.request(MetadataRequest::Cluster);
+        }
         self.produce_main_queue(now);
         self.produce_topic_queues(now);
         deliveries.extend(self.pending.duplicates.drain(..).map(|ticket| Delivery::AlreadyDelivered { ticket }));

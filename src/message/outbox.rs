@@ -41,7 +41,6 @@ pub use poison::{Poison, PoisonReason};
 pub use reader::FieldReader;
 
 pub(crate) use filters::base64;
-pub(crate) use mapping::topic_column;
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
 pub(crate) use poison::REPLACE_ROW;
 

@@ -17,7 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
     Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Printable, QuotedBytes,
-    REPLACE_ROW, column_names, nearest_name, table_name, topic_column,
+    REPLACE_ROW, column_names, nearest_name, table_name,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -230,7 +230,7 @@ impl Router {
             },
         };
         let infers_topic = self.template_is_default && mapping.found(Field::AggregateType).is_none();
-        let by_name = topic_column(relation, mapping).filter(|_| infers_topic);
+        let by_name = mapping.topic_column().filter(|_| infers_topic).cloned();
         let topic = match by_name {
             Some(column) => vec![TopicPart::Field(column)],
             None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
@@ -269,9 +269,10 @@ impl Router {
     pub fn columns_read(&mut self, relation: &Relation, mapping: &Mapping) -> Result<BTreeSet<usize>, MappingError> {
         self.bind(relation, mapping)?;
         let mut read: BTreeSet<usize> = BTreeSet::new();
-        let mut note = |found: &FieldReader| match found.index() {
-            Some(index) => _ = read.insert(index),
-            None => read.extend(0..relation.columns.len()),
+        let mut note = |found: &FieldReader| {
+            for reader in found.alternatives() {
+                read.extend(reader.index().map_or(0..relation.columns.len(), |index| index..index + 1));
+            }
         };
         Field::ALL.into_iter().filter_map(|field| mapping.found(field)).for_each(&mut note);
         if let Some(binding) = self.of(relation).bindings.get(&relation.oid) {
@@ -370,6 +371,12 @@ impl Router {
         };
         if let Some(name) = name {
             headers.push(Header { name: name.clone(), value: Some(value) });
+        }
+        if let Some(message) = message {
+            // The row's headers may be the reason why it has no record, so they are passed on as text.
+            let fields = [("dead_letter.event_type", &message.event_type), ("dead_letter.headers", &message.headers)];
+            let fields = fields.into_iter().filter(|(_, value)| value.is_some());
+            headers.extend(fields.map(|(name, value)| Header { name: name.into(), value: value.clone() }));
         }
         let key = message.and_then(|message| message.aggregate_id.clone());
         let partition_hash = self.partition_hash(key.as_ref(), id.as_deref().unwrap_or_default());

@@ -218,7 +218,7 @@ macro_rules! first_column {
         }
     )*};
 }
-first_column!(String, Lsn, bool, i32, i64, u32, f64, Option<T> where T, ParsedText<T> where T, Json<T> where T);
+first_column!(String, Vec<T> where T, Lsn, bool, i32, i64, u32, f64, Option<T> where T, ParsedText<T> where T, Json<T> where T);
 
 macro_rules! tuples {
     ($(($($t:ident $column:tt),*))*) => {$(

@@ -113,6 +113,9 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         Some(behind) if behind > BEHIND => {
             (State::CatchingUp, Diagnosis::new(format!("reading a backlog of more than {} s", BEHIND.as_secs()), ""))
         }
+        _ if !facts.kafka_connected && !facts.rows_wait => {
+            (State::Streaming, Diagnosis::new("Kafka is unreachable, but no row is waiting for it yet", ""))
+        }
         _ => (State::Streaming, Diagnosis::new("", "")),
     }
 }

@@ -4,33 +4,32 @@
 //! shuts down. Losing it never disturbs the stream: it reconnects automatically. Requests go in and events come out
 //! through channels, so the relay's loop never waits for SQL.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::timeout;
 
-use crate::catalog::DatabaseIdentity;
-use crate::catalog::fingerprint::difference;
-use crate::catalog::synchronous::{self, SynchronousStandbys};
-use crate::catalog::{self, history, slot};
-use crate::diagnosis::{Diagnosis, ErrorText as _};
-use crate::postgres::error::ErrorKind;
-use crate::postgres::query::within;
-use crate::postgres::{Connector, QueryError, Session};
-use crate::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
-use crate::store::parked::{self, ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
+use crate::catalog::synchronous::SynchronousStandbys;
+use crate::catalog::{DatabaseIdentity, slot};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::postgres::{Connector, Session};
+use crate::store::checkpoint::CheckpointWriter;
+use crate::store::parked::{ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
 use crate::store::parking::{OrderingScope, ParkedMessage};
-use crate::store::shard_layout;
+use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
+
+mod table_watch;
+mod worker;
+
+pub use table_watch::TableWatch;
+use worker::ControlWorker;
 
 /// Shows up in `pg_stat_activity`.
 pub const APPLICATION_NAME: &str = "walpost control";
-const WATCH_EVERY: Duration = Duration::from_secs(2);
-/// A connection that lasted for so long was a good one.
-const STEADY_AFTER: Duration = Duration::from_secs(5);
-const RECONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// A graceful stop waits no longer.
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 
@@ -100,6 +99,21 @@ pub enum Checkpointing {
     Disabled { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
 }
 
+/// What the control connection works on.
+pub struct ControlDuties {
+    pub config: Arc<Config>,
+    /// Whose WAL is streamed.
+    pub server: DatabaseIdentity,
+    /// Of `postgres.table`.
+    pub table_oid: u32,
+    pub checkpointing: Checkpointing,
+    /// None: nothing is parked.
+    pub parked: Option<ParkedStore>,
+    /// None: there is no checkpoint, and so no evidence either.
+    pub receipts: Option<ReceiptStore>,
+    pub tables: TableWatch,
+}
+
 /// The loop's end of the task. The task ends when this is dropped.
 pub struct ControlConnection {
     requests: mpsc::UnboundedSender<ControlRequest>,
@@ -109,33 +123,8 @@ pub struct ControlConnection {
 
 impl ControlConnection {
     /// Takes over an open session.
-    pub fn start(
-        connector: Connector,
-        session: Session,
-        slot: String,
-        server: DatabaseIdentity,
-        table_oid: u32,
-        checkpointing: Checkpointing,
-        store: Option<ParkedStore>,
-    ) -> ControlConnection {
-        ControlConnection::over(|requests, events| {
-            let worker = ControlWorker {
-                connector,
-                slot,
-                server,
-                received: Lsn::INVALID,
-                recorded: Lsn::INVALID,
-                table_oid,
-                checkpointing,
-                store,
-                requests,
-                events,
-                wanted: None,
-                todo: VecDeque::new(),
-                uncertain: false,
-            };
-            worker.run(session)
-        })
+    pub fn start(connector: Connector, session: Session, duties: ControlDuties) -> ControlConnection {
+        ControlConnection::over(|requests, events| ControlWorker::new(connector, duties, requests, events).run(session))
     }
 
     /// With any worker at the other end; the simulation has its own.
@@ -180,288 +169,3 @@ impl Drop for ControlConnection {
         self.task.abort();
     }
 }
-
-struct ControlWorker {
-    connector: Connector,
-    slot: String,
-    /// Whose log is streamed.
-    server: DatabaseIdentity,
-    /// The furthest position that the stream has led to, and the last that was recorded.
-    received: Lsn,
-    recorded: Lsn,
-    table_oid: u32,
-    checkpointing: Checkpointing,
-    /// None: nothing is parked.
-    store: Option<ParkedStore>,
-    requests: mpsc::UnboundedReceiver<ControlRequest>,
-    events: mpsc::UnboundedSender<ControlEvent>,
-    /// Requested and not committed.
-    wanted: Option<Lsn>,
-    /// The other requests, until they are carried out: they survive the connection.
-    todo: VecDeque<ControlRequest>,
-    /// A change of the table was requested, and its answer may have been lost.
-    uncertain: bool,
-}
-
-/// Why a session is over.
-enum ConnectionEnd {
-    /// The task has nothing more to do.
-    Finished,
-    Lost {
-        kind: ErrorKind,
-        text: String,
-    },
-}
-
-impl From<QueryError> for ConnectionEnd {
-    fn from(error: QueryError) -> ConnectionEnd {
-        // If the connection ended during a statement, the statement received the server's error.
-        ConnectionEnd::Lost { kind: error.kind().unwrap_or(ErrorKind::Other), text: error.text() }
-    }
-}
-
-impl ControlWorker {
-    async fn run(mut self, mut session: Session) {
-        let mut pause = RECONNECT.0;
-        loop {
-            let began = Instant::now();
-            let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
-            let terminated = kind == ErrorKind::ShuttingDown;
-            if !terminated {
-                self.emit(ControlEvent::Disconnected(text));
-            }
-            if began.elapsed() > STEADY_AFTER {
-                pause = RECONNECT.0;
-            } else if kind == ErrorKind::Other {
-                // A statement that fails will fail again.
-                back_off(&mut pause).await;
-            }
-            // Reconnecting at once distinguishes a server that shuts down from one that only ended this session.
-            session = loop {
-                let error = match self.connector.sql(APPLICATION_NAME).await {
-                    Ok(session) => break session,
-                    Err(error) => error,
-                };
-                // Of several hosts, the standbys still answer.
-                let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
-                let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
-                let event = if stopping { ControlEvent::ServerStopping } else { ControlEvent::Disconnected };
-                self.emit(event(error.text()));
-                back_off(&mut pause).await;
-            };
-            self.emit(ControlEvent::Connected);
-        }
-    }
-
-    fn emit(&self, event: ControlEvent) {
-        let _ = self.events.send(event);
-    }
-
-    async fn serve(&mut self, mut session: Session) -> Result<(), ConnectionEnd> {
-        let mut watch = interval(WATCH_EVERY);
-        watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let Checkpointing::Enabled(_) = &self.checkpointing {
-            within(checkpoint::make_durable(&session)).await?;
-        }
-        self.enqueue(None);
-        self.is_same_server(&session).await?;
-        self.run_pending(&session).await?;
-        loop {
-            let outcome = tokio::select! {
-                biased;
-                closed = session.closed() => Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() }),
-                request = self.requests.recv() => {
-                    self.enqueue(Some(request.ok_or(ConnectionEnd::Finished)?));
-                    self.run_pending(&session).await
-                }
-                _ = watch.tick() => self.poll(&session).await,
-            };
-            // A statement may fail because the connection did; then the connection's error says why.
-            if matches!(outcome, Err(ConnectionEnd::Lost { kind, .. }) if kind != ErrorKind::ShuttingDown)
-                && let Ok(closed) = timeout(Duration::from_millis(100), session.closed()).await
-            {
-                return Err(ConnectionEnd::Lost { kind: closed.kind(), text: closed.to_string() });
-            }
-            outcome?;
-        }
-    }
-
-    /// See [`history::is_streamed_log`].
-    async fn is_same_server(&self, session: &Session) -> Result<(), ConnectionEnd> {
-        let now = within(catalog::identity(session)).await?;
-        let record = match self.checkpointing {
-            Checkpointing::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
-            Checkpointing::Disabled { .. } => None,
-        };
-        let found = record.map(|record| record.confirmed_lsn);
-        if history::is_streamed_log(&self.server, &now, self.received, self.recorded, found) {
-            return Ok(());
-        }
-        self.emit(ControlEvent::CheckpointLost(
-            "the address leads to another server than the one that is streamed from, or to one that has lost some of its log"
-                .to_owned(),
-        ));
-        Err(ConnectionEnd::Finished)
-    }
-
-    /// Takes `first` and all requests that wait in the channel.
-    fn enqueue(&mut self, mut first: Option<ControlRequest>) {
-        while let Some(request) = first.take().or_else(|| self.requests.try_recv().ok()) {
-            match request {
-                // The newest position covers all earlier ones.
-                ControlRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
-                ControlRequest::Received(lsn) => self.received = self.received.max(lsn),
-                request => self.todo.push_back(request),
-            }
-        }
-    }
-
-    /// Before anything is committed: where the relay counts as a standby, the commit would wait for a confirmation that waits for it.
-    async fn poll_standbys(&self, session: &Session) -> Result<(), ConnectionEnd> {
-        self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
-        Ok(())
-    }
-
-    async fn run_pending(&mut self, session: &Session) -> Result<(), ConnectionEnd> {
-        self.poll_standbys(session).await?;
-        if let Some(lsn) = self.wanted {
-            self.write_checkpoint(session, lsn).await?;
-        }
-        while let Some(request) = self.todo.front() {
-            let event = match (request, &self.store) {
-                (ControlRequest::SignOff, _) => {
-                    if let Checkpointing::Enabled(recorder) = &self.checkpointing
-                        && let Err(error) = within(recorder.sign_off(session)).await
-                    {
-                        tracing::info!(error = error.text(), "the checkpoint could not be signed off");
-                    }
-                    return Err(ConnectionEnd::Finished);
-                }
-                (ControlRequest::Park(messages), Some(store)) => {
-                    let before = std::mem::replace(&mut self.uncertain, true);
-                    let (added, flushed) = match within(store.park(session, messages)).await {
-                        Err(error @ QueryError::Superseded(_)) => {
-                            self.emit(ControlEvent::CheckpointLost(error.text()));
-                            return Err(ConnectionEnd::Finished);
-                        }
-                        parked => parked?,
-                    };
-                    // A late statement of the previous session may have parked the others after this one counted.
-                    self.uncertain = before || added.messages < messages.len() as u64;
-                    ControlEvent::Parked { added, flushed }
-                }
-                (ControlRequest::CheckPublication, _) => {
-                    self.changed(session).await?.unwrap_or(ControlEvent::PublicationUnchanged)
-                }
-                (ControlRequest::FindResolved, Some(store)) => {
-                    ControlEvent::Resolved(within(store.resolved(session)).await?)
-                }
-                (ControlRequest::Settle(outcome), Some(store)) => {
-                    let before = std::mem::replace(&mut self.uncertain, true);
-                    let (gone, empty) = within(store.settle(session, outcome)).await?;
-                    self.uncertain = before;
-                    ControlEvent::Settled { gone, empty }
-                }
-                // Without a store, nothing about parking is requested.
-                _ => {
-                    self.todo.pop_front();
-                    continue;
-                }
-            };
-            self.todo.pop_front();
-            self.emit(event);
-        }
-        // Also where the requests are all carried out, and the connection was lost before this.
-        if let (true, Some(store)) = (self.uncertain, &self.store) {
-            let size = within(parked::size(session, &store.slot)).await?;
-            self.uncertain = false;
-            self.emit(ControlEvent::ParkedSize(size));
-        }
-        Ok(())
-    }
-
-    async fn write_checkpoint(&mut self, session: &Session, lsn: Lsn) -> Result<(), ConnectionEnd> {
-        let event = match &self.checkpointing {
-            Checkpointing::Enabled(recorder) => {
-                let answer = within(recorder.record(session, lsn)).await?;
-                if matches!(answer, CheckpointOutcome::Done) {
-                    self.recorded = lsn;
-                }
-                self.event_for(session, answer, lsn).await
-            }
-            Checkpointing::Disabled { .. } => self.changed(session).await?.unwrap_or(ControlEvent::Checkpointed(lsn)),
-        };
-        self.wanted = None;
-        self.emit(event);
-        Ok(())
-    }
-
-    /// What an answer means to the loop.
-    async fn event_for(&self, session: &Session, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
-        match answer {
-            CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
-            CheckpointOutcome::FingerprintChanged { recorded, now } => {
-                if let Err(error) = within(checkpoint::mark_changed(session, &self.slot, &recorded)).await {
-                    tracing::warn!(error = error.text(), "could not save that the publication was changed");
-                }
-                publication_changed(&recorded, &now)
-            }
-            CheckpointOutcome::Behind { recorded } => {
-                ControlEvent::CheckpointLost(format!("another relay has recorded {recorded}, which is past {lsn}"))
-            }
-            CheckpointOutcome::Superseded { epoch, state } => {
-                ControlEvent::CheckpointLost(format!("it has epoch {epoch} and state {state:?} now"))
-            }
-            CheckpointOutcome::Gone => ControlEvent::CheckpointLost("this slot has no checkpoint".to_owned()),
-        }
-    }
-
-    /// Whether the checkpoint belongs to another process now, or the publication no longer matches it. None: neither.
-    async fn changed(&self, session: &Session) -> Result<Option<ControlEvent>, ConnectionEnd> {
-        match &self.checkpointing {
-            Checkpointing::Enabled(recorder) => match within(recorder.look(session)).await? {
-                CheckpointOutcome::Done => Ok(None),
-                answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
-            },
-            Checkpointing::Disabled { publication, schema, table, fingerprint, version } => {
-                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
-                Ok((now != *fingerprint).then(|| publication_changed(fingerprint, &now)))
-            }
-        }
-    }
-
-    async fn poll(&self, session: &Session) -> Result<(), ConnectionEnd> {
-        self.poll_standbys(session).await?;
-        // An idle relay writes no checkpoint for a minute, too long for a command that waits for it to notice a change.
-        if let Some(event) = self.changed(session).await? {
-            self.emit(event);
-        }
-        let facts = within(slot::facts(session, &self.slot)).await?;
-        if facts.as_ref().is_some_and(|slot| slot.divisions)
-            && let Some(at) = within(shard_layout::closes_at(session, &self.slot)).await?
-        {
-            self.emit(ControlEvent::Closes(at));
-        }
-        self.emit(ControlEvent::Slot(facts.map(Box::new)));
-        let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
-        self.emit(ControlEvent::Rows(rows));
-        Ok(())
-    }
-}
-
-async fn back_off(pause: &mut Duration) {
-    sleep(*pause).await;
-    *pause = (*pause * 2).min(RECONNECT.1);
-}
-
-fn publication_changed(recorded: &str, now: &str) -> ControlEvent {
-    ControlEvent::PublicationChanged(Diagnosis {
-        reason: format!("what is published was changed while rows were read: {}", difference(recorded, now)),
-        remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
-    })
-}
-
-/// What to do in the state `publication_changed`.
-const PUBLICATION_CHANGED_REMEDY: &str = "see with `walpost doctor` whether the publication carries the table as it should; rows committed while it did not \
-     are not in the stream; then `walpost recover` publishes them again from the table, or `walpost setup --accept-gap` \
-     prints what may be missing and continues without them";

@@ -40,6 +40,7 @@ mod parking;
 mod publisher;
 pub mod read_coalescer;
 mod read_gate;
+pub mod receipts;
 mod server_watch;
 pub mod table_publisher;
 pub mod session;
@@ -175,8 +176,9 @@ impl Relay {
                     self.waiting_since = None;
                     self.telemetry.metrics.leader.set(1);
                     self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
+                    let config = self.starter.config();
                     let context = SessionContext {
-                        config: &self.config,
+                        config: &config,
                         telemetry: &self.telemetry,
                         sink: &mut self.sink,
                         router: &mut self.router,

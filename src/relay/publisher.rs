@@ -3,6 +3,7 @@
 //!
 //! Nothing here waits: the caller's loop reads the rows, writes what is parked, and calls [`Publisher::turn`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,8 +18,10 @@ use crate::message::router::{Origin, Record, RouteResult, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
 use crate::relay::parking::Parking;
-use crate::store::parking::reference::ValueLocator;
+use crate::relay::receipts::ReceiptIssuer;
+use crate::store::parking::reference::LargeRow;
 use crate::store::parking::{ParkedState, StreamPosition};
+use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
 mod failures;
@@ -78,8 +81,9 @@ pub(super) struct Publisher<'a, O> {
     pending: Option<(Ticket, Record)>,
     pub parking: Parking,
     pub retries: ParkedRetries,
-    /// How a value that is too large to be parked is found again.
-    pub lookup: Option<ValueLocator>,
+    pub receipts: ReceiptIssuer,
+    /// The rows in flight that are too large to be parked as a copy.
+    large_rows: BTreeMap<Ticket, LargeRow>,
     /// Why no more rows are taken until the user acts.
     pub stopped: Option<Diagnosis>,
     pub last_delivery: Instant,
@@ -109,7 +113,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             pending: None,
             parking,
             retries: ParkedRetries::default(),
-            lookup: None,
+            receipts: ReceiptIssuer::default(),
+            large_rows: BTreeMap::new(),
             stopped: None,
             last_delivery: Instant::now(),
             rows_settled: false,
@@ -144,16 +149,18 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     ) {
         match routed {
             Ok(RouteResult::Publish(record)) if self.is_held(&record, position) => {
-                self.park_behind(row, position, record)
+                self.park_behind(row, mapping, position, record)
             }
             Ok(RouteResult::Publish(record)) => {
                 let ticket = self.ticket(row, position);
+                self.remember_if_large(ticket, row, mapping);
                 self.observer.sent(ticket, &record);
                 self.sink.on_row(weight(row), now);
                 self.send(ticket, record, now);
             }
             Ok(RouteResult::Skip(reason)) => {
                 tracing::debug!(reason = reason.as_str(), token = self.token_text(position), "the settings skip a row");
+                self.receipts.discard(row);
                 self.observer.skipped();
             }
             Err(poison) => self.on_poison(row, mapping, position, &poison, now),
@@ -174,7 +181,22 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn ticket(&mut self, row: &Row, position: StreamPosition) -> Ticket {
-        self.tracker.row(position.ordinal, weight(row))
+        let ticket = self.tracker.row(position.ordinal, weight(row));
+        self.receipts.hold(ticket, row);
+        ticket
+    }
+
+    fn remember_if_large(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
+        if let Some(large) = LargeRow::of(row, mapping) {
+            self.large_rows.insert(ticket, large);
+        }
+    }
+
+    /// Kafka has the ticket's record. Returns when its transaction committed.
+    pub fn on_stored(&mut self, ticket: Ticket) -> Option<SystemTime> {
+        self.receipts.issue(ticket, || ReceiptOutcome::Published);
+        self.large_rows.remove(&ticket);
+        self.tracker.delivered(ticket)
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
@@ -194,12 +216,13 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             match delivery {
                 Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {
                     let was_parked = self.retries.on_delivered(ticket);
-                    let commit_time = self.tracker.delivered(ticket).filter(|_| !was_parked);
+                    let commit_time = self.on_stored(ticket).filter(|_| !was_parked);
                     let record = DeliveredRecord { ticket, topic, bytes, publish_latency, age: now - at, commit_time };
                     self.observer.delivered(record, self.sink);
                 }
                 Delivery::AlreadyDelivered { ticket } => {
-                    self.tracker.delivered(ticket);
+                    self.retries.on_delivered(ticket);
+                    self.on_stored(ticket);
                     self.observer.skipped();
                 }
                 Delivery::Poison { ticket, reason, sentence, record } => {
@@ -234,6 +257,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     /// Settles a ticket without publishing its record.
     fn abandon(&mut self, ticket: Ticket) {
         self.take_back(ticket);
+        self.receipts.withdraw(ticket);
+        self.large_rows.remove(&ticket);
         self.tracker.delivered(ticket);
     }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::diagnosis::ErrorText as _;
 use crate::kafka::Delivery;
 use crate::pgoutput::decoder::Decoder;
 use crate::pgoutput::{IgnoredChange, SourceEvent};
@@ -33,12 +32,13 @@ mod metrics;
 mod reporter;
 mod tables;
 
+use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
 use metrics::StreamMetrics;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
+pub use tables::KnownTables;
 use tables::RowMapper;
-pub use tables::{KnownTable, KnownTables};
 
 /// Frames handled before the loop turns to its other duties.
 const FRAMES_PER_TURN: usize = 512;
@@ -46,6 +46,8 @@ const FRAMES_PER_TURN: usize = 512;
 const YIELD_EVERY: Duration = Duration::from_millis(1);
 /// A status update that is this late means that the loop itself did not run.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
+/// The server fails at an unconvertible row in every session, so the rows before it get this long to be delivered.
+const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
 
@@ -67,6 +69,8 @@ pub struct Session<'a, S = Socket> {
     closes_at: Option<Lsn>,
     /// Parking was full, and may have room again.
     room_again: bool,
+    /// The server could not convert a row, and the session ends with this error at that time.
+    unconvertible: Option<(StreamError, Instant)>,
 }
 
 impl<'a, S: Transport> Session<'a, S> {
@@ -77,6 +81,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let mut publisher =
             Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed);
         publisher.retries.exclusive = start.parked_first;
+        publisher.receipts = start.receipts;
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
         Session {
@@ -95,6 +100,7 @@ impl<'a, S: Transport> Session<'a, S> {
             until: start.until,
             closes_at: start.closes_at,
             room_again: false,
+            unconvertible: None,
         }
     }
 
@@ -120,7 +126,7 @@ impl<'a, S: Transport> Session<'a, S> {
         publisher.sink.release(&mut deliveries).await;
         for delivery in deliveries {
             if let Delivery::Delivered { ticket, topic, bytes, .. } = delivery {
-                publisher.tracker.delivered(ticket);
+                publisher.on_stored(ticket);
                 // The next session skips it, so it is counted here or never.
                 publisher.observer.topic(topic, publisher.sink).published(1, bytes as u64);
             }
@@ -213,6 +219,7 @@ impl<'a, S: Transport> Session<'a, S> {
         self.gate.is_open(self.publisher.parking.is_passed(self.stream.received()))
             && self.publisher.can_send()
             && self.publisher.stopped.is_none()
+            && self.unconvertible.is_none()
             // Retries run between transactions, so an open one is read to its end.
             && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
     }
@@ -223,7 +230,14 @@ impl<'a, S: Transport> Session<'a, S> {
             if !self.may_read() {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
-            match self.stream.next()? {
+            let frame = match self.stream.next() {
+                Err(StreamError::Server(error)) if matches!(&*error.sqlstate, "22021" | "22P05") => {
+                    self.unconvertible = Some((StreamError::Server(error), now + DELIVER_EARLIER_ROWS_WITHIN));
+                    continue;
+                }
+                frame => frame?,
+            };
+            match frame {
                 None => {
                     if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
                         self.coalescer.on_decoded(frame, now);
@@ -409,6 +423,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     fn report_state(&mut self, now: Instant) {
+        self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.receipts.take_dropped());
         self.reporter.unreadable.take_if(|_| self.checkpointer.has_progressed());
         self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
         if self.publisher.tracker.is_idle() {
@@ -442,6 +457,10 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let (confirmable, confirmed) = (self.confirmable(), self.checkpointer.confirmed);
         let checkpointed = self.checkpointer.is_up_to_date(confirmable);
+        let is_delivered = checkpointed && self.publisher.tracker.in_flight().0 == 0;
+        if let Some((error, _)) = self.unconvertible.take_if(|(_, deadline)| is_delivered || now >= *deadline) {
+            return Some(SessionEnd::Failed(error.into()));
+        }
         // Waiting does not help the rows behind a poison message.
         let stuck = checkpointed && self.publisher.has_stopped_fully();
         match self.until {
@@ -464,24 +483,5 @@ impl<'a, S: Transport> Session<'a, S> {
             confirmed: false,
             stopped,
         }))
-    }
-}
-
-/// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.
-async fn close_gracefully<S: Transport>(
-    mut stream: Stream<S>,
-    confirmed: Lsn,
-    mut control: ControlConnection,
-    sign_off: bool,
-) {
-    let closed = match stream.send_status(&StandbyStatusUpdate::new(stream.received(), confirmed)).await {
-        Ok(()) => stream.finish().await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = closed {
-        tracing::warn!(error = error.text(), "the server did not confirm the end of the stream; some rows may repeat");
-    }
-    if sign_off {
-        control.sign_off().await;
     }
 }

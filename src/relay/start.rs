@@ -14,28 +14,30 @@ use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, RelationKind, TableFacts, columns, publication_age};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
-use crate::message::outbox::Mapping;
 use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
-use crate::relay::control::{self, Checkpointing, ControlConnection};
+use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, TableWatch};
+use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::{AcquiredSlot, ResumeState};
-use crate::relay::session::{KnownTable, KnownTables, SessionResult, SessionStart};
+use crate::relay::session::{KnownTables, SessionResult, SessionStart};
 use crate::store::checkpoint::{
     self, Checkpoint, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint,
 };
 use crate::store::epoch;
 use crate::store::parked::ParkedStore;
+use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
-use crate::store::{backlog, shard_layout};
+use crate::store::{backlog, definition, shard_layout};
 use crate::units::Lsn;
 
 mod blocked;
 mod queues;
 mod shard;
+mod tables;
 
 use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
 pub use blocked::{StartBlocked, held};
@@ -53,7 +55,10 @@ pub trait SetupHook: Send + Sync {
 
 /// Begins sessions, and remembers between them.
 pub struct SessionStarter {
+    /// The settings, with the definitions that the last inspection found.
     config: Arc<Config>,
+    /// Receipts that a session has not written are written by the next one.
+    receipts: ReceiptQueue,
     connector: Connector,
     until_caught_up: bool,
     /// The slot in the settings, whatever it was divided into.
@@ -82,6 +87,7 @@ enum Warning {
     NoCheckpoint,
     NoParking,
     RowFilter,
+    NoReceipts,
     /// About the table with this oid.
     Columns(u32),
 }
@@ -103,6 +109,7 @@ impl SessionStarter {
         let outbox = outbox.unwrap_or_else(|| config.postgres.slot.clone());
         SessionStarter {
             config,
+            receipts: ReceiptQueue::default(),
             connector,
             until_caught_up,
             outbox,
@@ -116,6 +123,11 @@ impl SessionStarter {
             until: ends_before,
             ends_before,
         }
+    }
+
+    /// The settings for the session that was started last.
+    pub fn config(&self) -> Arc<Config> {
+        self.config.clone()
     }
 
     /// The slot as the last inspection found it, if there was one since this was last asked.
@@ -144,15 +156,20 @@ impl SessionStarter {
         let control = self.connector.sql(control::APPLICATION_NAME).await?;
         self.prepare(&control).await?;
         let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
-        let postgres = &self.config.postgres;
+        let postgres = &self.config.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
             return Err(held(&postgres.slot, &holder));
         }
         // Rows that a polling relay has left are in no stream.
-        if inspection.checkpoint.as_ref().is_some_and(Checkpoint::is_unused)
+        if inspection.checkpoint_error.is_none()
+            && inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
             && let Some(rows) = backlog::of_slot(&control, &self.config, &tables[0]).await?
         {
             tracing::warn!("{rows}; {}", backlog::REMEDY);
+        }
+
+        if inspection.checkpoint_error.is_none() {
+            self.store_definitions(&control, &inspection, &tables).await?;
         }
 
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
@@ -203,6 +220,7 @@ impl SessionStarter {
     }
 
     async fn plan(&mut self, client: &Session, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
+        self.config = Arc::new(definition::apply(client, &self.config).await?);
         let config = &self.config.clone();
         let division = shard_layout::read(client, &self.outbox).await?;
         let closes_at = shard::closes_at(client, config, &division).await?;
@@ -212,6 +230,7 @@ impl SessionStarter {
         self.seen_slot = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
         self.complete_checkpoint(client, &mut inspection).await?;
+        definition::follow_inspection(client, config, &mut inspection).await?;
         let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
@@ -223,7 +242,7 @@ impl SessionStarter {
         let from = start_position(&verdict)?;
         // After the verdict: a table or publication that was fine when the epoch began has cost rows since.
         let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
-        self.warn_about_columns(&tables);
+        self.warn_about_tables(&tables, inspection.publication.as_ref());
         if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
             && config.route.row_filter.is_empty()
             && !division.is_divided()
@@ -236,17 +255,6 @@ impl SessionStarter {
             );
         }
         Ok(StartPlan { inspection, verdict, from, tables, closes_at })
-    }
-
-    fn warn_about_columns(&mut self, tables: &[TableFacts]) {
-        let tables = self.config.tables().zip(tables);
-        for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
-            Mapping::warnings(&table.relation(), config).iter().for_each(|warning| tracing::warn!("{warning}"));
-            if let Err(error) = columns::mapped_columns(config, table) {
-                let (table, error) = (table.sql(), error.text());
-                tracing::warn!("rows of {table} will be parked, because its columns cannot be read: {error}");
-            }
-        }
     }
 
     /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
@@ -355,10 +363,7 @@ impl SessionStarter {
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
         let (slot, publication) = (self.config.postgres.slot.clone(), self.config.postgres.publication.clone());
         let TableFacts { oid, schema, name: table, .. } = plan.tables[0].clone();
-        let tables = match &plan.tables[..] {
-            [only] => KnownTables::only(only),
-            several => KnownTables { tables: several.iter().map(KnownTable::of).collect(), any_name: false },
-        };
+        let tables = KnownTables::of(&self.config, &plan.tables);
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
@@ -374,22 +379,25 @@ impl SessionStarter {
         } else {
             (Checkpointing::Disabled { publication, schema, table, fingerprint, version }, None)
         };
-        let (store, queues) = parking.unzip();
+        let (parked, queues) = parking.unzip();
+        let (receipts, policies) = match checkpoint_error {
+            None => {
+                self.receipts(&control, version, &plan.tables).await.map(|(store, policies)| (Some(store), policies))?
+            }
+            Some(_) => (None, Vec::new()),
+        };
+        let watch = TableWatch::new(&plan.tables, &policies);
+        let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
+        let config = self.config.clone();
+        let duties =
+            ControlDuties { config, server: identity, table_oid: oid, checkpointing, parked, receipts, tables: watch };
         if self.until_caught_up && self.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.until = Some(catalog::identity(&control).await?.flush_lsn);
         }
         Ok(SessionStart {
             stream,
-            control: ControlConnection::start(
-                self.connector.clone(),
-                control,
-                slot,
-                identity,
-                oid,
-                checkpointing,
-                store,
-            ),
+            control: ControlConnection::start(self.connector.clone(), control, duties),
             epoch: epoch.unsigned_abs(),
             confirmed,
             remembered: self.resume_state.remembered().clone(),
@@ -400,6 +408,7 @@ impl SessionStarter {
             tables,
             queues,
             parked_first: self.resume_state.parked_first(),
+            receipts: issuer.unwrap_or_default(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Feeds rows of a table to the same publisher as the stream uses, for `recover`, `backfill` and `replay`, and counts them.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,7 +12,7 @@ use crate::catalog::columns::ColumnsError;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, WaitReason};
-use crate::message::outbox::{Field, Mapping};
+use crate::message::outbox::{Field, Mapping, is_ahead};
 use crate::message::router::{Origin, RouteResult, Router};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
@@ -21,10 +21,11 @@ use crate::postgres::{Client, ConnectError};
 use crate::relay::condition::STALLED_AFTER;
 use crate::relay::parking::Parking;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
+use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::checkpoint;
-use crate::store::parked::{self, ParkedStore};
-use crate::store::parking::reference::ValueLocator;
+use crate::store::parked::{self, ParkedIds, ParkedStore};
 use crate::store::parking::{OrderingScope, ParkedQueues, ParkedState, StreamPosition, reroute};
+use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
 
@@ -40,7 +41,7 @@ pub enum PublishError {
     /// A message cannot be sent, and the user must decide.
     #[error("{}", .0.reason)]
     Stopped(Diagnosis),
-    #[error("rows could not be parked")]
+    #[error("the outcome of rows could not be stored")]
     Parked(#[from] QueryError),
     #[error("a record was lost between walpost and librdkafka ({0})")]
     Sink(String),
@@ -63,6 +64,8 @@ pub struct RowCounts {
     pub set_aside: u64,
     /// Of `rows`, those that a polling relay has marked as published.
     pub marked: u64,
+    /// Of `rows`, those whose `available_at` lies more than a minute ahead.
+    pub early: u64,
     /// In a dry run: the rows that cannot become records, and what is wrong with the first.
     pub unsendable: u64,
     pub first_unsendable: Option<String>,
@@ -117,7 +120,6 @@ pub struct TableSource<'a> {
 
 struct TableLayout {
     mapping: Mapping,
-    lookup: Option<ValueLocator>,
     id_column: Option<usize>,
     /// The queue of the whole table, if the slot carries several.
     scope: Option<OrderingScope>,
@@ -132,7 +134,7 @@ impl<'a> TableSource<'a> {
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
         let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
-        let layout = TableLayout { lookup: ValueLocator::of(relation, &mapping), mapping, id_column, scope };
+        let layout = TableLayout { mapping, id_column, scope };
         Ok(TableSource { config, router, layout, is_new: true })
     }
 }
@@ -149,8 +151,9 @@ pub struct TablePublisher<'a> {
     /// Every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
     store: Option<(&'a Client, ParkedStore)>,
+    receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: Parking,
-    parked_ids: HashSet<String>,
+    parked_ids: ParkedIds,
     next_row: StreamPosition,
     pub tally: RowCounts,
 }
@@ -158,7 +161,7 @@ pub struct TablePublisher<'a> {
 impl<'a> TablePublisher<'a> {
     pub fn new(origin: Origin) -> TablePublisher<'a> {
         let (parking, parked_ids, next_row, tally) = Default::default();
-        TablePublisher { origin, to: None, store: None, parking, parked_ids, next_row, tally }
+        TablePublisher { origin, to: None, store: None, receipts: None, parking, parked_ids, next_row, tally }
     }
 
     /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With `settings`, rows
@@ -188,6 +191,18 @@ impl<'a> TablePublisher<'a> {
             ),
             queues => (self.parking, self.store) = (Parking::new(Some(queues?)), Some((client, store))),
         }
+        Ok(())
+    }
+
+    /// Records the outcome of each row through `client`, with receipts where the tables' `policies` want them.
+    pub async fn keep_receipts(
+        &mut self,
+        client: &'a Client,
+        config: &Config,
+        policies: Vec<Arc<ReceiptPolicy>>,
+    ) -> Result<(), QueryError> {
+        let (outbox, access) = (config.postgres.outbox().to_owned(), receipts::create_if_missing(client).await?);
+        self.receipts = Some((client, ReceiptStore { outbox, access, queue: ReceiptQueue::default() }, policies));
         Ok(())
     }
 
@@ -233,7 +248,10 @@ impl<'a> TablePublisher<'a> {
         let (mut tally, parking) = (self.take_tally(source), take(&mut self.parking));
         let (TableSource { config, router, layout, .. }, rows) = (source, RowSource::Table(self.origin));
         let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID);
-        publisher.lookup.clone_from(&layout.lookup);
+        let mut queue = ReceiptQueue::default();
+        if let Some((_, store, policies)) = &self.receipts {
+            (publisher.receipts, queue) = (ReceiptIssuer::new(config, store, policies.clone()), store.queue.clone());
+        }
         // All rows count as one transaction that never ends.
         publisher.tracker.begin(self.next_row.commit_lsn, SystemTime::now());
         let mut progress = interval_at(Instant::now() + PROGRESS_EVERY, PROGRESS_EVERY);
@@ -256,6 +274,7 @@ impl<'a> TablePublisher<'a> {
                 }
             }
             if reader.is_at_end() && publisher.tracker.in_flight().0 == 0 {
+                self.write_receipts().await?;
                 self.parking = publisher.parking;
                 self.tally = tally;
                 return Ok(());
@@ -267,6 +286,7 @@ impl<'a> TablePublisher<'a> {
             tokio::select! {
                 biased;
                 _ = progress.tick() => log_progress(&publisher),
+                () = queue.filled() => self.write_receipts().await?,
                 // Deliveries make room, so they come before new rows.
                 () = publisher.sink.woken() => {}
                 row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(Box::new)? {
@@ -275,6 +295,11 @@ impl<'a> TablePublisher<'a> {
                 () = sleep_until(next_turn.unwrap_or(now)), if next_turn.is_some() => {}
             }
         }
+    }
+
+    async fn write_receipts(&self) -> Result<(), QueryError> {
+        let Some((client, store, _)) = &self.receipts else { return Ok(()) };
+        store.flush(client).await
     }
 
     fn take_tally(&mut self, source: &mut TableSource<'_>) -> RowCounts {
@@ -326,7 +351,8 @@ impl<'a> TablePublisher<'a> {
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // It is published from the parked table when its turn comes.
-        if str::from_utf8(&id).is_ok_and(|id| self.parked_ids.contains(id)) {
+        let payload = message.as_ref().ok().and_then(|message| message.payload.clone());
+        if self.parked_ids.contains(&id, || payload.into_iter().chain([row.to_json().into()]).collect()) {
             tally.parked += 1;
             return PreparedRow::LeftOut;
         }
@@ -355,6 +381,8 @@ impl<'a> TablePublisher<'a> {
                 tally.first_id.get_or_insert_with(|| id.clone());
                 tally.rows += 1;
                 tally.marked += u64::from(*marked);
+                tally.early +=
+                    u64::from(message.available_at.as_deref().is_some_and(|at| is_ahead(at, SystemTime::now())));
                 *tally.topic(&record.topic) += 1;
             }
         }

@@ -20,6 +20,10 @@ pub struct CleanupMetrics {
     each_oldest: Mutex<BTreeMap<String, f64>>,
     last_prune: Gauge,
     each_last_prune: Mutex<BTreeMap<String, f64>>,
+    /// 1 or 0; NaN where this process does no clean-up.
+    failing: Gauge,
+    /// For each table that this process cleans up, why the last pass has failed.
+    failures: Mutex<BTreeMap<String, Option<String>>>,
 }
 
 impl Default for CleanupMetrics {
@@ -32,7 +36,7 @@ impl Default for CleanupMetrics {
             deleted: counter("walpost_rows_deleted_total", "Published rows that were deleted from the outbox."),
             oldest_unmarked: gauge(
                 "walpost_oldest_unmarked_age_seconds",
-                "Age of the oldest row whose published_at is not set yet, by its creation time; 0 when there is none.",
+                "How long the oldest row has waited for its mark: for Kafka, as a parked message or for clean-up; 0 when there is none.",
             ),
             each_oldest: Mutex::default(),
             last_prune: gauge(
@@ -41,12 +45,47 @@ impl Default for CleanupMetrics {
                      start of the relay, and NaN where the settings delete nothing.",
             ),
             each_last_prune: Mutex::default(),
+            failing: gauge(
+                "walpost_cleanup_failing",
+                "1 while published rows cannot be marked or deleted as the settings ask, and 0 while they can; NaN where this \
+                 process does no clean-up.",
+            ),
+            failures: Mutex::default(),
             registry,
         }
     }
 }
 
 impl CleanupMetrics {
+    /// Records the result of a pass over a table. None means that it has succeeded.
+    pub fn set_failure(&self, table: &str, failure: Option<String>) {
+        self.update_failures(|failures| _ = failures.insert(table.to_owned(), failure));
+    }
+
+    /// Another process cleans the table up.
+    pub fn forget_failure(&self, table: &str) {
+        self.update_failures(|failures| _ = failures.remove(table));
+    }
+
+    /// The table needs no clean-up any more.
+    pub fn forget(&self, table: &str) {
+        self.forget_failure(table);
+        for each in [&self.each_oldest, &self.each_last_prune] {
+            each.lock().unwrap_or_else(PoisonError::into_inner).remove(table);
+        }
+    }
+
+    fn update_failures(&self, update: impl FnOnce(&mut BTreeMap<String, Option<String>>)) {
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        update(&mut failures);
+        self.failing.set(failures.values().map(|failure| f64::from(failure.is_some())).fold(f64::NAN, f64::max));
+    }
+
+    /// Returns why clean-up fails for one of the tables, if it does.
+    pub fn failure(&self) -> Option<String> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).values().flatten().next().cloned()
+    }
+
     /// The age in seconds of the oldest row of a table that is to be marked and is not.
     pub fn oldest_unmarked(&self, table: &str, seconds: f64) {
         let mut each = self.each_oldest.lock().unwrap_or_else(PoisonError::into_inner);

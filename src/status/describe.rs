@@ -28,7 +28,8 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
     let shards = status.shards.iter().enumerate().map(|(index, shard)| {
         (shard.slot.name.clone().unwrap_or_else(|| format!("shard {index}")), Some(shard_line(shard)))
     });
-    facts.into_iter().map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
+    let cleanup = status.cleanup_error.as_ref().map(|error| ("clean-up", Some(format!("failing: {error}"))));
+    facts.into_iter().chain(cleanup).map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 
 pub fn or_unknown(value: Option<impl ToString>) -> String {

@@ -108,6 +108,9 @@ pub struct Status {
     pub kafka: ConnectionStatus,
     #[serde(default)]
     pub postgres: ConnectionStatus,
+    /// Why published rows are not marked or deleted as the settings ask. Streaming does not depend on it.
+    #[serde(default)]
+    pub cleanup_error: Option<String>,
     /// The version of the relay that answers.
     pub version: Option<String>,
     /// The last minutes.
@@ -129,6 +132,15 @@ impl Status {
             "the slot is being given up: the server's next checkpoint may remove log that it needs, and then it is lost; if the disk \
              has room, raise max_slot_wal_keep_size at once",
         )
+    }
+
+    /// The samples of the lag for a chart. The last one is raised to the current lag, which is shown beside the chart.
+    pub fn lag_history(&self) -> Vec<Option<f64>> {
+        let mut samples = self.recent.as_ref().map(|recent| recent.history.lag_bytes.clone()).unwrap_or_default();
+        if let Some(Some(last)) = samples.last_mut() {
+            *last = self.lag_bytes.unwrap_or(0).max(*last);
+        }
+        samples.into_iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect()
     }
 
     /// A caveat for the slot's figures while they cannot be refreshed.
@@ -261,6 +273,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_chart_of_the_lag_includes_its_current_value() {
+        let mut recent = RecentActivity::default();
+        recent.history.lag_bytes = vec![Some(7), None, Some(3)];
+        let status = Status { lag_bytes: Some(9), recent: Some(recent), ..Status::default() };
+        assert_eq!(status.lag_history(), [Some(7.0), None, Some(9.0)]);
+    }
+
+    #[test]
     fn exactly_the_promised_states_are_ready() {
         let ready: Vec<_> = State::ALL.into_iter().filter(|state| state.is_ready()).map(State::as_str).collect();
         assert_eq!(ready, ["standby", "catching_up", "streaming"]);
@@ -293,6 +313,7 @@ mod tests {
             "published": null,
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
+            "cleanup_error": null,
             "version": null,
             "recent": null,
         });

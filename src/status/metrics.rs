@@ -85,6 +85,8 @@ pub struct Metrics {
     pub messages_skipped: IntCounter,
     /// Messages whose `available_at` lies more than a minute ahead; they are published all the same.
     pub messages_early: IntCounter,
+    /// Receipts that could not be written. Their rows stay in the outbox.
+    pub receipts_dropped: IntCounter,
     changes_ignored: IntCounterVec,
     retries: IntCounterVec,
     /// 1 while this relay holds the slot.
@@ -205,6 +207,10 @@ impl Metrics {
             messages_early: counter(
                 "walpost_messages_early_total",
                 "Rows published more than a minute before their available_at: rows are published when they commit.",
+            ),
+            receipts_dropped: counter(
+                "walpost_receipts_dropped_total",
+                "Receipts that could not be written. Their rows are in Kafka, but may stay in the outbox.",
             ),
             changes_ignored: counters(
                 "walpost_changes_ignored_total",

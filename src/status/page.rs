@@ -95,7 +95,7 @@ fn numbers(page: &mut String, status: &Status) {
 
 fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
     let history = &recent.history;
-    let lag: Vec<Option<f64>> = history.lag_bytes.iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect();
+    let lag = status.lag_history();
     *page += "<div class=\"charts\">\n";
     let lag_text = |bytes: f64| human_bytes(bytes as u64);
     chart(page, "Lag", &lag, LAG_LEAST, lag_text, history.interval_seconds);

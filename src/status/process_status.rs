@@ -99,12 +99,13 @@ impl ProcessStatus {
     }
 
     /// The status of this moment.
-    pub(super) fn now(&self) -> Status {
+    pub fn now(&self) -> Status {
         let mut each: Vec<Status> = self.relays().iter().map(|relay| relay.status()).collect();
-        match each.as_slice() {
+        let status = match each.as_slice() {
             [_] => each.remove(0),
             _ => aggregate(&self.outbox, each),
-        }
+        };
+        Status { cleanup_error: self.swept.failure(), ..status }
     }
 
     /// Whether the loop of every relay has turned.
@@ -168,6 +169,7 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     };
     let slots = || shards.iter().map(|status| &status.slot);
     Status {
+        cleanup_error: None,
         state: worst.state,
         reason: Some(format!("{name}: {}", worst.reason())),
         remedy: worst.remedy.clone(),

@@ -3,8 +3,7 @@
 
 use tokio_postgres::Client;
 
-use super::first_rows::create_if_missing;
-use crate::catalog::{self, TableFacts};
+use crate::catalog::{self, TableFacts, checkpoint};
 use crate::config::Config;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::query::{self, QueryError};
@@ -32,7 +31,11 @@ pub fn mark(config: &Config, table: &TableFacts) -> Option<PublishedMark> {
 
 /// The warning about unpublished rows from before the slot. None: there are none, or they are unknown.
 pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<String>, QueryError> {
-    let backlog = read(client, &config.postgres.slot, table.oid).await?;
+    let slot = &config.postgres.slot;
+    let mut backlog = read(client, slot, table.oid).await?;
+    if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
+        backlog = PreSlotRows::of_existing_slot(client, slot).await?;
+    }
     let Some((backlog, mark)) = backlog.zip(mark(config, table)) else { return Ok(None) };
     let rows = backlog.count(client, config, table).await.filter(|rows| *rows > 0);
     Ok(rows.map(|rows| description(table, &mark, rows)))
@@ -56,8 +59,19 @@ impl PreSlotRows {
         }
     }
 
-    /// Which rows these are, as a condition.
-    pub fn condition(&self) -> String {
+    /// For a table that is added to a slot: the rows that exist now.
+    pub async fn now(client: &Client) -> Result<PreSlotRows, QueryError> {
+        query::read(client, "the snapshot").one("SELECT pg_current_snapshot()::text", &[]).await.map(PreSlotRows::of)
+    }
+
+    /// For a slot that walpost did not create: the rows of transactions that had ended before the slot's `catalog_xmin`.
+    pub async fn of_existing_slot(client: &Client, slot: &str) -> Result<Option<PreSlotRows>, QueryError> {
+        let xid: Option<i64> = query::read(client, "the slot").first(statement!(backlog, slot_xmin), &[&slot]).await?;
+        Ok(xid.map(|xid| PreSlotRows { snapshot: format!("{xid}:{xid}:") }))
+    }
+
+    /// Which rows these are, as a condition. An UPDATE takes a row out of it, so it serves only for warnings.
+    fn condition(&self) -> String {
         statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
     }
 
@@ -72,16 +86,21 @@ impl PreSlotRows {
 }
 
 /// The backlog that was recorded when the slot was created.
-pub async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreSlotRows>, QueryError> {
+async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreSlotRows>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }
     Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(PreSlotRows::of))
 }
 
+/// Whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
+pub async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    Ok(catalog::has_own_table(client, BACKLOGS).await?
+        && query::read(client, WHAT).one(statement!(backlog, is_pending), &[&slot]).await?)
+}
+
 /// Records the backlog of a new slot. An existing entry stays, because a recreated slot sends no older rows.
 pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &PreSlotRows) -> Result<(), QueryError> {
-    create_if_missing(client, BACKLOGS, include_str!("../../sql/007_backlogs.sql")).await?;
     let query = query::write(client, WHAT);
     query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)
 }

@@ -2,7 +2,10 @@
 
 pub mod backlog;
 pub mod checkpoint;
+pub mod receipts;
 pub mod shard_layout;
+pub mod definition;
+mod earlier_rows;
 pub mod epoch;
 pub mod first_rows;
 pub mod parked;

@@ -1,6 +1,6 @@
 //! `walpost.parked_messages`: what the rules of `parking` parked, written and read.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use tokio_postgres::{Client, Row};
@@ -11,6 +11,7 @@ use crate::postgres::{QueryError, SqlError};
 use crate::store::parking::{
     OrderingScope, ParkedMessage, ParkedQueues, ParkedState, StreamPosition, headers_from_json, headers_to_json,
 };
+use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 mod in_table;
@@ -78,10 +79,28 @@ pub enum Resolution {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RetryOutcome {
     pub done: Vec<i64>,
+    /// Those of `done` that were not published.
+    pub discarded: Vec<i64>,
     /// Refused once more: id, reason, error.
     pub failed: Vec<(i64, String, String)>,
     /// The queues that may be empty now.
     pub scopes: Vec<OrderingScope>,
+}
+
+/// The ids of the parked messages, each with the digests of their contents.
+#[derive(Clone, Debug, Default)]
+pub struct ParkedIds(HashMap<String, Vec<Option<Vec<u8>>>>);
+
+impl ParkedIds {
+    /// An id that is shorter than a UUID may have been given out again, for example after `TRUNCATE ... RESTART IDENTITY`.
+    const UNIQUE_ID_BYTES: usize = 32;
+
+    /// Whether the row with this message id is parked. If the id is short, one of the row's `contents` must agree too.
+    pub fn contains(&self, id: &[u8], contents: impl FnOnce() -> Vec<Bytes>) -> bool {
+        let Some(digests) = str::from_utf8(id).ok().and_then(|id| self.0.get(id)) else { return false };
+        let agrees = |content: &Bytes| digests.contains(&Some(openssl::sha::sha256(content).to_vec()));
+        id.len() >= Self::UNIQUE_ID_BYTES || digests.contains(&None) || contents().iter().any(agrees)
+    }
 }
 
 fn read(client: &Client) -> Query<'_> {
@@ -112,8 +131,12 @@ impl ParkedStore {
         Ok(ParkedQueues::new(heads, messages, bytes))
     }
 
-    pub async fn message_ids(&self, client: &Client) -> Result<HashSet<String>, QueryError> {
-        read(client).all(statement!(parked, ids), &[&self.slot]).await.map(HashSet::from_iter)
+    pub async fn message_ids(&self, client: &Client) -> Result<ParkedIds, QueryError> {
+        let mut ids = ParkedIds::default();
+        for (id, digest) in read(client).all(statement!(parked, ids), &[&self.slot]).await? {
+            ids.0.entry(id).or_default().push(digest);
+        }
+        Ok(ids)
     }
 
     /// Commits messages in this order, except those that already exist or are confirmed by now. Returns what was added, and
@@ -154,7 +177,10 @@ impl ParkedStore {
     /// from there.
     pub async fn resolved(&self, client: &Client) -> Result<Vec<ResolvedMessage>, QueryError> {
         let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
-        let mut messages = read(client).all(statement!(parked, actionable), params).await?;
+        // A queue grows faster than its statistics, with which the planner would sort it whole.
+        read(client).batch("BEGIN; SET LOCAL enable_sort = off; SET LOCAL jit = off").await?;
+        let messages = read(client).all(statement!(parked, actionable), params).await;
+        let mut messages = read(client).batch("ROLLBACK").await.and(messages)?;
         in_table::shorten(&mut messages);
         for message in messages.iter_mut().filter(|message| message.resolution == Resolution::Publish) {
             in_table::complete(client, message).await?;
@@ -167,14 +193,18 @@ impl ParkedStore {
         &self,
         client: &Client,
         outcome: &RetryOutcome,
+        receipts: Option<&ReceiptStore>,
     ) -> Result<(ParkedSize, Vec<OrderingScope>), QueryError> {
-        let RetryOutcome { done, failed, scopes } = outcome;
+        let RetryOutcome { done, failed, scopes, .. } = outcome;
         let (ids, reasons) = (column(failed, |(id, ..)| *id), column(failed, |(_, reason, _)| reason));
         let errors = column(failed, |(.., error)| without_nul(error));
         let (topics, keys) = (column(scopes, |scope| &*scope.topic), column(scopes, |scope| &*scope.key));
         let table = write(client);
         table.batch("BEGIN").await?;
         let transaction = async {
+            if let Some(receipts) = receipts {
+                receipts.resolve_parked(client, outcome).await?;
+            }
             let gone = table.one(statement!(parked, settle), &[&self.slot, done, &ids, &reasons, &errors]).await?;
             let empty = table.all(statement!(parked, empty), &[&self.slot, &topics, &keys]).await?;
             table.batch("COMMIT").await?;

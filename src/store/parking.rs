@@ -21,7 +21,7 @@ use crate::units::Lsn;
 pub mod reroute;
 pub mod reference;
 
-use reference::{KEPT_BYTES_MAX, ValueLocator};
+use reference::{KEPT_BYTES_MAX, ValueReference};
 
 /// What is kept in order: one key of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -107,18 +107,11 @@ impl ParkedMessage {
         OrderingScope::of(self.topic.as_ref()?, self.key.as_ref())
     }
 
-    /// Leaves a value that is too large to be kept where it is, in the outbox: where `lookup` and the message's id tell how
-    /// it is found again.
-    pub fn by_reference(mut self, lookup: Option<&ValueLocator>) -> ParkedMessage {
-        if self.row.is_none()
-            && let (Some(value), Some(id), Some(lookup)) = (&self.value, &self.message_id, lookup)
-            && value.len() > KEPT_BYTES_MAX
-            && let Some(reference) = lookup.payload(id, value.len())
-        {
-            self.row = Some(reference::to_json(&reference).to_string());
-            self.value = None;
-        }
-        self
+    /// Leaves the value of a record in the outbox, from where a retry reads it.
+    pub fn by_reference(self, reference: &ValueReference) -> ParkedMessage {
+        let bytes = self.value.as_ref().map_or(0, Bytes::len);
+        let row = reference::to_json(&ValueReference { bytes, ..reference.clone() }).to_string();
+        ParkedMessage { value: None, row: Some(row), ..self }
     }
 
     /// Stores the hash that chooses a record's partition, for a record whose key does not give it.

@@ -51,6 +51,7 @@ impl ShardSlot {
     /// The settings of the relay of this shard, where `config` is that of the outbox.
     pub fn config(&self, config: &Config) -> Config {
         let mut config = config.clone();
+        config.postgres.sharded_slot = Some(config.postgres.outbox().to_owned());
         config.postgres.slot.clone_from(&self.slot);
         config.postgres.publication.clone_from(&self.publication);
         config
@@ -127,15 +128,6 @@ impl ShardLayout {
     pub fn generation(&self) -> u32 {
         self.places.iter().map(|place| place.generation).max().unwrap_or(0)
     }
-}
-
-/// The outbox of a slot, as `postgres.slot` names it.
-pub async fn outbox_of(client: &Client, slot: &str) -> Result<String, QueryError> {
-    if !is_known(client).await? {
-        return Ok(slot.to_owned());
-    }
-    let outbox = query::read(client, SHARDS).first(statement!(shard_layout, outbox_of_slot), &[&slot]).await?;
-    Ok(outbox.unwrap_or_else(|| slot.to_owned()))
 }
 
 /// Whether any outbox of this database was ever divided.

@@ -71,8 +71,8 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
 pub struct PublicationSwitch<'a> {
     pub client: &'a Client,
     pub table: &'a TableFacts,
-    /// The published columns.
-    pub columns: &'a [String],
+    /// The column list, if there is to be one.
+    pub columns: Option<&'a [String]>,
 }
 
 impl PublicationSwitch<'_> {
@@ -87,7 +87,7 @@ impl PublicationSwitch<'_> {
 
     /// From here on the publication passes only rows that meet the condition; the checkpoint goes along.
     pub async fn pass(&self, follow: FingerprintUpdate<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
-        let entry = table_entry(&self.table.sql(), Some(self.columns), follow.version);
+        let entry = table_entry(&self.table.sql(), self.columns, follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
         let name = quote_ident(follow.publication);
         self.run(&format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}")).await?;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::cleanup::{Cleaner, PublishedRows};
+use super::cleanup::Cleaner;
+use super::evidence::HorizonEvidence;
 use crate::catalog::TableFacts;
 use crate::names::{TableName, quote_literal};
 use crate::postgres::query::{self, QueryError};
@@ -21,7 +22,7 @@ const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '2s'";
 #[derive(Debug, Default)]
 pub struct PrunedPartitions {
     pub dropped: Vec<String>,
-    /// They hold rows that are not in Kafka.
+    /// They hold rows that are not known to be in Kafka.
     pub kept: Vec<String>,
 }
 
@@ -63,21 +64,23 @@ pub async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> R
     query::read(client, &table.sql()).all(statement!(days, old), &[&table.oid, &older_than.as_secs_f64()]).await
 }
 
-/// Drops those of `partitions` whose rows are all in Kafka. An error leaves the session in a failed transaction.
+/// Drops those of `partitions` whose rows all have evidence. An error leaves the session in a failed transaction.
 pub async fn drop_published(
     client: &Client,
     cleaner: &Cleaner,
-    published: PublishedRows,
+    evidence: &HorizonEvidence,
     partitions: Vec<String>,
 ) -> Result<PrunedPartitions, QueryError> {
-    let (mut pruned, is_earlier) = (PrunedPartitions::default(), cleaner.outbox.is_earlier(published));
+    let mut pruned = PrunedPartitions::default();
     for partition in partitions {
-        let words = [("partition_name", partition.as_str()), ("is_earlier", &is_earlier)];
-        let unpublished = cleaner.sql(statement!(days, unpublished), &words);
+        let rows = cleaner.rows_without_evidence(client, evidence, &partition).await?;
         let query = query::to(client, "drop partition", &partition);
-        // Nobody may write to it between the check and the drop.
-        query.batch(&format!("BEGIN; {LOCK_TIMEOUT}; LOCK TABLE {partition} IN SHARE MODE")).await?;
-        if query.one::<bool>(&unpublished, &[&published.horizon.to_string()]).await? {
+        // Nobody may write to it between the check and the drop, and no policy may hide a row from the check.
+        let begin =
+            format!("BEGIN; {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE");
+        query.batch(&begin).await?;
+        // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
+        if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {
             query.batch("COMMIT").await?;
             pruned.kept.push(partition);
         } else {

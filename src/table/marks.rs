@@ -2,7 +2,7 @@
 
 use tokio_postgres::Client;
 
-use super::published::created_at;
+use super::evidence::created_at;
 use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};
 use crate::postgres::query::{self, Params, QueryError};

@@ -2,8 +2,11 @@
 
 pub mod cleanup;
 pub mod days;
+pub mod evidence;
 pub mod marks;
-pub mod published;
+pub mod order;
+pub mod reader;
+pub mod receipts;
 pub mod recovery;
 pub mod replay;
-pub mod reader;
+pub mod sweep;

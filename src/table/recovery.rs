@@ -35,6 +35,17 @@ pub fn written_since(horizon: u64) -> String {
     format!("age(xmin) BETWEEN -100000000 AND age('{horizon}'::xid8::xid)")
 }
 
+/// The condition for the rows at risk: those written since the horizon, and all rows of a child table that was added to the
+/// publication since.
+pub fn at_risk_condition(table: &TableFacts, publication: &PublicationFacts, horizon: u64) -> String {
+    let is_new = written_since(horizon);
+    if table.children.is_empty() {
+        return is_new;
+    }
+    let added = format!("SELECT prrelid FROM pg_publication_rel WHERE prpubid = {}::oid AND {is_new}", publication.oid);
+    format!("{is_new} OR tableoid <> {}::oid AND tableoid IN ({added})", table.oid)
+}
+
 /// Takes the lock, which is held until the session ends. Some: it is held by somebody else, whom the text names.
 pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryError> {
     let query = query::to(client, "take", "the recovery lock");
@@ -121,6 +132,8 @@ pub struct StreamedColumn {
     pub generated: GeneratedColumn,
     /// A whole number that a sequence gives out: its order is that of the inserts, nearly.
     pub sequence: bool,
+    /// Its sequence gives out ids in blocks, so they do not follow the inserts.
+    pub pooled: bool,
 }
 
 /// All columns of the table.
@@ -222,9 +235,8 @@ pub struct RowSelection<'a> {
     pub table: &'a TableFacts,
     /// In this order.
     pub columns: &'a [Column],
-    pub at_risk: RowsAtRisk,
-    /// Of the publication: what it leaves out is never published.
-    pub row_filter: Option<&'a str>,
+    /// It must be in parentheses if it contains OR. None selects all rows.
+    pub condition: Option<&'a str>,
     /// As SQL writes it. None: [`BY_AGE`].
     pub order_by: Option<&'a str>,
     /// In SQL, NULL where a polling relay has not published the row: whether it is set stands behind the columns. None: the table has no mark.
@@ -238,11 +250,7 @@ impl RowSelection<'_> {
     pub fn sql(&self) -> String {
         let mut columns: Vec<String> = self.columns.iter().map(|column| quote_ident(&column.name)).collect();
         columns.extend(self.mark.map(|mark| format!("{mark} IS NOT NULL")));
-        let mut conditions = Vec::new();
-        if let RowsAtRisk::Since(horizon) = self.at_risk {
-            conditions.push(written_since(horizon));
-        }
-        conditions.extend(self.row_filter.map(|filter| format!("({filter})")));
+        let mut conditions = Vec::from_iter(self.condition.map(str::to_owned));
         conditions.extend(self.mark.filter(|_| self.unmarked_only).map(|mark| format!("{mark} IS NULL")));
         if conditions.is_empty() {
             conditions.push("true".to_owned());

@@ -84,11 +84,11 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
     let mut table = preset_table(crate::config::Preset::Laravel);
     (table.schema, table.name) = ("App".into(), "outbox".into());
     let columns = [column("id"), column("Odd Name")];
+    let at_risk = written_since(757);
     let selection = RowSelection {
         table: &table,
         columns: &columns,
-        at_risk: RowsAtRisk::Since(757),
-        row_filter: None,
+        condition: Some(&at_risk),
         order_by: Some("id"),
         mark: None,
         unmarked_only: false,
@@ -96,25 +96,29 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \
                      WHERE age(xmin) BETWEEN -100000000 AND age('757'::xid8::xid) ORDER BY id";
     assert_eq!(selection.sql(), statement);
-    let all = RowSelection { at_risk: RowsAtRisk::All, order_by: None, ..selection.clone() };
+    let all = RowSelection { condition: None, order_by: None, ..selection.clone() };
     assert!(
         all.sql()
             .ends_with("FROM \"App\".outbox WHERE true ORDER BY age(xmin) < -100000000 DESC, age(xmin) DESC, ctid"),
         "{}",
         all.sql()
     );
-    let narrowed =
-        RowSelection { row_filter: Some("id > 3"), mark: Some("published_at"), unmarked_only: true, ..selection };
+    let narrowed = RowSelection { mark: Some("published_at"), unmarked_only: true, ..selection };
     let sql = narrowed.sql();
     assert!(sql.starts_with("SELECT id, \"Odd Name\", published_at IS NOT NULL FROM"), "{sql}");
-    assert!(sql.contains("::xid) AND (id > 3) AND published_at IS NULL ORDER"), "{sql}");
+    assert!(sql.contains("::xid) AND published_at IS NULL ORDER"), "{sql}");
 }
 
 #[test]
 fn what_the_publication_leaves_out_is_not_read() {
     let table = TableFacts { schema: "public".into(), ..preset_table(crate::config::Preset::Walpost) };
-    let streamed =
-        |name: &str, generated| StreamedColumn { name: name.to_owned(), type_oid: 25, generated, sequence: false };
+    let streamed = |name: &str, generated| StreamedColumn {
+        name: name.to_owned(),
+        type_oid: 25,
+        generated,
+        sequence: false,
+        pooled: false,
+    };
     let columns = [
         streamed("id", GeneratedColumn::No),
         streamed("stored", GeneratedColumn::Stored),
@@ -133,6 +137,7 @@ fn what_the_publication_leaves_out_is_not_read() {
         in_itself: true,
         in_ancestor: false,
         in_schema: false,
+        has_column_list: false,
         tables: Vec::<RelationName>::new(),
         published: vec![PublishedTable {
             schema: "public".into(),

@@ -1,12 +1,14 @@
-//! Selects the rows that `walpost replay` publishes again, always among those that are already in Kafka.
+//! Selects the rows that `walpost replay` publishes. A replay needs no evidence, but it leaves out the rows that must
+//! not be sent.
 
 use tokio_postgres::Client;
 
-use super::published::{Outbox, PublishedRows};
-use super::recovery::{RowSelection, RowsAtRisk};
+use super::evidence::Outbox;
+use super::order;
+use super::recovery::{self, RowSelection};
 use crate::catalog::TableFacts;
 use crate::message::outbox::Field;
-use crate::names::{quote_ident, quote_literal};
+use crate::names::quote_literal;
 use crate::pgoutput::Relation;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
@@ -69,50 +71,92 @@ pub enum ReplayFilterError {
     Read(#[from] QueryError),
 }
 
-/// The ids of the chosen rows, in their order. `followed`: with all that came later for the same keys.
+/// The rows of a replay.
+#[derive(Clone, Debug, Default)]
+pub struct ReplayedRows {
+    /// In the order in which they are published.
+    pub ids: Vec<i64>,
+    /// That order in SQL.
+    order_by: String,
+    row_id: String,
+    pub left_out: LeftOutRows,
+}
+
+/// Selected rows that a replay does not publish.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub struct LeftOutRows {
+    pub parked: u64,
+    pub discarded: u64,
+    /// The publication excludes them.
+    pub filtered: u64,
+}
+
+/// Selects the chosen rows. With `followed`, all later rows of the same keys are included.
 pub async fn rows(
     client: &Client,
     outbox: &Outbox,
-    published: PublishedRows,
     choice: &ReplayFilter,
     followed: bool,
-) -> Result<Vec<i64>, ReplayFilterError> {
+) -> Result<ReplayedRows, ReplayFilterError> {
     let Outbox { table, mapping, .. } = outbox;
     let name = table.sql();
     let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
     let column = |field| mapping.sql(field);
     let chosen = choice.sql(column).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
-    let key = [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(column);
-    let key = format!("ROW({})::text", key.collect::<Vec<_>>().join(", "));
-    let words: [(&str, &str); 8] = [
-        ("outbox_messages", &name),
+    let columns = recovery::columns(client, table.oid).await?;
+    let order_by = order::of_old_rows(client, table, mapping, &columns, "true").await?;
+    let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
+    let words = [
+        ("outbox_messages", &*name),
         ("row_id", &row_id),
-        ("row_message_id", &column(Field::MessageId).unwrap_or_else(|| "NULL".to_owned())),
-        ("row_key", &key),
-        ("is_earlier", &outbox.is_earlier(published)),
+        ("row_message_id", &mapping.message_id_sql().unwrap_or_else(|| format!("{row_id}::text"))),
+        ("row_key", &order::ordering_key(mapping)),
+        ("ordering", &order_by),
         ("chosen", &chosen),
-        ("among_them", &outbox.passes()),
+        ("is_passed", &outbox.passes()),
+        ("has_no_receipt", &outbox.has_no_receipt(client).await?),
+        ("parked_ids", outbox.parked_ids()),
+        ("discarded_ids", &outbox.unsent_ids("outcome = 'discarded'")),
         ("followed", if followed { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
-    Ok(query::read(client, &name).all(&statement, &[&published.horizon.to_string()]).await?)
+    let mut rows = ReplayedRows { order_by, row_id, ..ReplayedRows::default() };
+    for (id, left_out) in query::read(client, &name).all::<(i64, Option<String>)>(&statement, &[]).await? {
+        match left_out.as_deref() {
+            None => rows.ids.push(id),
+            Some("parked") => rows.left_out.parked += 1,
+            Some("discarded") => rows.left_out.discarded += 1,
+            Some(_) => rows.left_out.filtered += 1,
+        }
+    }
+    Ok(rows)
 }
 
-/// The statement that reads these rows as the stream would send them. `row_id` is an integer column.
-pub fn select(table: &TableFacts, relation: &Relation, row_id: &str, ids: &[i64]) -> String {
-    let row_id = quote_ident(row_id);
-    let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");
-    let among = format!("{row_id} = ANY ('{{{listed}}}'::bigint[])");
-    let selection = RowSelection {
-        table,
-        columns: &relation.columns,
-        at_risk: RowsAtRisk::All,
-        row_filter: Some(&among),
-        order_by: Some(&row_id),
-        mark: None,
-        unmarked_only: false,
-    };
-    selection.sql()
+impl ReplayedRows {
+    /// Skips the rows up to the one with this id, where an earlier replay ended. Returns false if that place cannot be found.
+    pub fn resume_after(&mut self, id: i64) -> bool {
+        if self.order_by == self.row_id {
+            self.ids.retain(|later| *later > id);
+            return true;
+        }
+        let position = self.ids.iter().position(|it| *it == id);
+        position.map(|position| self.ids.drain(..=position)).is_some()
+    }
+
+    /// Returns the statement that reads some of the rows as the stream would send them.
+    pub fn select(&self, table: &TableFacts, relation: &Relation, ids: &[i64]) -> String {
+        let listed = ids.iter().map(i64::to_string).collect::<Vec<_>>().join(",");
+        let among = format!("{} = ANY ('{{{listed}}}'::bigint[])", self.row_id);
+        let selection = RowSelection {
+            table,
+            columns: &relation.columns,
+            condition: Some(&among),
+            order_by: Some(&self.order_by),
+            mark: None,
+            unmarked_only: false,
+        };
+        selection.sql()
+    }
 }
 
 #[cfg(test)]

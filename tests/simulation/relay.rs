@@ -402,6 +402,7 @@ impl Process {
             closes_at: None,
             queues: Some(queues),
             parked_first: self.resume_state.parked_first(),
+            receipts: Default::default(),
         })
     }
 

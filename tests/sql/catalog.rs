@@ -41,6 +41,8 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
             grant_update: None,
             grant_delete: false,
             by_day: false,
+            all_columns: false,
+            removes_list: false,
         };
         let plan = setup_plan::plan(
             &wanted,
@@ -50,6 +52,7 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
                 publication: published.as_ref(),
                 slot: facts.as_ref(),
                 schema_version: checkpoint::schema_version(&database.client).await.unwrap(),
+                lacks_added_tables: false,
                 current_schema: "public",
             },
         );

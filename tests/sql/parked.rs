@@ -99,10 +99,11 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
     // The first was published, the second is refused: it waits for a person now, and the queue is not empty.
     let outcome = RetryOutcome {
         done: vec![work[0].id],
+        discarded: Vec::new(),
         failed: vec![(work[1].id, "invalid_record".into(), "no".into())],
         scopes: vec![unit("a")],
     };
-    let (gone, empty) = store.settle(&database.client, &outcome).await.unwrap();
+    let (gone, empty) = store.settle(&database.client, &outcome, None).await.unwrap();
     assert_eq!((gone.messages, gone.bytes, empty), (1, 7, vec![]));
     let shown = parked::show(&database.client, &slots, work[1].id).await.unwrap().unwrap();
     assert_eq!((shown.message.state.as_str(), shown.message.attempts), ("parked", 1));
@@ -114,8 +115,8 @@ async fn a_queue_is_worked_off_up_to_the_first_message_that_waits_for_a_person()
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
     assert_eq!(work.iter().filter(|work| work.resolution == Resolution::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
-    let outcome = RetryOutcome { done, failed: vec![], scopes: vec![unit("a"), unit("b")] };
-    let (gone, mut empty) = store.settle(&database.client, &outcome).await.unwrap();
+    let outcome = RetryOutcome { done, scopes: vec![unit("a"), unit("b")], ..RetryOutcome::default() };
+    let (gone, mut empty) = store.settle(&database.client, &outcome, None).await.unwrap();
     empty.sort_by(|one, other| one.key.cmp(&other.key));
     assert_eq!((gone.messages, empty), (5, vec![unit("a"), unit("b")]));
     assert!(store.load(&database.client).await.unwrap().is_empty());
@@ -160,7 +161,7 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
         let work = store.resolved(&database.client).await.unwrap();
         assert_eq!(work.len(), 1, "one value of the table at a time");
         let done = RetryOutcome { done: vec![work[0].id], ..RetryOutcome::default() };
-        store.settle(&database.client, &done).await.unwrap();
+        store.settle(&database.client, &done, None).await.unwrap();
         found.push((work[0].value.clone(), work[0].missing.clone().unwrap_or_default()));
     }
     assert_eq!(found[0], (Some("{\"n\": \"ü\"}".into()), String::new()));

@@ -9,7 +9,7 @@ use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
 use walpost::store::checkpoint::{self, CheckpointState};
 use walpost::table::reader::TableReader;
-use walpost::table::recovery::{self, RecoveredSlot, RowSelection, RowsAtRisk};
+use walpost::table::recovery::{self, RecoveredSlot, RowSelection};
 use walpost::units::Lsn;
 
 fn recovered<'a>(
@@ -169,11 +169,11 @@ async fn a_reader_sees_what_committed_before_the_slot_that_it_makes_and_nothing_
         name: table.name.clone(),
         columns: columns.to_vec(),
     });
+    let at_risk = recovery::written_since(horizon);
     let selection = RowSelection {
         table: &table,
         columns: &relation.columns,
-        at_risk: RowsAtRisk::Since(horizon),
-        row_filter: None,
+        condition: Some(&at_risk),
         order_by: Some("id"),
         mark: None,
         unmarked_only: false,
@@ -191,7 +191,7 @@ async fn a_reader_sees_what_committed_before_the_slot_that_it_makes_and_nothing_
     // The slot outlives the transaction, and the reader is as good as new.
     assert_eq!(database.slot_at().await, Some(at));
     reader.begin().await.unwrap();
-    let all = RowSelection { at_risk: RowsAtRisk::All, order_by: None, ..selection };
+    let all = RowSelection { condition: None, order_by: None, ..selection };
     reader.open(&all.sql(), relation).await.unwrap();
     let mut count = 0;
     while !reader.is_at_end() {

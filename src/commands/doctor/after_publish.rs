@@ -1,11 +1,12 @@
-//! Whether published rows can be marked or deleted, where the settings ask for it: a relay would only say so in its log.
+//! Whether published rows can be marked or deleted, where the settings ask for it.
 
 use super::Check;
-use crate::commands::prune;
+use crate::commands::outbox;
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::Session;
-use crate::table::cleanup::{Cleaner, CleanupMode};
+use crate::status::client::{TIMEOUT, request_status};
+use crate::table::cleanup::CleanupMode;
 
 const NAME: &str = "after_publish";
 
@@ -28,13 +29,16 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
 
 /// The table, or what is in the way.
 async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
-    let outbox = prune::find(session, config).await.map_err(|error| error.text())?;
-    let table = outbox.table.sql();
+    let mut table = String::new();
     for mode in modes {
-        let cleaner = Cleaner::new(&outbox, *mode).map_err(|error| error.to_string())?;
+        let cleaner = outbox::usable_cleaner(session, config, *mode).await.map_err(|error| error.to_string())?;
+        table = cleaner.outbox.table.sql();
         if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
             return Err(format!("the role may not {} {table}", mode.verb()));
         }
     }
-    Ok(table)
+    // Constraints and triggers show only when rows are written, so the running relay is asked as well.
+    let status = request_status(&config.http, TIMEOUT).await.ok().map(|answer| answer.status);
+    let status = status.filter(|status| status.slot.name.as_ref().is_none_or(|slot| *slot == config.postgres.slot));
+    status.and_then(|status| status.cleanup_error).map_or(Ok(table), |error| Err(format!("the relay reports: {error}")))
 }

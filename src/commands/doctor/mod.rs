@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Connector, QueryError, Session};
-use crate::store::{self, backlog, parked};
+use crate::store::{self, backlog, definition, parked};
 
 mod after_publish;
 mod certificates;
@@ -101,6 +101,11 @@ async fn inspect(
     is_shard: bool,
     replication: &connection::Replication,
 ) -> Result<Findings, QueryError> {
+    let config = &definition::apply(session, config).await?;
+    if config.postgres.dropped_oid.is_some() {
+        let (why, remedy) = ("the other tables continue without it", "remove its section from the settings");
+        return Ok(vec![Check::warn("table.exists", "the table was dropped", why, remedy)].into());
+    }
     let slot = &config.postgres.slot;
     let name = match table::name(&config.postgres.table) {
         Ok(name) => name,
@@ -133,6 +138,9 @@ async fn inspect(
     for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
         checks.push(Check::of(Outcome::Warn, "table.mapping", "the wrong column may be published", warning));
     }
+    if let Some(table) = table {
+        checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
+    }
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
     // The script knows nothing of shards, and fails with columns that cannot be published.
     let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
@@ -162,9 +170,7 @@ async fn inspect(
         checks.extend(standby::checks(&standby::StandbyInput { server, slot, followers }));
     }
     checks.extend(unpublished(session, config, table).await);
-    if !is_shard {
-        checks.extend(after_publish::check(session, config).await);
-    }
+    checks.extend(after_publish::check(session, config).await);
     Ok(Findings { checks, kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id) })
 }
 

@@ -45,7 +45,8 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
         checks.push(columns(input, publication, &name));
         checks.push(row_filter(input, publication, table, &name));
         checks.push(via_root(publication, table, &name));
-        checks.extend(children(publication, table, &name));
+        checks.extend(children(publication, table));
+        checks.extend(migrations(publication, &name));
     }
     checks.push(inserts(input, publication, &name));
     checks.push(others(publication, table, &name));
@@ -140,22 +141,22 @@ fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> C
 }
 
 /// Tables that inherit by hand, as chunks of time-series extensions: each must be published by itself.
-fn children(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Option<Check> {
-    if table.children.is_empty() {
-        return None;
+fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check> {
+    let (check, count) = ("publication.children", counted(table.children.len() as u64, "table"));
+    match publication.unpublished_children(table) {
+        Some(missing) => Some(Check::of(Outcome::Fail, check, "rows that land in them are not sent", missing)),
+        None => (!table.children.is_empty()).then(|| Check::ok(check, format!("all that inherit from it: {count}"))),
     }
-    let check = "publication.children";
-    let missing: Vec<String> = (table.children.iter())
-        .filter(|child| !publication.published.iter().any(|p| p.schema == child.schema && p.name == child.name))
-        .map(|child| child.sql())
-        .collect();
-    Some(if missing.is_empty() || publication.all_tables {
-        Check::ok(check, format!("all that inherit from it: {}", counted(table.children.len() as u64, "table")))
-    } else {
-        let list = missing.join(", ");
-        let remedy = alter_locked(name, &list, &[format!("ADD TABLE {list}")]);
-        Check::fail(check, format!("not in {name}: {list}"), "rows that land in them are not sent", remedy)
-    })
+}
+
+/// A row filter blocks only its own columns, and is there because the user wants it, so only a column list is a warning.
+fn migrations(publication: &PublicationFacts, name: &str) -> Option<Check> {
+    let (check, blocked) = ("publication.migrations", publication.blocked_migrations()?);
+    if !publication.has_column_list {
+        return Some(Check::ok(check, blocked));
+    }
+    let remedy = "before such a migration, run `walpost setup --all-columns` as the owner; the relay can keep running";
+    Some(Check::warn(check, format!("{name} lists the columns of the table"), blocked, remedy))
 }
 
 fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {

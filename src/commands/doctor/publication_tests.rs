@@ -24,6 +24,7 @@ fn publication() -> PublicationFacts {
         in_itself: true,
         in_ancestor: false,
         in_schema: false,
+        has_column_list: false,
         tables: vec![RelationName { oid: 16400, schema: schema.clone(), name: name.clone() }],
         published: vec![PublishedTable { schema, name, columns: None, row_filter: None }],
     }
@@ -45,6 +46,8 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         grant_update: None,
         grant_delete: false,
         by_day: false,
+        all_columns: false,
+        removes_list: false,
     };
     let present = CurrentState {
         version: 170_000,
@@ -52,6 +55,7 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
         publication,
         slot: None,
         schema_version: None,
+        lacks_added_tables: false,
         current_schema: "public",
     };
     let plan = setup_plan::plan(&wanted, &present);
@@ -92,7 +96,7 @@ fn a_publication_as_setup_makes_it_is_in_order() {
 fn a_missing_publication_fails_with_the_statement_that_makes_it() {
     let odd = odd(None, Some(&table()));
     assert_eq!(names(&odd), [("publication.exists", Fail)]);
-    assert!(odd[0].2.contains("CREATE PUBLICATION walpost FOR TABLE public.outbox_messages (aggregate_id, payload)"));
+    assert!(odd[0].2.contains("CREATE PUBLICATION walpost FOR TABLE public.outbox_messages WITH"));
 }
 
 #[test]
@@ -109,8 +113,8 @@ fn a_table_that_is_not_in_it_fails_with_one_locked_transaction() {
 
 #[test]
 fn missing_columns_and_missing_inserts_fail() {
-    let columns = changed(|p, _| p.published[0].columns = Some(vec!["payload".into()]));
-    assert_eq!(names(&columns), [("publication.columns", Fail)]);
+    let columns = changed(|p, _| (p.published[0].columns, p.has_column_list) = (Some(vec!["payload".into()]), true));
+    assert_eq!(names(&columns), [("publication.columns", Fail), ("publication.migrations", Outcome::Warn)]);
     assert!(columns[0].2.contains("aggregate_id"), "{}", columns[0].2);
     let inserts = changed(|p, _| p.inserts = false);
     assert_eq!(names(&inserts), [("publication.inserts", Fail)]);

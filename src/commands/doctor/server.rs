@@ -147,7 +147,18 @@ fn encoding(server: &ServerFacts) -> Check {
             "this database checks no text, so rows may hold bytes that are not UTF-8; they reach Kafka as they are",
             "make sure that producers write UTF-8, or move to a database with encoding UTF8",
         ),
-        other => Check::ok(name, format!("{other}, converted to UTF-8 by the server")),
+        // Every byte of these has a character in Unicode.
+        other @ ("LATIN1" | "LATIN2" | "LATIN4" | "LATIN5" | "LATIN6" | "LATIN7" | "LATIN8" | "LATIN9" | "LATIN10"
+        | "ISO_8859_5" | "KOI8R" | "KOI8U" | "WIN866" | "WIN1256") => {
+            Check::ok(name, format!("{other}, converted to UTF-8 by the server"))
+        }
+        other => Check::warn(
+            name,
+            format!("{other}, converted to UTF-8 by the server"),
+            "this encoding accepts bytes that have no character in UTF-8; Postgres cannot send a row with such a byte, and all later \
+             rows wait behind it",
+            "make sure that every writer declares its real client_encoding, or move to a database with encoding UTF8",
+        ),
     }
 }
 

@@ -4,6 +4,7 @@ use super::{Check, Outcome};
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::RoleFacts;
 use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
+use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::names::{TableName, quote_ident};
 use crate::units::counted;
@@ -35,8 +36,10 @@ pub fn checks(
             checks.push(Check::ok("table.mapping", format!("mapped columns: {}", columns.join(", "))));
             checks.extend(generated(table, columns, version));
             let why = "consumers get such an event twice, after later ones of its key";
-            let moves = row_moves::unmarked_moves(table, columns);
-            checks.extend(moves.map(|moves| Check::of(Outcome::Warn, "table.partitions", why, moves)));
+            let moves = [row_moves::unmarked_moves(table, columns), row_moves::default_partition(table)];
+            checks.extend(
+                moves.into_iter().flatten().map(|moves| Check::of(Outcome::Warn, "table.partitions", why, moves)),
+            );
         }
         Some(Err(ColumnsError::LargeObject(problem))) => {
             checks.push(Check::of(Outcome::Fail, "table.mapping", "the events would not be in Kafka", problem.clone()));
@@ -49,8 +52,23 @@ pub fn checks(
         )),
         None => {}
     }
+    let foreign = table.unpublished_partitions();
+    checks.extend(foreign.map(|foreign| Check::of(Outcome::Warn, "table.partitions", why, foreign)));
     checks.extend(row_security(table, role));
     checks
+}
+
+/// The stream has each row as it was inserted. A table with a mark is expected to have one update for each row.
+pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<Check> {
+    let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
+    (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
+        Check::warn(
+            "table.updates",
+            format!("the statistics of {} count {updated} updates for {inserted} inserts", table.sql()),
+            "walpost publishes a row as it was inserted, even if the same transaction updates it",
+            "have the application insert each event complete; nothing, if the updates leave the event's columns alone",
+        )
+    })
 }
 
 fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Check> {
@@ -73,7 +91,7 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
         Check::warn(
             "table.row_security",
             format!("row security is on for {}", table.sql()),
-            "streaming is not affected, but `walpost recover` refuses to read the table, because it would see only a part of it",
+            "streaming is not affected, but recover and backfill refuse to work on the table, and so do replay and clean-up unless a policy passes every row",
             format!("ALTER ROLE {} BYPASSRLS, or run those as the owner of the table", quote_ident(&role.name)),
         )
     })

@@ -10,12 +10,13 @@
 //! the next run starts over: rows repeat, none is lost.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::plan::RecoveryPlan;
-use super::{BACKFILL, RELEASE_TIMEOUT, Recovery, replication_failed};
+use super::{RELEASE_TIMEOUT, Recovery, replication_failed};
 use crate::catalog::{fingerprint, slot};
 use crate::commands::slot_admin::{
     CREATION_TIMEOUT, FIRST_PROGRESS, NEXT_PROGRESS, lock, require_free, wait_for_creation,
@@ -23,11 +24,11 @@ use crate::commands::slot_admin::{
 use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
+use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::TableSource;
 use crate::store::backlog;
 use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplacedCheckpoint};
-use crate::store::first_rows::{self, FirstRow};
-use crate::store::shard_layout::{self, ShardState};
+use crate::store::first_rows;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
 use crate::units::Lsn;
@@ -49,6 +50,7 @@ impl Recovery<'_> {
         // Another recovery may have ended, or a relay started, before the lock was taken.
         let Some(plan) = &self.plan(console).await? else { return Ok(()) };
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
+        publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
         // Wrong settings and missing privileges must show before the slot is dropped.
         let mut sources = Vec::new();
         for rows in plan.tables() {
@@ -73,13 +75,10 @@ impl Recovery<'_> {
         reader.end().await.map_err(replication_failed)?;
         let new_epoch = if let Some(lsn) = consistent_point { Some(self.finish(plan, lsn).await?) } else { None };
         *is_recovering = false;
-        if plan.at_risk == RowsAtRisk::All {
-            if let Err(error) = self.release_earlier_rows(plan).await {
-                tracing::warn!("after_publish and `walpost prune` will leave older rows alone: {error}");
-            }
-            if let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await {
-                tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
-            }
+        if plan.at_risk == RowsAtRisk::All
+            && let Err(error) = backlog::forget(&self.control, &self.config.postgres.slot).await
+        {
+            tracing::warn!("`walpost doctor` will still report older rows as unpublished: {}", error.text());
         }
         self.print_result(plan, &publisher.tally, new_epoch, console)
     }
@@ -102,42 +101,29 @@ impl Recovery<'_> {
         Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
     }
 
-    /// Lets clean-up reach the rows from before walpost, if every one of them is in Kafka now.
-    async fn release_earlier_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
-        let why = if plan.tables().any(|rows| rows.leaves_earlier_rows) {
-            "some unmarked rows were written during `walpost setup` or in an accepted gap, and may not be in Kafka"
-        } else if !self.other_shards_are_backfilled(plan).await? {
-            "the rows of other shards are not known to be in Kafka yet"
-        } else {
-            return self.save_first_rows(plan, FirstRow::All).await;
-        };
-        tracing::info!(
-            "after_publish and `walpost prune` leave the rows from before walpost alone, because {why}; `walpost prune \
-             --include-earlier` deletes them"
-        );
-        Ok(())
-    }
-
-    /// True without shards. A shard counts only until a relay has started on it, because that replaces the evidence.
-    async fn other_shards_are_backfilled(&self, plan: &RecoveryPlan<'_>) -> CommandResult<bool> {
-        let outbox = shard_layout::outbox_of(&self.control, &self.config.postgres.slot).await?;
-        let layout = shard_layout::read(&self.control, &outbox).await?;
-        for shard in layout.in_state(ShardState::Open).filter(|shard| shard.slot != plan.checkpoint.slot_name) {
-            let is_backfilled = checkpoint::read(&self.control, &shard.slot).await?.is_some_and(|other| {
-                other.state == CheckpointState::SignedOff && other.holder.is_some_and(|name| name.starts_with(BACKFILL))
-            });
-            if !is_backfilled {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    async fn save_first_rows(&self, plan: &RecoveryPlan<'_>, first: FirstRow) -> CommandResult {
-        let outbox = shard_layout::outbox_of(&self.control, &self.config.postgres.slot).await?;
+    /// Rows that are outside the horizon's scope need receipts, even in a plain table.
+    async fn receipt_policies(&self, plan: &RecoveryPlan<'_>) -> CommandResult<Vec<Arc<ReceiptPolicy>>> {
+        let mut policies = Vec::new();
         for rows in plan.tables() {
-            let saved = first_rows::record_first_row(&self.control, &outbox, &rows.table, &rows.mapping, first).await;
-            saved.map_err(|error| CommandError::from(error).with_remedy("run this as the owner of schema walpost"))?;
+            let policy =
+                ReceiptPolicy::read(&self.control, rows.config, &rows.table, rows.row_filter.as_deref()).await?;
+            policies.extend(policy.map(Arc::new));
+        }
+        if plan.at_risk == RowsAtRisk::All || plan.publication_changed() {
+            policies.iter().for_each(|policy| policy.require_receipts());
+        }
+        Ok(policies)
+    }
+
+    /// Takes all existing rows out of the horizon's scope.
+    async fn reset_first_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
+        let (client, outbox) = (&self.control, self.config.postgres.outbox());
+        let forgotten = first_rows::forget(client, outbox, None).await;
+        forgotten.map_err(|error| CommandError::from(error).with_remedy("run this as the owner of schema walpost"))?;
+        for rows in plan.tables() {
+            if let Err(error) = first_rows::record(client, outbox, &rows.table, &rows.mapping).await {
+                tracing::warn!("clean-up of {} will depend on receipts alone: {}", rows.table.sql(), error.text());
+            }
         }
         Ok(())
     }
@@ -151,8 +137,8 @@ impl Recovery<'_> {
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
         tracing::info!("{}: publishing from the table {}", plan.reason, plan.first.table.sql());
         // The earlier publication may have left rows out, so no existing row counts as published any more.
-        if plan.publication_changed() && first_rows::is_known(control).await? {
-            self.save_first_rows(plan, FirstRow::Next).await?;
+        if plan.publication_changed() {
+            self.reset_first_rows(plan).await?;
         }
         let holder = format!("{}, process {}", self.command(), std::process::id());
         let begun = log_lock_wait("walpost.checkpoint", recovery::begin(control, &plan.checkpoint, &holder)).await?;

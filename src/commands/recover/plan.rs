@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::rows::TableRows;
 use super::{BACKFILL, RELEASE_TIMEOUT, Recovery};
+use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{Inspection, fingerprint};
 use crate::commands::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
@@ -32,6 +33,11 @@ pub(super) struct RecoveryPlan<'a> {
 impl RecoveryPlan<'_> {
     pub fn tables(&self) -> impl Iterator<Item = &TableRows<'_>> {
         std::iter::once(&self.first).chain(&self.others)
+    }
+
+    /// See [`TableRows::given_up`].
+    pub fn given_up(&self) -> u64 {
+        self.tables().map(|rows| rows.given_up).sum()
     }
 
     /// Then the earlier publication may have left out rows that are older than those at risk.
@@ -62,7 +68,7 @@ impl Recovery<'_> {
         let (deadline, mut is_logged) = (Instant::now() + RELEASE_TIMEOUT, false);
         loop {
             let database = self.inspect(self.config).await?;
-            let is_late = self.late_backlog(&database).await?.is_some();
+            let is_late = self.is_late_backfill(&database).await?;
             let action =
                 if self.args.backfill { self.backfill_action(&database, is_late) } else { self.action(&database) };
             let reason = match action? {
@@ -97,12 +103,12 @@ impl Recovery<'_> {
         Ok(database)
     }
 
-    /// For a backfill after a relay has streamed: the rows from before the slot, if setup has saved which they are.
-    pub(super) async fn late_backlog(&self, database: &Inspection) -> CommandResult<Option<backlog::PreSlotRows>> {
+    /// Whether this is a backfill after a relay has streamed, of a table whose rows from before the slot were never backfilled.
+    async fn is_late_backfill(&self, database: &Inspection) -> CommandResult<bool> {
         if !self.args.backfill || database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused) {
-            return Ok(None);
+            return Ok(false);
         }
-        Ok(backlog::read(&self.control, &self.config.postgres.slot, database.usable_table()?.oid).await?)
+        Ok(backlog::is_pending(&self.control, &self.config.postgres.slot).await?)
     }
 
     /// For `walpost recover`.
@@ -136,7 +142,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// For `walpost backfill`. `is_late`: there is a [`Recovery::late_backlog`].
+    /// For `walpost backfill`. `is_late` is [`Recovery::is_late_backfill`].
     fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RecoveryAction> {
         let slot = &self.config.postgres.slot;
         let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
@@ -183,6 +189,21 @@ impl Recovery<'_> {
         super::rows::working_publication(self.config, &database)?;
         refuse_if(database.row_filter_mismatch(&self.control, self.config).await?)?;
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
+        let changes = fingerprint::difference(&checkpoint.fingerprint, &database.fingerprint).0;
+        if changes.contains(&PublicationChange::Children)
+            && let Some(children) = database
+                .publication
+                .as_ref()
+                .zip(database.table())
+                .and_then(|(it, table)| it.unpublished_children(table))
+        {
+            let reason = format!(
+                "tables that inherit from the outbox are {}, so their new rows would be missed too",
+                children.reason
+            );
+            return refuse(reason, format!("as their owner run this, and then recover: {}", children.remedy));
+        }
+        let is_late = self.is_late_backfill(&database).await?;
         let at_risk = if self.args.all_rows {
             RowsAtRisk::All
         } else {
@@ -190,9 +211,9 @@ impl Recovery<'_> {
             recovery::at_risk(&checkpoint, &database.identity, table.oid, next, self.args.after_pg_upgrade)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
-        let first = self.table_rows(self.config, &database, at_risk).await?;
+        let first = self.table_rows(self.config, &database, at_risk, is_late).await?;
         let mut others = Vec::new();
-        for config in &self.config.further {
+        for config in self.config.tables().skip(1) {
             let other = self.inspect(config).await?;
             let table = other.usable_table()?;
             if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
@@ -202,7 +223,7 @@ impl Recovery<'_> {
                      settings, recover, and add it again",
                 );
             }
-            others.push(self.table_rows(config, &other, at_risk).await?);
+            others.push(self.table_rows(config, &other, at_risk, is_late).await?);
             refuse_if(other.row_filter_mismatch(&self.control, config).await?)?;
         }
         Ok(RecoveryPlan { reason, keeps_slot, database, checkpoint, at_risk, first, others })

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use super::Recovery;
 use super::plan::RecoveryPlan;
+use super::{FilteredRows, Recovery};
 use crate::commands::CommandResult;
 use crate::config::OnPoison;
 use crate::relay::table_publisher::RowCounts;
@@ -41,6 +41,8 @@ impl Recovery<'_> {
             "waiting": tally.map(|tally| tally.waiting),
             "set_aside": tally.map(|tally| tally.set_aside),
             "unsendable": tally.filter(|_| self.args.dry_run).map(|tally| tally.unsendable),
+            "early": tally.map(|tally| tally.early),
+            "given_up": plan.map(RecoveryPlan::given_up),
             "marked": tally.filter(|_| has_mark).map(|tally| tally.marked),
             "first_id": tally.map(|tally| &tally.first_id),
             "last_id": tally.map(|tally| &tally.last_id),
@@ -130,6 +132,10 @@ impl Recovery<'_> {
     fn print_notes(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let counts = [
             (tally.skipped, "left out, as the settings ask"),
+            (
+                plan.given_up(),
+                "left out, because the message was discarded or given up earlier (walpost.unsent_messages)",
+            ),
             (tally.parked, "parked already, and left there"),
             (tally.waiting, "queued behind a parked message of the same topic and key (walpost parked list)"),
             (tally.set_aside, "not publishable unchanged, and parked or sent to the dead-letter topic"),
@@ -138,14 +144,31 @@ impl Recovery<'_> {
         for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
             writeln!(out, "note: {} {what}", counted(count, "row"))?;
         }
-        if let Some(filter) = &plan.first.row_filter {
+        if tally.early > 0 {
+            writeln!(
+                out,
+                "warning: available_at lies in the future for {}, and walpost publishes such rows at once; to hold them back, \
+                 move them to another table first and insert them when they are due",
+                counted(tally.early, "row")
+            )?;
+        }
+        if self.args.backfill {
+            writeln!(
+                out,
+                "note: clean-up can reach the rows that the backfill sends. Rows that the polling relay has marked stay in the \
+                 table; `walpost prune --include-earlier` counts and deletes them"
+            )?;
+        }
+        if let Some(filter) =
+            plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRows::Publish))
+        {
             writeln!(out, "note: the publication leaves out every row for which {filter} is not true; so does this")?;
         }
         if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(
                 out,
-                "note: the earlier publication may have left out older rows, so after_publish and `walpost prune` skip all \
-                 rows that are in the table now (prune --include-earlier does not)"
+                "note: the earlier publication may have left out older rows, so after_publish and `walpost prune` skip \
+                 the rows that are in the table now, unless they have a receipt (prune --include-earlier does not)"
             )?;
         }
         let caveat = match self.args.backfill {

@@ -2,19 +2,22 @@
 
 use std::sync::Arc;
 
-use super::{Recovery, replication_failed};
-use crate::catalog::{Inspection, PublicationFacts, TableFacts, columns};
+use super::{FilteredRows, Recovery, replication_failed};
+use crate::catalog::row_filter::RowFilter;
+use crate::catalog::{Inspection, PublicationFacts, TableFacts, columns, row_moves};
 use crate::commands::slot_admin::{refuse, refuse_if};
-use crate::commands::{CommandError, CommandResult, exit};
+use crate::commands::{CommandError, CommandResult, exit, outbox};
 use crate::config::Config;
-use crate::message::outbox::{Field, Mapping};
+use crate::message::outbox::Mapping;
 use crate::names::quote_ident;
 use crate::pgoutput::Relation;
 use crate::postgres::{ErrorKind, query};
-use crate::store::backlog::PreSlotRows;
-use crate::store::{first_rows, shard_layout, shards};
+use crate::store::shards;
+use crate::table::evidence::Outbox;
+use crate::table::order;
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RowSelection, RowsAtRisk, StreamedColumn};
+use crate::table::recovery::{self, RowSelection, RowsAtRisk};
+use crate::units::counted;
 
 /// The rows of one table that are to be published.
 pub(super) struct TableRows<'a> {
@@ -24,8 +27,8 @@ pub(super) struct TableRows<'a> {
     pub relation: Arc<Relation>,
     pub select: String,
     pub row_filter: Option<String>,
-    /// A late backfill may leave unmarked rows from before walpost that are not known to be in Kafka.
-    pub leaves_earlier_rows: bool,
+    /// How many rows are left out because their messages were discarded, or in a late backfill also skipped or dead-lettered.
+    pub given_up: u64,
 }
 
 impl TableRows<'_> {
@@ -50,6 +53,7 @@ impl Recovery<'_> {
         config: &'a Config,
         database: &Inspection,
         at_risk: RowsAtRisk,
+        is_late: bool,
     ) -> CommandResult<TableRows<'a>> {
         let (table, publication) = (database.usable_table()?, working_publication(config, database)?);
         let mapping = columns::mapping(config, table)?;
@@ -61,59 +65,91 @@ impl Recovery<'_> {
         let columns = recovery::columns(&self.control, table.oid).await?;
         let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, database.version));
         let row_filter = publication.row_filter().map(|filter| shards::reopened(filter).to_owned());
-        let (backlog, leaves_earlier_rows) = match self.late_backlog(database).await? {
-            Some(backlog) => self.late_rows(&backlog, table, &mapping, row_filter.as_deref()).await?,
-            None => (None, false),
+        let outbox = outbox::find(&self.control, config).await?;
+        let is_at_risk = match at_risk {
+            RowsAtRisk::All => "true".to_owned(),
+            RowsAtRisk::Since(horizon) => recovery::at_risk_condition(table, publication, horizon),
         };
-        let conditions: Vec<String> = row_filter.iter().chain(&backlog).map(|part| format!("({part})")).collect();
+        let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
+        conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
+        if is_late {
+            // The rows in the horizon's scope are those of the slot, whether or not it has sent them yet.
+            conditions.extend(outbox.scope.condition.as_ref().map(|scope| format!("({scope}) IS NOT TRUE")));
+            conditions.push(outbox.has_no_receipt(&self.control).await?);
+        }
+        let mut condition = conditions.iter().map(|part| format!("({part})")).collect::<Vec<_>>().join(" AND ");
+        if condition.is_empty() {
+            condition.push_str("true");
+        }
+        let order_by = match mapping.mark().filter(|_| self.args.backfill) {
+            Some(mark) => {
+                let unmarked = format!("{} IS NULL", mark.value);
+                order::of_old_rows(&self.control, table, &mapping, &columns, &unmarked).await?
+            }
+            None => order::of_new_rows(&mapping, &columns),
+        };
+        let mut given_up = 0;
+        if outbox.has_unsent_messages(&self.control).await? {
+            let (name, was_given_up) = (table.sql(), outbox.was_given_up(!is_late));
+            let count = format!("SELECT count(*) FROM {name} WHERE {condition} AND {was_given_up}");
+            given_up = query::read(&self.control, &name).one::<i64>(&count, &[]).await?.unsigned_abs();
+            condition = format!("{condition} AND NOT {was_given_up}");
+        }
         let select = RowSelection {
             table,
             columns: &relation.columns,
-            at_risk,
-            row_filter: (!conditions.is_empty()).then_some(&conditions.join(" AND ")),
-            order_by: order_by(&mapping, &columns, self.args.backfill).as_deref(),
+            condition: Some(&*condition).filter(|condition| *condition != "true"),
+            order_by: order_by.as_deref(),
             mark: mapping.mark().map(|mark| mark.value.as_str()),
             unmarked_only: self.args.unmarked_only,
         }
         .sql();
-        Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter, leaves_earlier_rows })
+        Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter, given_up })
     }
 
-    /// The condition for the rows of a late backfill, and whether it leaves out rows that clean-up protects.
+    /// Returns the condition that stands for the publication's row filter.
     ///
-    /// An UPDATE renews `xmin`, so a row from before the slot on which the polling relay has counted an attempt is not in
-    /// `backlog` any more. Such a row is found by its key instead.
-    async fn late_rows(
+    /// The stream has evaluated the filter on each row as it was inserted, and the table shows only its present values. The
+    /// columns of an event never change. If the filter uses another column and excludes a row at risk, the operator must decide.
+    async fn filter_condition(
         &self,
-        backlog: &PreSlotRows,
-        table: &TableFacts,
-        mapping: &Mapping,
-        row_filter: Option<&str>,
-    ) -> CommandResult<(Option<String>, bool)> {
-        let client = &self.control;
-        let outbox = shard_layout::outbox_of(client, &self.config.postgres.slot).await?;
-        let first = first_rows::read(client, &outbox, table, mapping).await?;
-        let (Some(first), Some(mark)) = (first, mapping.mark()) else { return Ok((Some(backlog.condition()), true)) };
-        let is_earlier = first_rows::is_earlier(&outbox, table, mapping, first);
-        let is_updated = first_rows::is_written_since(client, &outbox, table).await?;
-        let selected = format!("({}) OR ({is_earlier}) AND {is_updated}", backlog.condition());
-        let (name, passes) = (table.sql(), row_filter.unwrap_or("true"));
-        let others =
-            format!("{name} WHERE ({is_earlier}) AND {} IS NULL AND ({passes}) AND NOT ({selected})", mark.value);
-        let left: i64 = query::read(client, &name).one(&format!("SELECT count(*) FROM {others}"), &[]).await?;
-        Ok((Some(selected), left > 0))
+        config: &Config,
+        outbox: &Outbox,
+        filter: Option<&str>,
+        is_at_risk: &str,
+    ) -> CommandResult<Option<String>> {
+        let RowFilter { own: Some(own), shard } = RowFilter::parse(filter) else {
+            return Ok(filter.map(str::to_owned));
+        };
+        let (table, constant) = (&outbox.table, row_moves::used_columns(config, &outbox.mapping));
+        let mut changing = RowFilter::columns_in(&own, table);
+        changing.retain(|column| !constant.contains(column));
+        if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRows::Skip) {
+            return Ok(filter.map(str::to_owned));
+        }
+        if self.args.filtered_rows == Some(FilteredRows::Publish) {
+            return Ok(shard);
+        }
+        let is_unmarked = outbox.mapping.mark().map_or("true".to_owned(), |mark| format!("{} IS NULL", mark.value));
+        let (name, shard, no_receipt) =
+            (table.sql(), shard.as_deref().unwrap_or("true"), outbox.has_no_receipt(&self.control).await?);
+        let doubtful = format!("({is_at_risk}) AND {shard} AND ({own}) IS NOT TRUE AND {is_unmarked} AND {no_receipt}");
+        let count = format!("SELECT count(*) FROM {name} WHERE {doubtful}");
+        let rows @ 1.. = query::read(&self.control, &name).one::<i64>(&count, &[]).await? else {
+            return Ok(filter.map(str::to_owned));
+        };
+        let (rows, changing) = (counted(rows.unsigned_abs(), "row"), changing.join(", "));
+        Err(CommandError::new(
+            exit::DECISION,
+            format!(
+                "the row filter {own} excludes {rows} at risk in {name}, but they may have passed it before an UPDATE of {changing}"
+            ),
+            format!(
+                "manual decision required: if {changing} is never updated, add `--filtered-rows skip`; to publish these rows too, \
+                 add `--filtered-rows publish`"
+            ),
+        ))
     }
-}
-
-/// By `id` if a sequence fills it; it need not be published. A polling relay that counts its attempts updates its rows, so in a
-/// backfill the age of `xmin` means nothing: any integer `id` is better then, or else the creation time.
-fn order_by(mapping: &Mapping, columns: &[StreamedColumn], backfill: bool) -> Option<String> {
-    let column = |field| mapping.column_name(field).and_then(|name| columns.iter().find(|it| *it.name == **name));
-    // int8, int2, int4
-    let id = column(Field::Id).filter(|id| id.sequence || backfill && matches!(id.type_oid, 20 | 21 | 23));
-    let time = column(Field::CreatedAt).filter(|_| backfill);
-    let by_time = |time: &StreamedColumn| format!("{}, {}", quote_ident(&time.name), recovery::BY_AGE);
-    id.map(|id| quote_ident(&id.name)).or(time.map(by_time))
 }
 
 /// What commits after the new slot is created has to come through the publication.
@@ -130,7 +166,10 @@ pub(super) fn working_publication<'a>(
     let mut remedy = format!("as the owner of the table run: {}", database.publication_script(config));
     if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
         let own = "its own slot and publication (postgres.slot, postgres.publication)";
-        remedy = format!("if {} is another outbox, give {table} {own}; otherwise, {remedy}", other.sql());
+        let (other, name) = (other.sql(), quote_ident(name));
+        remedy = format!(
+            "if {other} is another outbox, give {table} {own}; otherwise, {remedy}\nALTER PUBLICATION {name} DROP TABLE {other};"
+        );
     }
     refuse(format!("the publication {name} does not carry the inserts into {table}, so nothing would stream"), remedy)
 }

@@ -1,55 +1,94 @@
-//! `after_publish` and `prune.older_than` while the relay runs. They use their own thread and connection and rely on the checkpoint alone,
-//! so no message waits for them and a crash leaves nothing undone. One process does this for each outbox.
+//! `after_publish` and `prune.older_than` while the relay runs. They use their own thread and connection and rely only on what
+//! is committed in the database, so no message waits for them and a crash leaves nothing undone. One process does this for each
+//! table.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures_util::future::join_all;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::commands::{CommandResult, background, prune};
+use crate::catalog::RelationKind;
+use crate::commands::{CommandError, CommandResult, background, outbox};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
-use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupScan};
-use crate::table::days;
-use crate::table::published::{Outbox, PublishedRows, PublishedUnknown};
+use crate::store::definition;
+use crate::store::receipts::ReceiptAccess;
+use crate::table::cleanup::{self, Cleaner, CleanupMode};
+use crate::table::evidence::{Outbox, PublishedUnknown};
+use crate::table::{days, receipts};
+
+mod jobs;
+mod watchdog;
+
+use jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
 
 /// Shows up in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost sweeper";
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
-/// A full scan finds the rows that earlier scans passed: those of long transactions, and those that were parked.
-const FULL_SCAN_MIN_PAUSE: Duration = Duration::from_secs(5);
-/// A full scan of millions of rows takes seconds, so the pause is twenty times its duration, up to this.
-const FULL_SCAN_MAX_PAUSE: Duration = Duration::from_secs(600);
-const PRUNE_EVERY: Duration = Duration::from_secs(60);
-/// Between two deletions, so that vacuum and replicas keep up.
-const PRUNE_PAUSE: Duration = Duration::from_millis(100);
+const PASS_EVERY: Duration = Duration::from_secs(1);
+/// A change of the table, its partitions or the role's privileges is noticed after at most this long.
+const INSPECT_EVERY: Duration = Duration::from_secs(60);
+/// A table that needs no clean-up is looked at this often, because it may start to get receipts.
+const IDLE_INSPECT_EVERY: Duration = Duration::from_secs(600);
 /// Fewer partitions ahead cause a warning.
 const DAYS_NEEDED: i32 = 3;
 const DAYS_RETRY_AFTER: Duration = Duration::from_secs(900);
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(600);
+const UNDEFINED_COLUMN: &str = "42703";
 
-/// Starts a thread for each table. It ends at shutdown, or at once if the table needs neither clean-up nor daily partitions.
-pub(super) fn start(config: &Config, status: &Arc<ProcessStatus>, shutdown: &Shutdown) -> CommandResult {
-    for config in config.tables() {
-        let modes = CleanupMode::asked_for(config);
-        if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
-            status.swept.pruned(&config.postgres.table);
-        }
-        let (connector, mut shutdown) = (Connector::new(&config.postgres)?, shutdown.clone());
-        let (config, status) = (config.clone(), status.clone());
-        let worker = CleanupWorker { config, connector, status, modes, warned: None, days_at: Instant::now() };
-        background::spawn("sweeper", move || async move {
-            tokio::select! {
-                () = shutdown.asked() => {}
-                () = worker.run() => {}
+/// The threads of all tables.
+pub(super) struct CleanupThreads {
+    last_pass: watch::Sender<bool>,
+    /// Those with `after_publish`.
+    ends: Vec<oneshot::Receiver<()>>,
+}
+
+impl CleanupThreads {
+    /// Starts a thread for each table. It ends at shutdown, or as soon as it is clear that the table needs nothing.
+    pub(super) fn start(
+        config: &Config,
+        status: &Arc<ProcessStatus>,
+        shutdown: &Shutdown,
+    ) -> CommandResult<CleanupThreads> {
+        let ((last_pass, is_last_pass), mut ends) = (watch::channel(false), Vec::new());
+        for config in config.tables() {
+            let modes = CleanupMode::asked_for(config);
+            if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
+                status.swept.pruned(&config.postgres.table);
             }
-        })?;
+            let has_after_publish = modes.iter().any(|mode| mode.is_immediate());
+            let worker = CleanupWorker {
+                config: config.clone(),
+                connector: Connector::new(&config.postgres)?,
+                status: status.clone(),
+                modes,
+                warned: None,
+                days_at: Instant::now(),
+                last_pass: Shutdown::when(is_last_pass.clone()),
+            };
+            let mut shutdown = shutdown.clone();
+            let end = background::spawn("sweeper", move || async move {
+                tokio::select! {
+                    () = shutdown.asked() => {}
+                    () = worker.run() => {}
+                }
+            })?;
+            ends.extend(has_after_publish.then_some(end));
+        }
+        Ok(CleanupThreads { last_pass, ends })
     }
-    Ok(())
+
+    /// Lets `after_publish` handle the rows that were published last, for a relay that ends when it has caught up.
+    pub(super) async fn finish(self) {
+        let _ = self.last_pass.send(true);
+        join_all(self.ends).await;
+    }
 }
 
 struct CleanupWorker {
@@ -61,79 +100,167 @@ struct CleanupWorker {
     warned: Option<(u8, Instant)>,
     /// When to check for missing daily partitions.
     days_at: Instant,
+    /// Asks for one more pass, after which the worker ends.
+    last_pass: Shutdown,
 }
 
-/// The schedule and progress of one mode.
-struct CleanupJob {
-    cleaner: Cleaner,
-    from: i64,
-    full_scan_at: Instant,
-    /// The age in seconds of the oldest row that the last full scan left.
-    oldest_left: Option<f64>,
-    next_at: Instant,
+/// Why a session of the worker has ended without an error.
+enum WorkerEnd {
+    Done,
+    /// There is nothing to do now, but a partition may be attached.
+    Idle,
+}
+
+/// The table as it was last inspected, with the cleaners for it.
+struct InspectedTable {
+    outbox: Outbox,
+    after_publish: Option<Cleaner>,
+    prune: Option<Cleaner>,
+    at: Instant,
 }
 
 impl CleanupWorker {
     async fn run(mut self) {
+        let mut jobs = (AfterPublishJob::default(), PruneJob::default());
         let mut retry_quietly = false;
-        while let Err(error) = self.clean().await {
-            // Setup and a new division change the publication, and then one retry is enough.
-            retry_quietly = !retry_quietly && error.cause() == Some(&PublishedUnknown::PublicationChanged);
-            let is_repeat =
-                self.warned.is_some_and(|(code, at)| code == error.exit_code() && at.elapsed() < WARN_EVERY);
-            if !retry_quietly && !is_repeat && !self.modes.is_empty() {
-                tracing::warn!("published rows are not marked or deleted now (retrying): {error}");
-                self.warned = Some((error.exit_code(), Instant::now()));
+        loop {
+            let is_last_pass = self.last_pass.is_asked();
+            let error = match self.session(&mut jobs).await {
+                Ok(WorkerEnd::Done) => return self.status.swept.forget(&self.config.postgres.table),
+                Ok(WorkerEnd::Idle) => {
+                    sleep(IDLE_INSPECT_EVERY).await;
+                    continue;
+                }
+                Err(error) => error,
+            };
+            // The first relay on a slot that SQL has created writes the checkpoint in a moment.
+            let is_starting = matches!(error.cause(), Some(PublishedUnknown::NoCheckpoint(_)));
+            // Setup and a new division change the publication, and a migration renames columns. Then one retry is enough.
+            let is_outdated = error.cause() == Some(&PublishedUnknown::PublicationChanged)
+                || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
+            retry_quietly = !retry_quietly && (is_starting || is_outdated);
+            if (!retry_quietly || is_last_pass) && !self.modes.is_empty() {
+                self.report_failure(&error);
             }
-            sleep(RETRY_EVERY).await;
+            if is_last_pass {
+                return;
+            }
+            self.pause(if is_starting { 2 * PASS_EVERY } else { RETRY_EVERY }).await;
         }
     }
 
-    /// Runs until an error, or returns at once if this outbox needs nothing.
-    async fn clean(&mut self) -> CommandResult {
-        let session = &self.connector.sql(APPLICATION_NAME).await?;
-        let is_by_day = days::is_by_day(session, &prune::find_table(session, &self.config).await?).await?;
-        if self.modes.is_empty() && !is_by_day {
-            return Ok(());
+    async fn pause(&mut self, pause: Duration) {
+        let _ = timeout(pause, self.last_pass.asked()).await;
+    }
+
+    /// Works in one SQL session, for as long as its connection lives.
+    async fn session(&mut self, jobs: &mut (AfterPublishJob, PruneJob)) -> CommandResult<WorkerEnd> {
+        let (connector, progress) = (self.connector.clone(), Cell::new(Instant::now()));
+        let session = &connector.sql(APPLICATION_NAME).await?;
+        tokio::select! {
+            end = self.clean(session, jobs, &progress) => end,
+            error = watchdog::dead_connection(&connector, session, &progress) => Err(error),
         }
-        // Another replica may hold the lock; this one takes over when that ends.
+    }
+
+    fn report_failure(&mut self, error: &CommandError) {
+        // The server quotes a row that violates a constraint, and a payload belongs neither in the status nor in the log.
+        let mut text = error.to_string();
+        text.truncate(text.find("DETAIL: Failing row").map_or(text.len(), |at| text[..at].trim_end().len()));
+        self.status.swept.set_failure(&self.config.postgres.table, Some(text.clone()));
+        if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
+            tracing::warn!("published rows are not marked or deleted now (retrying): {text}");
+            self.warned = Some((error.exit_code(), Instant::now()));
+        }
+    }
+
+    /// Runs until an error, or returns at once if the table needs nothing.
+    async fn clean(
+        &mut self,
+        session: &Session,
+        (after_publish, prune): &mut (AfterPublishJob, PruneJob),
+        progress: &Cell<Instant>,
+    ) -> CommandResult<WorkerEnd> {
+        self.config = definition::apply(session, &self.config).await?;
+        if self.config.postgres.dropped_oid.is_some() {
+            return Ok(WorkerEnd::Done);
+        }
+        let table = outbox::find_table(session, &self.config).await?;
+        let is_by_day = days::is_by_day(session, &table).await?;
+        if self.modes.is_empty() && !is_by_day && !has_receipts(&outbox::find(session, &self.config).await?) {
+            return Ok(if table.kind == RelationKind::Partitioned { WorkerEnd::Idle } else { WorkerEnd::Done });
+        }
+        // The lock lasts until this session ends.
         let postgres = &self.config.postgres;
         let lock = match postgres.first_table {
             None => postgres.slot.clone(),
             Some(_) => format!("{} {}", postgres.slot, postgres.table),
         };
         while !cleanup::try_lock(session, &lock).await? {
-            sleep(RETRY_EVERY).await;
+            if self.last_pass.is_asked() {
+                return Ok(WorkerEnd::Done);
+            }
+            self.status.swept.forget_failure(&self.config.postgres.table);
+            self.pause(RETRY_EVERY).await;
+            progress.set(Instant::now());
         }
-        let mut work: Option<(Outbox, Vec<CleanupJob>)> = None;
+        let mut inspected: Option<InspectedTable> = None;
         loop {
+            let is_last_pass = self.last_pass.is_asked();
             // First, because inserts depend on it and the rest may fail.
             if is_by_day && self.days_at <= Instant::now() {
                 self.days_at = Instant::now() + self.create_partitions(session).await?;
             }
-            if work.is_none() && !self.modes.is_empty() {
-                let outbox = prune::find(session, &self.config).await?;
-                let jobs = self.jobs(&outbox, is_by_day)?;
-                work = Some((outbox, jobs));
+            let table = match inspected.take().filter(|table| table.at.elapsed() < INSPECT_EVERY) {
+                Some(table) => table,
+                None => self.inspect(session, is_by_day).await?,
+            };
+            let (outbox, name) = (&table.outbox, &self.config.postgres.table);
+            if self.modes.contains(&CleanupMode::Mark) {
+                let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
+                self.status.swept.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
             }
-            if let Some((outbox, jobs)) = &mut work
-                && jobs.iter().any(|job| job.next_at <= Instant::now())
-            {
-                let published = outbox.published(session, false).await??;
-                for job in jobs.iter_mut().filter(|job| job.next_at <= Instant::now()) {
-                    self.run_job(session, job, published, is_by_day.then_some(&*outbox)).await?;
-                }
-                if self.warned.take().is_some() {
-                    tracing::info!("published rows are marked or deleted again");
-                }
+            let context = JobContext { session, outbox, metrics: &self.status.swept, name, is_by_day };
+            if let Some(cleaner) = &table.after_publish {
+                after_publish.run(&context, cleaner).await.map_err(outbox::with_grant_hint)?;
             }
-            sleep(SWEEP_EVERY).await;
+            if !self.modes.is_empty() || has_receipts(outbox) {
+                prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
+            }
+            if !self.modes.is_empty() {
+                self.status.swept.set_failure(name, None);
+            }
+            if self.warned.take().is_some() {
+                tracing::info!("published rows are marked or deleted again");
+            }
+            if is_last_pass {
+                return Ok(WorkerEnd::Done);
+            }
+            inspected = Some(table);
+            self.pause(PASS_EVERY).await;
+            progress.set(Instant::now());
         }
+    }
+
+    async fn inspect(&mut self, session: &Session, is_by_day: bool) -> CommandResult<InspectedTable> {
+        self.config = definition::apply(session, &self.config).await?;
+        let (mut modes, at) = (self.modes.clone(), Instant::now());
+        if is_by_day && modes == [CleanupMode::DELETE_ALL] {
+            // Deleting rows leaves empty partitions.
+            modes.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
+        }
+        let outbox = outbox::find(session, &self.config).await?;
+        let mut table = InspectedTable { outbox, after_publish: None, prune: None, at };
+        for mode in modes {
+            let cleaner = outbox::usable_cleaner(session, &self.config, mode).await?;
+            *(if mode.is_immediate() { &mut table.after_publish } else { &mut table.prune }) = Some(cleaner);
+        }
+        Ok(table)
     }
 
     /// Returns when to check again.
     async fn create_partitions(&self, session: &Session) -> CommandResult<Duration> {
-        let table = prune::find_table(session, &self.config).await?;
+        let table = outbox::find_table(session, &self.config).await?;
         if !days::is_by_day(session, &table).await? {
             return Ok(PRUNE_EVERY);
         }
@@ -153,59 +280,8 @@ impl CleanupWorker {
         }
         Ok(PRUNE_EVERY)
     }
+}
 
-    fn jobs(&self, outbox: &Outbox, is_by_day: bool) -> CommandResult<Vec<CleanupJob>> {
-        let (mut modes, now) = (self.modes.clone(), Instant::now());
-        if is_by_day && modes == [CleanupMode::DELETE_ALL] {
-            // Deleting rows leaves empty partitions.
-            modes.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
-        }
-        let job = |cleaner| CleanupJob { cleaner, from: i64::MIN, full_scan_at: now, oldest_left: None, next_at: now };
-        modes.into_iter().map(|mode| Ok(job(Cleaner::new(outbox, mode)?))).collect()
-    }
-
-    async fn run_job(
-        &self,
-        session: &Session,
-        job: &mut CleanupJob,
-        published: PublishedRows,
-        by_day: Option<&Outbox>,
-    ) -> CommandResult {
-        let (metrics, table, mode) = (&self.status.swept, &self.config.postgres.table, job.cleaner.mode);
-        let prunes = !matches!(mode, CleanupMode::Mark | CleanupMode::DELETE_ALL);
-        let started = Instant::now();
-        let is_full = job.full_scan_at <= started;
-        let mut pass = CleanupScan::after(if is_full { i64::MIN } else { job.from });
-        if let (true, CleanupMode::Delete { older_than }, Some(outbox)) = (prunes, mode, by_day) {
-            let old = days::old(session, &outbox.table, older_than).await?;
-            let dropped = days::drop_published(session, &job.cleaner, published, old).await?.dropped;
-            if !dropped.is_empty() {
-                tracing::info!("dropped partitions whose rows are all in Kafka: {}", dropped.join(", "));
-            }
-            pass.is_over = true;
-        }
-        let counter = if mode == CleanupMode::Mark { &metrics.marked } else { &metrics.deleted };
-        while !pass.is_over {
-            let count = job.cleaner.step(session, published, &mut pass).await.map_err(prune::with_grant_hint)?;
-            counter.inc_by(count);
-            if prunes && count > 0 {
-                sleep(PRUNE_PAUSE).await;
-            }
-        }
-        if is_full {
-            let pause = (started.elapsed() * 20).clamp(FULL_SCAN_MIN_PAUSE, FULL_SCAN_MAX_PAUSE);
-            (job.full_scan_at, job.oldest_left) = (Instant::now() + pause, pass.oldest_left_seconds);
-        }
-        if mode == CleanupMode::Mark {
-            let oldest = [job.oldest_left, pass.oldest_left_seconds].into_iter().flatten().fold(0.0, f64::max);
-            metrics.oldest_unmarked(table, oldest);
-        } else {
-            metrics.pruned(table);
-        }
-        job.from = pass.done_to;
-        // With a cursor, every scan is a full one.
-        let pause = (pass.cursor_time.unwrap_or_default() * 20).min(FULL_SCAN_MAX_PAUSE);
-        job.next_at = Instant::now() + if prunes { pause.max(PRUNE_EVERY) } else { pause };
-        Ok(())
-    }
+fn has_receipts(outbox: &Outbox) -> bool {
+    outbox.scope.not_plain.is_some() && outbox.receipts == ReceiptAccess::Writable
 }

@@ -63,7 +63,10 @@ impl Setup<'_> {
         }
         writeln!(self.out, "accepted: {}", diagnosis.reason)?;
         self.print_rows_at_risk(database).await?;
-        writeln!(self.out, "  after_publish and `walpost prune` skip all rows that are in the table now")?;
+        writeln!(
+            self.out,
+            "  after_publish and `walpost prune` skip the rows that are in the table now, unless they have a receipt"
+        )?;
         if recovery::is_under_way(database.checkpoint.as_ref()) {
             recovery::give_up(client, slot).await?;
         }

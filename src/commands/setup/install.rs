@@ -2,7 +2,7 @@
 
 use super::{Setup, step_failed_with};
 use crate::catalog::setup_plan::{self, SetupStep, StepKind};
-use crate::catalog::{self, ColumnFacts, columns};
+use crate::catalog::{self, ColumnFacts, TableFacts, columns};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse;
 use crate::config::{Config, Preset};
@@ -22,7 +22,13 @@ pub enum Installable {
 }
 
 impl Installable {
-    fn step(self, config: &Config, table: &str, preset: Preset, payload: &ColumnFacts) -> CommandResult<SetupStep> {
+    fn step(
+        self,
+        config: &Config,
+        table: &str,
+        preset: Preset,
+        payload: Option<&ColumnFacts>,
+    ) -> CommandResult<SetupStep> {
         let step = |title: &str, sql| Ok(SetupStep::todo(StepKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
@@ -42,6 +48,12 @@ impl Installable {
                 step("function walpost.emit()", sql.replace("'message_prefix'", &quote_literal(prefix)))
             }
             (Installable::PayloadLimit, _) => {
+                let Some(payload) = payload else {
+                    return refuse(
+                        format!("the payload of {table} is not a plain column, so walpost cannot write a check for it"),
+                        "add your own constraint, based on sql/121_payload_limit.sql",
+                    );
+                };
                 // The text form of a bytea is twice as long.
                 let measured_as = if payload.type_name == "bytea" { "bytea" } else { "text" };
                 let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
@@ -53,16 +65,32 @@ impl Installable {
 
 impl Setup<'_> {
     pub(super) async fn install(&mut self, config: &Config) -> CommandResult {
-        let Some(table) = self.find_table(config).await? else { return Ok(()) };
-        let (mapping, name, objects) = (columns::mapping(config, &table)?, table.sql(), &self.args.install);
+        let objects = &self.args.install;
+        if objects.is_empty() {
+            return Ok(());
+        }
+        // With --print, the table may exist only in the script.
+        let table = self.find_table(config).await?;
+        let name = table.as_ref().map_or_else(|| config.postgres.table.clone(), TableFacts::sql);
+        let table = table.unwrap_or_else(|| setup_plan::preset_table(config.preset.unwrap_or(Preset::Walpost)));
+        let mapping = columns::mapping(config, &table)?;
         let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
-        let Some(payload) = payload else { return Ok(()) };
         // If one is refused, none is installed.
         let steps: CommandResult<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
         for (object, step) in objects.iter().zip(steps?) {
             if self.args.print {
                 writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;
+                match object {
+                    Installable::Record => writeln!(self.out, "{}", setup_plan::sequence_rights(&name))?,
+                    Installable::Emit => {
+                        writeln!(
+                            self.out,
+                            "-- Anyone who can connect can publish events, until a superuser runs sql/124_emit_rights.sql."
+                        )?;
+                    }
+                    Installable::PayloadLimit => {}
+                }
                 continue;
             }
             match self.run_step(&step, None).await {

@@ -14,7 +14,7 @@ use crate::names::TableName;
 impl Setup<'_> {
     /// Prints the first table's `plan`, with the steps of the other tables before the slot.
     pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> CommandResult {
-        for config in &config.further {
+        for config in config.tables().skip(1) {
             let mut database = inspect(self.client, config).await?;
             if !self.args.create_table {
                 database.usable_table()?;
@@ -53,9 +53,16 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
                 out,
                 "Run this after the above has committed: a transaction that has written cannot create a slot.",
             )?;
-            comment(out, "The first `walpost run` takes the slot over and writes its checkpoint.")?;
+            comment(
+                out,
+                "Then run `walpost setup` as the relay's role. It creates nothing more, but writes the slot's checkpoint,",
+            )?;
+            comment(out, "which `walpost backfill` needs. Without a backfill, the first `walpost run` does that too.")?;
         }
         writeln!(out, "{}", step.script())?;
+        if step.kind == StepKind::Table && step.sql.contains("PARTITION BY") {
+            comment(out, "The table has no partitions yet, so inserts fail until its owner has run `walpost setup`.")?;
+        }
     }
     for note in &plan.notes {
         writeln!(out)?;

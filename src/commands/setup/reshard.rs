@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep};
 use super::gap::decision_required;
 use super::{Setup, following, step_failed_with};
 use crate::catalog::history::ResumeVerdict;
+use crate::catalog::row_filter::RowFilter;
 use crate::catalog::setup_plan::StepKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
-use crate::commands::slot_admin::{inspect, lock, refuse, require_free};
+use crate::commands::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::commands::teardown::drop_publication;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
@@ -27,7 +28,7 @@ use crate::postgres::Client;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{Shard, closed_filter};
 use crate::store::steps::{self, PublicationSwitch};
-use crate::store::{checkpoint, first_rows, parked};
+use crate::store::{checkpoint, parked};
 use crate::table::recovery;
 use crate::units::counted;
 
@@ -57,9 +58,6 @@ impl Setup<'_> {
         // A relay reads these tables even if only another outbox has rows in them.
         if self.args.grants.is_some() && shard_layout::is_known(client).await? {
             steps::make_shards_table(client).await?;
-        }
-        if self.args.grants.is_some() && first_rows::is_known(client).await? {
-            first_rows::grant(client).await?;
         }
         // If the lock is taken, the prepared shards may belong to a resharding in progress.
         if !division.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
@@ -176,9 +174,9 @@ impl Setup<'_> {
                 if database.slot.is_some() {
                     require_free(database.slot.as_ref())?;
                     slot::drop(client, &shard.slot).await?;
+                    writeln!(out, "slot {}: removed; it was left by a resharding that failed", shard.slot)?;
                 }
                 checkpoint::end(client, &shard.slot).await?;
-                writeln!(out, "slot {}: removed; it was left by a resharding that failed", shard.slot)?;
             }
             if let Some(publication) = database.publication.filter(|found| found.is_only_for(&database.table_name)) {
                 drop_publication(client, &publication, out).await?;
@@ -221,7 +219,13 @@ type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 /// The transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
-    let handover = PublicationSwitch { client, table, columns: &columns::mapped_columns(config, table)? };
+    let (mapped, mut has_list) = (columns::mapped_columns(config, table)?, false);
+    for (shard, _) in filters {
+        let publication = catalog::publication(client, version, &shard.publication, Some(table)).await?;
+        has_list |= publication.is_some_and(|publication| publication.has_column_list);
+    }
+    // An existing list may keep columns private.
+    let handover = PublicationSwitch { client, table, columns: has_list.then_some(&mapped) };
     handover.begin().await?;
     for (shard, filter) in filters {
         let checkpoint = checkpoint::read(client, &shard.slot).await?;
@@ -302,10 +306,21 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
         let reason = format!("messages are parked for slot {slot}, and later ones of their keys wait behind them");
         return refuse(reason, "publish or discard them first: `walpost parked list`, `walpost parked retry --all`");
     }
+    // Without the setting, the new shards would pass rows that the old ones have left out.
+    let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
+    if let Some(filter) = filter.filter(|_| shard.count > 1 && config.route.row_filter.is_empty()) {
+        let reason = format!("the shards pass only rows for which {filter}, but route.row_filter is not set");
+        return refuse(reason, "set route.row_filter as it was when the shards were created");
+    }
+    refuse_if(database.row_filter_mismatch(client, &config).await?)?;
     let own = database.publication.filter(|found| found.in_itself && found.is_only_for(&database.table_name));
-    if own.is_none_or(|own| shard.count == 1 && own.row_filter().is_some()) {
-        let reason = format!("publication {publication} cannot be divided: it has other tables or its own row filter");
-        return refuse(reason, "give walpost its own publication, for the outbox only and without a filter");
+    let Some(own) = own else {
+        let reason = format!("publication {publication} cannot be divided: it has other tables");
+        return refuse(reason, "give walpost its own publication, for the outbox only");
+    };
+    if shard.count == 1 && own.row_filter().is_some() {
+        let reason = format!("publication {publication} cannot be divided: it has its own row filter");
+        return refuse(reason, "an outbox with route.row_filter gets shards only if its first setup has --shards");
     }
     Ok(())
 }

@@ -8,9 +8,9 @@ use crate::commands::slot_admin::{inspect, refuse, refuse_if};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::names::TableName;
-use crate::store::checkpoint;
-use crate::store::first_rows::{self, FirstRow};
+use crate::store::backlog::PreSlotRows;
 use crate::store::steps::FingerprintUpdate;
+use crate::store::{checkpoint, first_rows};
 use crate::units::counted;
 
 /// A relay that streams while a table is added would mistake its rows for those of the first table.
@@ -60,8 +60,9 @@ impl Setup<'_> {
     }
 
     /// Adds the tables of `[tables]` to the publication. That loses no row, so the checkpoint follows the change.
-    pub(super) async fn add_tables(&mut self, config: &Config, first: &TableFacts) -> CommandResult {
-        for config in &config.further {
+    pub(super) async fn add_tables(&mut self, config: &Config, of_first: &Inspection) -> CommandResult {
+        let first = of_first.usable_table()?;
+        for config in config.tables().skip(1) {
             let postgres = &config.postgres;
             let mut database = inspect(self.client, config).await?;
             let table = self.ensure_table(config, &mut database).await?;
@@ -81,11 +82,15 @@ impl Setup<'_> {
                 let follow = current.as_ref().map(|it| following(it, &postgres.publication, first, database.version));
                 if is_new {
                     // If the table was published earlier, that first row says nothing about the rows since.
-                    first_rows::forget_table(self.client, &postgres.slot, Some(table.oid)).await?;
+                    first_rows::forget(self.client, &postgres.slot, Some(table.oid)).await?;
                 }
                 self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: true, ..follow })).await?;
                 if is_new {
-                    self.finish_table(config, FirstRow::Next).await?;
+                    self.finish_table(config, false).await?;
+                }
+                // For a new slot, the caller does this with the slot's own snapshot.
+                if is_new && of_first.slot.is_some() {
+                    self.save_backlog(config, &PreSlotRows::now(self.client).await?).await?;
                 }
             }
         }

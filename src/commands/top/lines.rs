@@ -111,20 +111,20 @@ impl Page {
             self.add(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} {detail}", answer.label, answer.value));
         }
         if let Some(recent) = &status.recent {
-            self.charts(recent);
+            self.charts(status, recent);
             self.shards(status);
             self.topics(recent);
             self.events(recent);
         }
     }
 
-    fn charts(&mut self, recent: &RecentActivity) {
+    fn charts(&mut self, status: &Status, recent: &RecentActivity) {
         let width = self.terminal.width.saturating_sub(LABEL_WIDTH + VALUE_WIDTH + 3).min(CHART_WIDTH);
         if !self.terminal.is_unicode || width < 10 {
             return;
         }
         let history = &recent.history;
-        let lag: Vec<Option<f64>> = history.lag_bytes.iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect();
+        let lag = status.lag_history();
         let minutes = (lag.len() as u64 * history.interval_seconds).div_ceil(60);
         self.heading(&format!("Last {minutes} min"));
         for (name, values, text) in [

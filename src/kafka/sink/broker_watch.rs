@@ -15,6 +15,8 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// Each probe creates a client.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// An idle producer does not reconnect, so it never notices that the brokers are gone. They are asked this often instead.
+const HEARTBEAT_EVERY: Duration = Duration::from_secs(10);
 
 pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
@@ -27,6 +29,8 @@ pub struct BrokerWatch {
     stall_timeout: Duration,
     /// None while a probe runs.
     next_probe: Option<Instant>,
+    /// None while a heartbeat is unanswered.
+    next_heartbeat: Option<Instant>,
 }
 
 impl BrokerWatch {
@@ -39,6 +43,7 @@ impl BrokerWatch {
             connected: false,
             stall_timeout: STALL_TIMEOUT,
             next_probe: Some(now),
+            next_heartbeat: Some(now + HEARTBEAT_EVERY),
         }
     }
 
@@ -52,16 +57,29 @@ impl BrokerWatch {
         self.connected &= !all_brokers_down;
     }
 
-    pub fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>) {
-        if identity.is_ok() {
-            (self.connected, self.error) = (true, None);
+    pub fn on_cluster(&mut self, identity: Result<ClusterIdentity, String>, now: Instant) {
+        let is_heartbeat = self.next_heartbeat.replace(now + HEARTBEAT_EVERY).is_none();
+        match &identity {
+            Ok(_) => (self.connected, self.error) = (true, None),
+            Err(error) if is_heartbeat => {
+                (self.connected, self.error) = (false, self.error.take().or(Some(error.clone())))
+            }
+            Err(_) => {}
         }
-        self.cluster = Some(identity);
+        if !is_heartbeat {
+            self.cluster = Some(identity);
+        }
+    }
+
+    /// Whether to ask the brokers now if they are still there. This is for a sink with nothing in flight.
+    pub fn start_heartbeat(&mut self, now: Instant) -> bool {
+        matches!(self.cluster, Some(Ok(_))) && self.next_heartbeat.take_if(|at| now >= *at).is_some()
     }
 
     pub fn on_delivery(&mut self, now: Instant) {
         (self.connected, self.error) = (true, None);
         (self.silent_since, self.stall_timeout) = (now, STALL_TIMEOUT);
+        self.next_heartbeat = self.next_heartbeat.map(|_| now + HEARTBEAT_EVERY);
     }
 
     /// Whether to probe now. Goes by the oldest record in flight, because one partition may be stuck while others deliver.

@@ -1,11 +1,13 @@
 //! What the relay can do with held records: take them back, replace them, or stop at one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::SinkMode;
 use super::pending::{PendingRecord, wire_size};
-use crate::kafka::{KafkaSink, Ticket, TopicId};
+use crate::kafka::{BlockedTopic, KafkaSink, Ticket, TopicId};
 use crate::message::router::Record;
 
 impl KafkaSink {
@@ -19,7 +21,16 @@ impl KafkaSink {
     pub fn take(&mut self, ticket: Ticket) -> Option<Record> {
         self.pending.undecided.remove(&ticket.0);
         self.pending.settle(ticket.0);
-        self.pending.held.remove(ticket.0).map(|(_, record)| record)
+        let (topic, record) = self.pending.held.remove(ticket.0)?;
+        if !self.pending.held.has_topic_queue(topic) {
+            self.topics.on_unused(topic);
+        }
+        Some(record)
+    }
+
+    /// The topics for which records wait, and which the cluster has refused for at least `patience`.
+    pub fn refusing_topics(&self, patience: Duration) -> Vec<BlockedTopic> {
+        if matches!(self.mode, SinkMode::Draining { .. }) { Vec::new() } else { self.topics.refusing(patience) }
     }
 
     /// A poison record, or one that waits to be produced.

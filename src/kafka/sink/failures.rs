@@ -203,6 +203,7 @@ impl KafkaSink {
         }
         self.mode = SinkMode::Producing { not_before: None };
         self.pending = PendingRecords::default();
+        self.topics.on_release();
         self.attempts = 0;
         self.producers.set_isolation(false);
         self.topics.apply_partition_counts();

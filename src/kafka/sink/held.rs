@@ -1,8 +1,8 @@
 //! Records that wait to be produced, in ticket order. Pure.
 //!
-//! A record in the *main queue* has failed, or its topic has: all later records wait for it. A record in a *topic queue* waits
-//! for metadata, a tail, a larger batch or the first delivery to its partition: only later records of that topic wait, which
-//! keeps the order of each key while other topics continue.
+//! A record in the *main queue* has failed: all later records wait for it. A record in a *topic queue* waits for metadata, a
+//! topic that has failed, a tail, a larger batch or the first delivery to its partition: only later records of that topic wait,
+//! which keeps the order of each key while other topics continue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -151,7 +151,7 @@ fn producers_isolate_for_a_thousand_deliveries() {
 fn topics_change_a_partition_count_only_when_idle() {
     let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
     let id = topics.id(&"t".into());
-    assert_eq!(topics.ready(id, false, now, &client), Err(TopicUnavailable::Loading));
+    assert_eq!(topics.ready(id, false, now, &client), Err(TopicUnavailable::NotReady));
     assert!(topics.has_unresolved());
     topics.on_response(id, Ok(info(2)), false, now);
     assert_eq!(topics.ready(id, false, now, &client), Ok(info(2)));
@@ -166,7 +166,7 @@ fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
     let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
     topics.block(&"t".into(), Code::TopicAuthorizationFailed.into(), now);
     for (at, requests) in [(now, 0), (now + SECOND, 1), (now + 2 * SECOND, 0)] {
-        assert_eq!(topics.ready(TOPIC, true, at, &client), Err(TopicUnavailable::Blocked));
+        assert_eq!(topics.ready(TOPIC, true, at, &client), Err(TopicUnavailable::NotReady));
         assert_eq!(client.metadata.take().len(), requests);
         assert!(topics.has_unresolved());
     }

@@ -77,7 +77,7 @@ impl KafkaSink {
     fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,
-            Err(TopicUnavailable::Loading) => return SendResult::TopicNotReady,
+            Err(TopicUnavailable::NotReady) => return SendResult::TopicNotReady,
             Err(TopicUnavailable::Blocked) => return SendResult::Blocked,
             Err(TopicUnavailable::SmallerBatches) => {
                 self.drain("batch_size", format!("the topic {:?} takes smaller batches", &*record.topic), false, now);

@@ -29,8 +29,8 @@ pub struct Topics {
     /// For the producer: follows the smallest limit of the topics in use.
     pub batch_size: usize,
     commands: AdminCommands,
-    /// The topic that the next record waits for.
-    blocked: Option<TopicId>,
+    /// The topics that have failed, and for which records wait.
+    failing: BTreeSet<TopicId>,
 }
 
 #[derive(Default)]
@@ -64,9 +64,9 @@ struct TopicFailure {
 /// Why a topic accepts no record now.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TopicUnavailable {
-    /// Its metadata is requested, and no problem is known.
-    Loading,
-    /// It has failed, or its new partition count waits for records in flight.
+    /// Its metadata is requested, or it has failed and is tried again later. Other topics continue.
+    NotReady,
+    /// Its new partition count waits until nothing is in flight.
     Blocked,
     /// [`Topics::batch_size`] was lowered to the topic's limit: the producer must restart first.
     SmallerBatches,
@@ -133,19 +133,28 @@ impl Topics {
                 client.request(MetadataRequest::Topic(topic.name.clone()));
             }
         }
-        if topic.failure.is_none() {
-            return Err(TopicUnavailable::Loading);
+        if topic.failure.is_some() {
+            self.failing.insert(id);
         }
-        self.blocked = Some(id);
-        Err(TopicUnavailable::Blocked)
+        Err(TopicUnavailable::NotReady)
     }
 
     pub fn on_delivery(&mut self, id: TopicId) {
         let topic = &mut self.list[id.0 as usize];
         if topic.failure.take().is_some() {
             tracing::info!(topic = &*topic.name, "the topic {:?} takes records again", topic.name);
+            self.failing.remove(&id);
         }
-        self.blocked = None;
+    }
+
+    /// No record waits for the topic any more.
+    pub fn on_unused(&mut self, id: TopicId) {
+        self.failing.remove(&id);
+    }
+
+    /// No record waits for any topic.
+    pub fn on_release(&mut self) {
+        self.failing.clear();
     }
 
     pub fn warn_of_lost_records(&self, id: TopicId, partition: u32, before: i64, offset: i64) {
@@ -172,7 +181,7 @@ impl Topics {
     /// A record failed because of its topic.
     pub fn block(&mut self, name: &Arc<str>, problem: TopicProblem, now: Instant) {
         let id = self.id(name);
-        self.blocked = Some(id);
+        self.failing.insert(id);
         self.on_response(id, Err(problem), false, now);
     }
 
@@ -208,8 +217,20 @@ impl Topics {
         states.any(|state| matches!(state, TopicState::Requested | TopicState::RetryAt(_)))
     }
 
+    /// One of the failed topics for which records wait.
     pub fn blocked(&self) -> Option<BlockedTopic> {
-        let topic = &self.list[self.blocked?.0 as usize];
+        self.failing.iter().find_map(|id| self.describe(*id))
+    }
+
+    /// Those of them that the cluster has refused for at least `patience`.
+    pub fn refusing(&self, patience: Duration) -> Vec<BlockedTopic> {
+        let is_due =
+            |id: &&TopicId| self.list[id.0 as usize].refused_since().is_some_and(|since| since.elapsed() >= patience);
+        self.failing.iter().filter(is_due).filter_map(|id| self.describe(*id)).collect()
+    }
+
+    fn describe(&self, id: TopicId) -> Option<BlockedTopic> {
+        let topic = &self.list[id.0 as usize];
         let failure = topic.failure.as_ref()?;
         Some(BlockedTopic {
             topic: topic.name.to_string(),
@@ -217,13 +238,17 @@ impl Topics {
             fix: failure.problem.fix(&topic.name, &self.commands),
             retry_suffices: failure.problem.retry_suffices(),
             since: failure.since,
-            // While the topic is being asked for again, or has been found since, the refusal may be out of date.
-            refused_since: failure.refused_since.filter(|_| matches!(topic.state, TopicState::RetryAt(_))),
+            refused_since: topic.refused_since(),
         })
     }
 }
 
 impl Topic {
+    /// While the topic is being asked for again, or has been found since, the refusal may be out of date.
+    fn refused_since(&self) -> Option<Instant> {
+        self.failure.as_ref()?.refused_since.filter(|_| matches!(self.state, TopicState::RetryAt(_)))
+    }
+
     fn info(&self) -> Option<TopicInfo> {
         if let TopicState::Known(info) = self.state { Some(info) } else { None }
     }

@@ -4,31 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::expression::{Expression, ExpressionError, Filter, ValueSource};
-use super::field::{TOPIC_NAMES, plain};
+use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, Poison, PoisonReason, PublishedMark, REPLACE_ROW};
 use crate::config::{Columns, Config, Preset};
-use crate::diagnosis::Diagnosis;
 use crate::pgoutput::logical::MESSAGES_OID;
-use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TEXT_ARRAYS, TIMES};
+use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
 use crate::pgoutput::{Relation, Row};
 
-/// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
-/// that a table which has grown away from them is still read whole.
-fn recognise(relation: &Relation) -> Preset {
-    let has = |name: &str| relation.columns.iter().any(|column| column.name == name);
-    if has("aggregateid") || has("aggregatetype") {
-        Preset::Debezium
-    } else if has("topic") && has("available_at") && !has("event_type") && !has("headers") {
-        Preset::LaravelTopic
-    } else if has("attempts") && !has("topic") && !has("headers") && !has("available_at") {
-        Preset::Laravel
-    } else {
-        Preset::Walpost
-    }
-}
+mod inference;
+
+use inference::{recognise, stored_column, stored_for, topic_column};
 
 /// Which column of one relation is which field.
 #[derive(Clone, Debug)]
@@ -43,6 +30,8 @@ pub struct Mapping {
     ambiguous: Vec<(Field, Vec<String>)>,
     rows: RelationSource,
     preset_is_set: bool,
+    /// See [`Mapping::topic_column`].
+    topic_column: Option<FieldReader>,
     mark: Option<PublishedMark>,
     /// Each header value is base64, not the JSON as a whole.
     headers_are_base64: bool,
@@ -72,8 +61,10 @@ impl Mapping {
         preset: Option<Preset>,
         rows: RelationSource,
     ) -> Result<Mapping, MappingError> {
+        let stored = stored_for(columns, preset);
         let mut mapping = Mapping {
-            preset: preset.unwrap_or_else(|| recognise(relation)),
+            preset: preset.or(stored.map(|stored| stored.preset)).unwrap_or_else(|| recognise(relation)),
+            topic_column: topic_column(relation, stored).filter(|_| preset.is_none()),
             found: [const { None }; Field::ALL.len()],
             by_name: Vec::new(),
             lacking: Vec::new(),
@@ -92,15 +83,20 @@ impl Mapping {
                     text: name.clone(),
                     error,
                 })?;
-                found = found.or(named);
+                found = FieldReader::or(found, named);
             }
             if field.configured(columns).is_empty() {
-                found = names.iter().find_map(|name| FieldReader::column(relation, name));
+                found = match stored_column(stored, field, relation) {
+                    Some(chosen) => {
+                        chosen.filter(|it| !it.by_name).and_then(|it| FieldReader::column(relation, &it.column))
+                    }
+                    None => names.iter().find_map(|name| FieldReader::column(relation, name)),
+                };
             }
             mapping.found[field as usize] = found;
         }
         if let Some(headers) = &mut mapping.found[Field::Headers as usize] {
-            mapping.headers_are_base64 = headers.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
+            mapping.headers_are_base64 = headers.take_base64();
         }
         mapping.look_into_envelope(columns);
         if rows == RelationSource::Catalog {
@@ -140,63 +136,6 @@ impl Mapping {
         Err(mapping.error(relation, columns, missing))
     }
 
-    /// Where the payload is a member of a larger JSON, the message's id, topic and headers may stand beside it.
-    fn look_into_envelope(&mut self, columns: &Columns) {
-        let Some(payload) = self.found(Field::Payload).cloned() else { return };
-        for (field, names) in [
-            (Field::MessageId, Field::MessageId.other_names()),
-            (Field::Topic, &TOPIC_NAMES),
-            (Field::Headers, Field::Headers.other_names()),
-        ] {
-            if field.configured(columns).is_empty()
-                && self.found(field).is_none()
-                && let Some(found) = payload.sibling(names)
-            {
-                self.found[field as usize] = Some(found);
-                self.by_name.push(field);
-            }
-        }
-    }
-
-    /// Finds what no setting and no preset names by other names that are usual for it. Returns the fields for which there are several.
-    fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
-        let is_mapped = |mapping: &Mapping, field| mapping.found(field).is_some();
-        // An older release could read such a table, and must be upgradable without new settings.
-        let was_readable = is_mapped(self, Field::AggregateId) && is_mapped(self, Field::Payload);
-        let has_topic = is_mapped(self, Field::Topic);
-        let mut unclear = Vec::new();
-        for field in Field::ALL {
-            let is_skipped = match field {
-                // The row's own id is unique, whatever else is called an id.
-                Field::MessageId => is_mapped(self, Field::Id),
-                // Without a topic the number may be that of one of Postgres' partitions. And where a relay has read the table so far, its
-                // keys would move: there a setting has to say so.
-                Field::Partition => !has_topic || was_readable,
-                _ => false,
-            };
-            if is_skipped || is_mapped(self, field) || !field.configured(columns).is_empty() {
-                continue;
-            }
-            let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
-            let names = field.other_names().iter();
-            let of_name = |name: &&str| {
-                let mut columns = relation.columns.iter().enumerate();
-                columns.find(|(at, column)| plain(&column.name) == **name && field.fits(column) && !used.contains(at))
-            };
-            let names: Vec<String> = names.filter_map(of_name).map(|(_, column)| column.name.clone()).collect();
-            match names.as_slice() {
-                [] => {}
-                [first, others @ ..] if others.is_empty() || field == Field::CreatedAt => {
-                    self.found[field as usize] = FieldReader::column(relation, first);
-                    self.by_name.push(field);
-                }
-                _ if was_readable => self.ambiguous.push((field, names)),
-                _ => unclear.push((field, names)),
-            }
-        }
-        unclear
-    }
-
     fn error(&self, relation: &Relation, columns: &Columns, missing: Vec<(Field, Vec<String>)>) -> MappingError {
         // A column that already serves is no help for another field.
         let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
@@ -227,6 +166,10 @@ impl Mapping {
             _ => {
                 let config = config.of_table(&relation.schema, &relation.name);
                 let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
+                if mapping.found(Field::AggregateId).is_none() && !config.columns.key_may_lack {
+                    // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
+                    return Err(mapping.error(relation, &config.columns, vec![(Field::AggregateId, Vec::new())]));
+                }
                 if !config.postgres.others.is_empty() && mapping.found(Field::Payload).is_none() {
                     // Among several tables this one is parked as a whole, in order.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
@@ -255,34 +198,6 @@ impl Mapping {
         &self.lacking
     }
 
-    /// What the mapping of `table` leaves out or can only guess. These are no errors, because an
-    /// upgrade must not stop a relay that already reads the table.
-    pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
-        let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
-        let warning = |(field, columns): &(Field, Vec<String>)| {
-            let (table, field, columns) = (table_name(table), field.name(), columns.join("\" and \""));
-            Diagnosis::new(
-                format!(
-                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no {field}"
-                ),
-                format!("set columns.{field} to the right one and run `walpost setup`"),
-            )
-        };
-        let (name, mut warnings) = (table_name(table), mapping.ambiguous.iter().map(warning).collect::<Vec<_>>());
-        if mapping.is_by_name(Field::Topic)
-            && mapping.found(Field::AggregateType).is_none()
-            && config.route.topic == Config::default().route.topic
-        {
-            let reason = format!("a row of {name} cannot be sent unless its JSON has a topic beside the payload");
-            warnings.push(Diagnosis::new(reason, "set route.topic, or name that member with columns.topic"));
-        }
-        if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&table.columns[index].type_oid)) {
-            let reason = format!("the headers of {name} are a Postgres array, and walpost reads only JSON");
-            warnings.push(Diagnosis::new(reason, "set columns.headers to a JSON column, which a trigger can fill"));
-        }
-        warnings
-    }
-
     /// The id of a row that cannot become a message. Clean-up recognises a parked row by it.
     pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
         let mapping = Mapping::resolve_rows(&row.relation, columns, None, RelationSource::Wal).ok()?;
@@ -300,7 +215,7 @@ impl Mapping {
             && let Some(found) = of_field(&name).filter(|_| path.is_empty())
         {
             let mut filtered = found.clone();
-            filtered.filters.extend(filters);
+            filtered.add_filters(&filters);
             return Ok(Some(filtered));
         }
         FieldReader::named(relation, text)
@@ -319,6 +234,11 @@ impl Mapping {
     /// `columns.headers` ends in `|base64`.
     pub(crate) fn headers_are_base64(&self) -> bool {
         self.headers_are_base64
+    }
+
+    /// The one column that is named like a topic, if nothing else says which topic a row goes to.
+    pub(crate) fn topic_column(&self) -> Option<&FieldReader> {
+        self.topic_column.as_ref().filter(|_| self.found(Field::Topic).is_none())
     }
 
     /// Whether only a column's name says that it is this field.
@@ -349,7 +269,8 @@ impl Mapping {
     /// The message id as text, in SQL. None: it has a filter, which SQL lacks.
     pub fn message_id_sql(&self) -> Option<String> {
         let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
-        let ids: Option<Vec<String>> = ids.map(|id| Some(format!("{}::text", id.sql()?))).collect();
+        let ids: Option<Vec<String>> =
+            ids.flat_map(FieldReader::alternatives).map(|id| Some(format!("{}::text", id.sql()?))).collect();
         Some(format!("coalesce({})", ids?.join(", ")))
     }
 
@@ -436,15 +357,6 @@ impl Mapping {
             ),
         )
     }
-}
-
-/// The one column that is called like a topic, where nothing else says which topic a row goes to.
-pub(crate) fn topic_column(relation: &Relation, mapping: &Mapping) -> Option<FieldReader> {
-    if mapping.preset_is_set || mapping.found(Field::Topic).is_some() {
-        return None;
-    }
-    let mut columns = relation.columns.iter().filter(|column| TOPIC_NAMES.contains(&plain(&column.name).as_str()));
-    FieldReader::column(relation, &columns.next()?.name).filter(|_| columns.next().is_none())
 }
 
 /// The poison reason if this field cannot be read.

@@ -24,8 +24,10 @@ pub struct FieldReader {
     is_bytea: bool,
     path: Vec<PathStep>,
     as_json: bool,
-    pub(super) filters: Vec<Filter>,
+    filters: Vec<Filter>,
     name: Arc<str>,
+    /// The next column that the setting lists. It is read if this one is NULL, as it is in rows from before the column was added.
+    fallback: Option<Box<FieldReader>>,
 }
 
 impl FieldReader {
@@ -37,7 +39,7 @@ impl FieldReader {
     }
 
     /// The column with this name, or else `text` as an `Expression`. None: the relation lacks the column.
-    pub(super) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
+    pub(crate) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
         if let Some(column) = FieldReader::column(relation, text) {
             return Ok(Some(column));
         }
@@ -53,11 +55,36 @@ impl FieldReader {
         Ok(column.map(|column| FieldReader { path, as_json, filters, name: text.trim().into(), ..column }))
     }
 
+    /// Returns a reader of `first` that falls back on `second`.
+    pub(super) fn or(first: Option<FieldReader>, second: Option<FieldReader>) -> Option<FieldReader> {
+        let Some(mut first) = first else { return second };
+        first.fallback = FieldReader::or(first.fallback.map(|fallback| *fallback), second).map(Box::new);
+        Some(first)
+    }
+
+    /// Adds filters to this reader and to those that it falls back on.
+    pub(super) fn add_filters(&mut self, filters: &[Filter]) {
+        self.filters.extend_from_slice(filters);
+        self.fallback.iter_mut().for_each(|fallback| fallback.add_filters(filters));
+    }
+
+    /// Removes a final `|base64` from each of them. Returns whether this one had it.
+    pub(super) fn take_base64(&mut self) -> bool {
+        let had_it = self.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
+        self.fallback.iter_mut().filter(|_| had_it).for_each(|fallback| _ = fallback.take_base64());
+        had_it
+    }
+
+    /// This reader and those that it falls back on.
+    pub fn alternatives(&self) -> impl Iterator<Item = &FieldReader> {
+        std::iter::successors(Some(self), |reader| reader.fallback.as_deref())
+    }
+
     /// The member of the same JSON object that has one of these names. None: this reads no member.
     pub(super) fn sibling(&self, names: &'static [&'static str]) -> Option<FieldReader> {
         let path = [self.path.split_last()?.1, &[PathStep::Like(names)]].concat();
         let name = format!("{}{}", self.column, PathSql(&path, false)).into();
-        Some(FieldReader { path, as_json: false, filters: Vec::new(), name, ..self.clone() })
+        Some(FieldReader { path, as_json: false, filters: Vec::new(), name, fallback: None, ..self.clone() })
     }
 
     /// As the settings or the table spell it.
@@ -95,15 +122,23 @@ impl FieldReader {
     #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         match self.plain() {
-            Some(index) => Ok(row.text(index)),
-            None => self.read(row),
+            Some(index) if self.fallback.is_none() => Ok(row.text(index)),
+            _ => self.first_value(row, false),
         }
     }
 
     /// The same, with a `bytea` decoded from hex.
     #[inline(always)]
     pub(super) fn bytes(&self, row: &Row) -> Result<Option<Bytes>, String> {
-        if self.is_bytea { self.read(row) } else { self.text(row) }
+        if self.is_bytea || self.fallback.is_some() { self.first_value(row, true) } else { self.text(row) }
+    }
+
+    fn first_value(&self, row: &Row, decodes_bytea: bool) -> Result<Option<Bytes>, String> {
+        let value = |reader: &FieldReader| match reader.plain() {
+            Some(index) if !(decodes_bytea && reader.is_bytea) => Ok(row.text(index)),
+            _ => reader.read(row),
+        };
+        self.alternatives().find_map(|reader| value(reader).transpose()).transpose()
     }
 
     fn read(&self, row: &Row) -> Result<Option<Bytes>, String> {

@@ -63,8 +63,8 @@ pub(super) fn topic_name(
                     TopicPart::Field(reader) => {
                         let owned;
                         // A plain column is borrowed, which saves a reference count.
-                        let value = match reader.plain() {
-                            Some(index) => column_bytes(row, index),
+                        let value = match reader.plain().and_then(|index| column_bytes(row, index)) {
+                            value @ Some(_) => value,
                             None => {
                                 owned = reader.text(row).map_err(|text| Poison::new(PoisonReason::BadTopic, text))?;
                                 owned.as_deref()

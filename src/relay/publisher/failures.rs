@@ -7,14 +7,15 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher, RowSource};
 use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
+use crate::kafka::Ticket;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::kafka::{Ticket, WaitReason};
 use crate::message::outbox::{Mapping, OutboxMessage, Poison, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
 use crate::store::parking::{ParkedLimits, ParkedState, StreamPosition};
+use crate::store::receipts::UnsentOutcome;
 
 /// Why a row cannot become a record.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +64,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
                 let queue = (self.router.topic(&message, row).ok(), message.aggregate_id);
                 let state = ParkedState::because(reason, &poison.sentence);
-                self.park_row(row, position, message_id.as_deref(), queue, state, description);
+                self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }
             (OnPoison::DeadLetter, source) => {
                 tracing::error!(reason, token, "sent a row that cannot be published to the dead-letter topic: {description}: {poison}");
@@ -72,6 +73,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RowSource::Table(origin) => self.router.fallback_record_from_table(row, message.as_ref(), origin),
                 };
                 let ticket = self.ticket(row, position);
+                self.receipts.withdraw(ticket);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::DeadLetter);
                 self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
                 self.observer.dead_lettered();
             }
@@ -82,6 +85,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     row = row_json(row),
                     "skipped a row that cannot be published, as on_poison = \"skip\" asks: {description}: {poison}"
                 );
+                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::Skipped);
                 self.observer.skipped();
             }
             (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
@@ -104,7 +108,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if self.on_retry_refused(ticket, reason, error) {
             return;
         }
-        let description = record.describe();
+        let (description, message_id) = (record.describe(), record.header(&self.config.headers.id).cloned());
         match self.policy() {
             OnPoison::Park => {
                 if !self.park_refused(ticket, reason, error) {
@@ -119,6 +123,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 );
                 self.observer.withdrawn(&record.topic);
                 self.observer.dead_lettered();
+                self.receipts.withdraw(ticket);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::DeadLetter);
                 self.sink.replace(ticket, dead_letter::of(self.config, record, reason, error));
             }
             OnPoison::Skip => {
@@ -129,6 +135,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     "skipped a message that Kafka refuses, as on_poison = \"skip\" asks: {description}: {error}"
                 );
                 self.abandon(ticket);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::Skipped);
                 self.observer.withdrawn(&record.topic);
                 self.observer.skipped();
                 self.rows_settled = true;
@@ -158,16 +165,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if policy == OnRouteError::Wait || self.stopped.is_some() {
             return;
         }
-        let Some(WaitReason::Topic(blocked)) = self.sink.waiting() else { return };
         // Only a refusal counts: unreachable brokers are not the topic's fault.
-        if blocked.refused_since.is_none_or(|since| since.elapsed() < TOPIC_PATIENCE) {
-            return;
-        }
+        let refused = self.sink.refusing_topics(TOPIC_PATIENCE);
+        let Some(blocked) = refused.first() else { return };
         let (topic, problem) = (&blocked.topic, &blocked.problem);
         if policy == OnRouteError::Stop || !self.parking.enabled {
             self.sink.freeze_all();
             self.stop(blocked.diagnosis_with(&format!("then {}, because on_route_error is \"stop\"", self.restart())));
-        } else if !self.park_topic(topic, problem) {
+        } else if !self.park_topics(&refused) && !self.park_topics(&refused[..1]) {
             self.sink.freeze_all();
             self.stop_full(&format!("a row for the topic {topic:?}, which takes no records: {problem}"));
         }

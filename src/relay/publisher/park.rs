@@ -1,19 +1,22 @@
 //! Hands rows and records to [`crate::relay::parking`], together with the later ones of their topic and key.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
-use crate::kafka::Ticket;
+use crate::kafka::{BlockedTopic, Ticket};
+use crate::message::outbox::Mapping;
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
-use crate::store::parking::reference::{row_of_table_to_json, row_to_json};
+use crate::store::parking::reference::{KEPT_BYTES_MAX, LargeRow, ValueLocator, row_of_table_to_json, row_to_json};
 use crate::store::parking::{
     OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes, stored_partition_hash,
 };
+use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
 /// The parking reason under `on_route_error = "park"`. The others are in `PoisonReason` and `kafka::refusal`.
@@ -32,6 +35,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             );
         }
         self.observer.parked(&message.state);
+        let StreamPosition { commit_lsn, ordinal } = message.position;
+        let (slot, id) = (&self.config.postgres.slot, message.message_id.as_deref().unwrap_or_default());
+        self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
+        self.retries.on_parked();
         self.parking.add(ticket, message);
     }
 
@@ -43,8 +50,21 @@ impl<O: PublishObserver> Publisher<'_, O> {
         // Without an id, the table makes one up, which would give a message without a key another hash.
         let follows_key =
             partition_hash == by_key && (message_id.is_some() || key.as_ref().is_some_and(|key| !key.is_empty()));
-        let message = ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
-        let message = message.by_reference(self.lookup.as_ref());
+        let mut message =
+            ParkedMessage { position, message_id, topic: Some(topic), key, value, headers, row: None, state };
+        match self
+            .large_rows
+            .remove(&ticket)
+            .filter(|_| message.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX))
+        {
+            Some(LargeRow::Payload(reference)) => message = message.by_reference(&reference),
+            // The value is computed from the row, so the row is parked, and a retry computes the record again.
+            Some(LargeRow::Computed(row, locator)) => {
+                let row = Some(self.row_json(&row, Some(&locator)));
+                return self.park(ticket, ParkedMessage { value: None, headers: Vec::new(), row, ..message });
+            }
+            None => {}
+        }
         self.park(ticket, if follows_key { message } else { message.with_partition_hash(partition_hash) });
     }
 
@@ -56,17 +76,23 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// A new record whose key is held.
-    pub(super) fn park_behind(&mut self, row: &Row, position: StreamPosition, record: Record) {
-        match self.reserve(row, position, kept_bytes(record.value.as_ref())) {
-            Some(ticket) => self.park_record(ticket, record, ParkedState::Waiting),
-            None => self.stop_full(&record.describe()),
-        }
+    pub(super) fn park_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
+        let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
+            return self.stop_full(&record.describe());
+        };
+        self.remember_if_large(ticket, row, mapping);
+        self.park_record(ticket, record, ParkedState::Waiting);
+    }
+
+    fn row_json(&self, row: &Row, locator: Option<&ValueLocator>) -> String {
+        let to_json = if self.config.postgres.others.is_empty() { row_to_json } else { row_of_table_to_json };
+        to_json(row, locator)
     }
 
     /// Parks the columns of a row that has no record.
     pub(super) fn park_row(
         &mut self,
-        row: &Row,
+        (row, mapping): (&Row, Option<&Mapping>),
         position: StreamPosition,
         message_id: Option<&[u8]>,
         (topic, key): (Option<Arc<str>>, Option<Bytes>),
@@ -74,8 +100,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         description: &str,
     ) {
         let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
-        let to_json = if self.config.postgres.others.is_empty() { row_to_json } else { row_of_table_to_json };
-        let (json, headers) = (to_json(row, self.lookup.as_ref(), message_id.as_deref()), Vec::new());
+        let locator = mapping.and_then(|mapping| ValueLocator::of(row, mapping));
+        let (json, headers) = (self.row_json(row, locator.as_ref()), Vec::new());
         let message = ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(json), state };
         match self.reserve(row, position, message.bytes()) {
             Some(ticket) => self.park(ticket, message),
@@ -93,7 +119,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     ) {
         let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
         let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
-        self.park_row(row, position, message_id, (Some(topic), Some(key)), state, &description);
+        self.park_row((row, None), position, message_id, (Some(topic), Some(key)), state, &description);
     }
 
     /// A refused record, and the later ones of its topic and key. False if not all fit. The oldest are parked even then, so
@@ -116,17 +142,21 @@ impl<O: PublishObserver> Publisher<'_, O> {
         all_fit
     }
 
-    /// All unsent records of a topic. False if not all fit; then none is parked.
-    pub(super) fn park_topic(&mut self, topic: &str, problem: &str) -> bool {
-        let of_topic = self.unsent().filter(|(_, record)| &*record.topic == topic);
-        for ticket in of_topic.map(|(ticket, _)| ticket).collect::<Vec<_>>() {
+    /// Parks all unsent records of these topics. Returns false if not all fit; then none is parked.
+    pub(super) fn park_topics(&mut self, topics: &[BlockedTopic]) -> bool {
+        let problems: HashMap<&str, &str> = topics.iter().map(|it| (it.topic.as_str(), it.problem.as_str())).collect();
+        let of_topics = self.unsent().filter_map(|(ticket, record)| Some((ticket, *problems.get(&*record.topic)?)));
+        for (ticket, problem) in of_topics.collect::<Vec<_>>() {
             self.on_retry_refused(ticket, ROUTE, problem);
         }
-        let (tickets, true) = self.unsent_that_fit(|_, record| &*record.topic == topic) else { return false };
+        let (tickets, true) = self.unsent_that_fit(|_, record| problems.contains_key(&*record.topic)) else {
+            return false;
+        };
         for ticket in tickets {
             let Some(record) = self.take_back(ticket) else { continue };
             let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
-            let state = if is_held { ParkedState::Waiting } else { ParkedState::because(ROUTE, problem) };
+            let state =
+                if is_held { ParkedState::Waiting } else { ParkedState::because(ROUTE, problems[&*record.topic]) };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);
         }

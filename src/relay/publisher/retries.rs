@@ -33,6 +33,10 @@ pub struct ParkedRetries {
     outcome: RetryOutcome,
     /// No new transaction is read until a poll finds nothing to do.
     pub exclusive: bool,
+    /// The round includes the queue of a whole table.
+    has_table: bool,
+    /// How many more messages may be parked before the round ends, if the queues must shrink. It is negative once exceeded.
+    allowance: i64,
 }
 
 #[derive(Default, PartialEq)]
@@ -49,6 +53,10 @@ impl ParkedRetries {
         matches!(self.phase, RetryPhase::Publishing | RetryPhase::WritingOutcome)
     }
 
+    pub(super) fn on_parked(&mut self) {
+        self.allowance -= 1;
+    }
+
     /// True if the record was a parked one.
     pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
         let Some((id, _)) = self.in_flight.remove(&ticket) else { return false };
@@ -58,12 +66,15 @@ impl ParkedRetries {
 }
 
 impl<O: PublishObserver> Publisher<'_, O> {
-    /// Retries go before new transactions if the previous session ran out of room, which would happen again, and while the
-    /// table is more than half full.
+    /// Whether reading must wait for the current round. If the previous session ran out of room, it always must.
+    ///
+    /// While the table is more than half full, or the queue of a whole table is emptied, reading continues until it has parked
+    /// half as many messages as the last round removed. The queues then shrink, and rows of other keys do not wait.
     pub fn retries_come_first(&self) -> bool {
-        let (queues, limits) = (&self.parking.queues, self.config.parked);
+        let (queues, limits, retries) = (&self.parking.queues, self.config.parked, &self.retries);
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
-        !queues.is_empty() && (self.retries.exclusive || tight() && self.retries.phase != RetryPhase::Idle)
+        let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance < 0 && (retries.has_table || tight());
+        !queues.is_empty() && (retries.exclusive || outgrows())
     }
 
     /// Advances the round. Returns what the control connection must do for it.
@@ -122,6 +133,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
         self.retries.exclusive &= !messages.is_empty();
+        self.retries.has_table = false;
         let mut blocked = Vec::new();
         for message in messages {
             let (id, queue) = (message.id, message.scope());
@@ -130,7 +142,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.parking.queues.open(queue);
                 }
                 // The queue of a whole table may grow as fast as it is emptied.
-                self.retries.exclusive |= message.resolution == Resolution::Publish && queue.is_table();
+                self.retries.has_table |= message.resolution == Resolution::Publish && queue.is_table();
                 if blocked.contains(queue) {
                     continue;
                 }
@@ -141,12 +153,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
             if message.resolution == Resolution::Discard {
                 tracing::warn!(id, message_id = message.message_id, "a parked message is discarded, as requested");
                 self.retries.outcome.done.push(id);
+                self.retries.outcome.discarded.push(id);
             } else if self.stopped.is_none() {
                 match self.record_of(message, tables) {
                     Ok(Some(record)) => self.retries.waiting.push_back((id, queue, record)),
                     Ok(None) => {
                         self.observer.skipped();
                         self.retries.outcome.done.push(id);
+                        self.retries.outcome.discarded.push(id);
                     }
                     Err(poison) => {
                         self.retries.outcome.failed.push((id, poison.reason.as_str().to_owned(), poison.sentence));
@@ -242,6 +256,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// The round's outcome is committed.
     pub fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
         self.retries.phase = RetryPhase::Idle;
+        self.retries.allowance = i64::try_from(removed.messages / 2).unwrap_or(i64::MAX);
         // After any progress there may be more.
         self.retries.poll_at = (removed.messages == 0).then(|| now + POLL_EVERY);
         self.parking.on_removed(removed, empty);

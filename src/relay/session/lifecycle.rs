@@ -2,15 +2,17 @@
 
 use super::KnownTables;
 use crate::config::Config;
-use crate::diagnosis::Diagnosis;
+use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::pgoutput::decoder::DecodeError;
 use crate::postgres::StreamError;
-use crate::postgres::replication::stream::Stream;
+use crate::postgres::replication::protocol::StandbyStatusUpdate;
+use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::control::ControlConnection;
+use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
 use crate::store::parking::ParkedQueues;
@@ -48,6 +50,7 @@ pub struct SessionStart<S = Socket> {
     pub queues: Option<ParkedQueues>,
     /// Retry parked messages before reading anything: the previous session ran out of room.
     pub parked_first: bool,
+    pub receipts: ReceiptIssuer,
 }
 
 /// Why a session ended.
@@ -108,4 +111,23 @@ pub struct SessionResult {
     pub progressed: bool,
     /// It ended with [`SessionEnd::RoomAgain`].
     pub makes_room: bool,
+}
+
+/// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.
+pub(super) async fn close_gracefully<S: Transport>(
+    mut stream: Stream<S>,
+    confirmed: Lsn,
+    mut control: ControlConnection,
+    sign_off: bool,
+) {
+    let closed = match stream.send_status(&StandbyStatusUpdate::new(stream.received(), confirmed)).await {
+        Ok(()) => stream.finish().await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = closed {
+        tracing::warn!(error = error.text(), "the server did not confirm the end of the stream; some rows may repeat");
+    }
+    if sign_off {
+        control.sign_off().await;
+    }
 }

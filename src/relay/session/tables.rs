@@ -16,7 +16,6 @@ use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{IgnoredChange, Relation, Row, Value};
 use crate::relay::publisher::{PoisonRow, PublishObserver as _};
-use crate::store::parking::reference::ValueLocator;
 use crate::store::parking::{OrderingScope, ParkedState, StreamPosition};
 
 /// Rows may alternate between this many relations at no cost.
@@ -55,9 +54,14 @@ pub struct KnownTables {
 }
 
 impl KnownTables {
-    /// A single one.
-    pub fn only(table: &TableFacts) -> KnownTables {
-        KnownTables { tables: vec![KnownTable::of(table)], any_name: true }
+    /// The tables of a relay that has inspected `tables`, and those that were dropped, whose rows may still be in the WAL.
+    pub fn of(config: &Config, tables: &[TableFacts]) -> KnownTables {
+        let dropped = config.further.iter().filter_map(|Config { postgres, .. }| {
+            let (oid, name) = (postgres.dropped_oid?, TableName::parse(&postgres.table).ok()?);
+            Some(KnownTable { oid, name, moving_columns: Vec::new(), new_rows_are_marked: false })
+        });
+        let tables: Vec<KnownTable> = tables.iter().map(KnownTable::of).chain(dropped).collect();
+        KnownTables { any_name: tables.len() == 1, tables }
     }
 
     /// The current name of a table. None if it is not one of these.
@@ -201,10 +205,6 @@ impl RowMapper {
             self.mapped.retain(|table| table.relation.oid != to.oid);
             self.mapped.push(table);
             self.mapped.drain(..self.mapped.len().saturating_sub(MAPPED_MAX));
-        }
-        // With logical messages or several tables, a refused record need not come from the latest row's table.
-        if publisher.config.messages.prefix.is_none() && publisher.config.further.is_empty() {
-            publisher.lookup = self.mapped.last().and_then(|table| ValueLocator::of(to, &table.mapping));
         }
         Ok(())
     }

@@ -43,9 +43,8 @@ fn only_rows_that_are_in_kafka_are_marked() {
     let left = || {
         sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages where published_at is null")
     };
-    // The open transaction may have written any row since it began.
     wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
-    assert_eq!(sql.value("select count(*) from outbox_messages where published_at is not null"), "0");
+    wait_for(seconds(60), "the marks, which do not wait for the open transaction", || left() == "early large");
     open.execute("commit");
     wait_for(seconds(60), "the marks", || left() == "early large");
     wait_for(seconds(20), "the counts, which come after the marks", || {
@@ -94,7 +93,6 @@ fn only_rows_that_are_in_kafka_and_old_are_deleted() {
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(published + 1, seconds(40));
     wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
-    assert_eq!(prune()["deleted"], 0, "the open transaction may have written any of them");
     open.execute("commit");
     relay.wait_published(published + 2, seconds(40));
     let would = |options: &str| {
@@ -102,7 +100,10 @@ fn only_rows_that_are_in_kafka_and_old_are_deleted() {
         serde_json::from_str::<serde_json::Value>(&report.stdout).expect("JSON")["would_delete"].as_u64()
     };
     wait_for(seconds(40), "the record to know that they are published", || would("") == Some(published + 1));
-    assert_eq!(would("--include-earlier"), Some(published + 2));
+    wait_for(seconds(40), "the horizon", || {
+        sql.grow_wal();
+        would("--include-earlier") == Some(published + 2)
+    });
     assert_eq!(count(), published + 5);
 
     let confirmed = fixture.walpost("prune --older-than 1d").output(seconds(30));
@@ -217,10 +218,37 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
     fixture.walpost("recover --yes").env("WALPOST_DATABASE_URL", address).succeeds(seconds(60));
     let _relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
     insert("late");
-    wait_for(seconds(60), "the new row to be published and deleted", || {
-        sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages") == "private early"
+    // The row that was published has a receipt.
+    wait_for(seconds(60), "the published rows to be deleted", || {
+        sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages") == "private"
     });
-    assert!(would().stdout.contains("2 more stay"), "{}", would().stdout);
+    assert!(would().stdout.contains("1 more stay"), "{}", would().stdout);
     fixture.walpost("prune --older-than 1d --include-earlier --yes").succeeds(seconds(30));
     assert_eq!(sql.number("select count(*) from outbox_messages"), 0);
+}
+
+#[test]
+fn a_relay_that_ends_when_caught_up_has_marked_its_rows() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    outbox.add("a b");
+    outbox.catch_up();
+    assert_eq!(outbox.in_table("published_at is null"), "");
+}
+
+#[test]
+fn a_dead_connection_of_clean_up_is_replaced() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "");
+    let proxy = Proxy::before(postgres.port);
+    let url = postgres.url(&outbox.name).replace(&format!(":{}/", postgres.port), &format!(":{}/", proxy.port));
+    outbox.set("AFTER_PUBLISH", "delete").set("DATABASE_URL", &url).run("setup");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_in_table("true", "");
+    let port = outbox.sql.number("select client_port from pg_stat_activity where application_name = 'walpost sweeper'");
+    proxy.freeze_connection(port as u16);
+    outbox.add("b");
+    outbox.wait_in_table("true", "");
 }

@@ -33,8 +33,8 @@ impl OldRows {
         records.iter().filter(|record| record.header("eventType").as_deref() == Some(prefix)).count() as i64
     }
 
-    /// Runs a relay that deletes published rows until ten newer rows of the type `event` are gone. Clean-up goes by id, so
-    /// it has then seen every older row.
+    /// Runs a relay that deletes published rows until ten newer rows of the type `event` are gone. Receipts are applied in
+    /// order, so it has then seen every older one.
     fn delete_published(&self, run: WalpostCommand) {
         let relay = run.env("WALPOST_AFTER_PUBLISH", "delete").spawn();
         self.insert_ten("outbox_messages", "event");
@@ -76,26 +76,25 @@ fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
 }
 
 #[test]
-fn rows_of_a_child_table_are_deleted_only_if_it_is_published() {
+fn a_new_child_table_stops_the_relay_and_its_rows_are_recovered() {
     let postgres = Postgres::start_major(MAJOR);
-    let rows = OldRows::new(&postgres);
-    // A child table inherits a default, but not an identity.
-    rows.sql.execute(
-        "create sequence ids; alter table outbox_messages alter id drop identity, alter id set default nextval('ids')",
-    );
-    rows.sql.execute("create table early_child () inherits (outbox_messages)");
-    rows.sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
-    rows.fixture.walpost("setup").succeeds(seconds(30));
-    let _relay = rows.fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
-    rows.insert_ten("early_child", "early");
-    rows.wait_deleted("early");
-    assert_eq!(rows.in_kafka("early"), 10);
+    let mut outbox = TextOutbox::new(&postgres, "");
+    outbox.sql.execute("create table early_child () inherits (outbox_messages)");
+    outbox.set("AFTER_PUBLISH", "delete").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.sql.execute("insert into early_child (payload) values ('early')");
+    outbox.wait_in_table("true", "");
 
-    rows.sql.execute("create table late_child () inherits (outbox_messages)");
-    rows.insert_ten("late_child", "late");
-    rows.insert_ten("outbox_messages", "event");
-    rows.wait_deleted("event");
-    assert_eq!((rows.in_table("late"), rows.in_kafka("late")), (10, 0));
+    outbox
+        .sql
+        .execute("create table late_child () inherits (early_child); insert into late_child (payload) values ('late')");
+    relay.wait_state("publication_changed", seconds(40));
+    assert!(outbox.refuses("recover --yes", 78).contains("late_child"));
+    outbox.sql.execute(&outbox.walpost("doctor --json").output(seconds(60)).check("publication.children").remedy);
+    assert_eq!(outbox.in_table("true"), "late");
+    outbox.run("recover --yes");
+    outbox.wait_in_table("true", "");
+    assert!(outbox.published().ends_with(" late"));
 }
 
 const BACKFILL: &str = "backfill --where-unpublished --yes";
@@ -121,7 +120,7 @@ fn a_late_backfill_sends_rows_on_which_the_polling_relay_counted_an_attempt() {
 }
 
 #[test]
-fn a_late_backfill_does_not_expose_the_rows_of_an_accepted_gap_to_clean_up() {
+fn a_late_backfill_sends_the_rows_of_an_accepted_gap_before_they_are_deleted() {
     let postgres = Postgres::start_major(MAJOR);
     let rows = OldRows::new(&postgres);
     rows.insert_ten("outbox_messages", "old");
@@ -134,11 +133,11 @@ fn a_late_backfill_does_not_expose_the_rows_of_an_accepted_gap_to_clean_up() {
     rows.fixture.catch_up(seconds(60));
     rows.fixture.walpost(BACKFILL).succeeds(seconds(60));
     rows.delete_published(rows.fixture.walpost("run"));
-    assert_eq!((rows.in_kafka("old"), rows.in_kafka("gap"), rows.in_table("gap")), (10, 0, 10));
+    assert_eq!((rows.in_kafka("old"), rows.in_kafka("gap"), rows.in_table("gap")), (10, 10, 0));
 }
 
 #[test]
-fn earlier_rows_are_deleted_only_after_every_shard_is_backfilled() {
+fn earlier_rows_are_deleted_only_if_their_shard_was_backfilled() {
     let postgres = Postgres::start_major(MAJOR);
     for (option, all_sent) in [("--shard 0", false), ("", true)] {
         let rows = OldRows::new(&postgres);
@@ -147,6 +146,6 @@ fn earlier_rows_are_deleted_only_after_every_shard_is_backfilled() {
         rows.fixture.walpost(BACKFILL).args(option).succeeds(seconds(60));
         assert_eq!(rows.in_kafka("old") == 10, all_sent);
         rows.delete_published(rows.fixture.walpost("run"));
-        assert_eq!(rows.in_table("old"), if all_sent { 0 } else { 10 }, "{option}");
+        assert_eq!(rows.in_table("old"), 10 - rows.in_kafka("old"), "{option}");
     }
 }

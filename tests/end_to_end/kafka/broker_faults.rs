@@ -92,6 +92,20 @@ fn a_slow_broker_causes_no_restart_and_no_duplicate() {
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
 
+#[test]
+fn an_idle_relay_reports_that_kafka_is_unreachable() {
+    let (mut kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_streaming();
+    assert_eq!(relay.status()["kafka"]["connected"], true);
+    kafka.stop();
+    relay.wait_status(seconds(60), "Kafka to count as disconnected", |status| {
+        let reason = status["reason"].as_str().unwrap_or_default();
+        (status["kafka"]["connected"] == false && reason.contains("unreachable")).then_some(())
+    });
+}
+
 /// The brokers that were named answer, and lead to an address where nobody is.
 #[test]
 fn a_wrong_advertised_listener_is_named() {

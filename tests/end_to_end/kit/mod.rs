@@ -27,6 +27,7 @@ mod shared;
 #[path = "../../support/skip.rs"]
 mod skip;
 mod sql;
+mod text_outbox;
 mod upgrade;
 mod verify;
 mod wait;
@@ -54,6 +55,7 @@ pub use read::ConsumedRecord;
 pub use run::{Process, free_port, log_tail, new_dir, unique};
 pub use skip::skip;
 pub use sql::{Sql, block_on, explain};
+pub use text_outbox::{EVENT_COLUMNS, TextOutbox};
 pub use verify::{Arrival, ExpectedRecord, POLLER, Report, Token, Verifier, verify};
 pub use wait::{hold, pace, seconds, wait_count, wait_for, wait_some};
 pub use walpost::{DoctorCheck, Output, Walpost, WalpostCommand, walpost};

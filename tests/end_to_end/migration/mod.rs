@@ -1,5 +1,6 @@
 //! Switching to walpost from another relay, and back.
 
 mod debezium;
+mod earlier_release;
 mod existing_slot;
 mod polling_relay;

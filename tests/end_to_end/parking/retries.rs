@@ -78,7 +78,8 @@ fn a_record_that_a_compacted_topic_rejects_is_parked_with_a_reason() {
     walpost("run --until-caught-up").succeeds(seconds(60));
     let parked = &walpost("parked list --json").succeeds(seconds(20)).json()["messages"][0];
     assert_eq!(parked["reason"], "invalid_record");
-    assert!(parked["error"].as_str().is_some_and(|error| error.contains("compacted")), "{parked}");
+    // The text is the broker's own if librdkafka has passed it on, and walpost's otherwise.
+    assert!(parked["error"].as_str().is_some_and(|error| error.to_lowercase().contains("compacted")), "{parked}");
 }
 
 #[test]

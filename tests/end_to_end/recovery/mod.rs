@@ -2,3 +2,4 @@
 
 mod recover;
 mod replay;
+mod row_order;

@@ -88,8 +88,14 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     // From here on, its xmin no longer shows that the row predates the slot.
     table.sql.execute("update \"Outbox\" set status = 'RETRY'");
     table.insert("select 'bulk' from generate_series(1, 6000)");
-    table.insert("values ('parked', 'no JSON'), ('young', null)");
-    table.sql.execute("update \"Outbox\" set created_at = now() where key = 'young'");
+    table.insert("values ('parked', 'no JSON')");
+    if key.contains("uuid") {
+        // With a UUID, the creation time is no part of the receipt.
+        table.insert("values ('young')");
+        table.sql.execute("update \"Outbox\" set created_at = now() where key = 'young'");
+    } else {
+        table.insert("(key, created_at) values ('young', now())");
+    }
     assert_eq!(table.walpost("prune --older-than 1d --yes --json").succeeds(seconds(30)).json()["deleted"], 0, "{key}");
 
     let relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
@@ -107,7 +113,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     let _relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
     table.insert("values ('last')");
     wait_for(seconds(120), &format!("the other rows to go: {key}"), || table.keys("true") == "early parked");
-    assert!(table.run("prune --older-than 1d --dry-run").contains("1 more stay"));
+    assert!(table.run("prune --older-than 1d --dry-run").contains("2 more stay"));
     table.run("prune --older-than 1d --include-earlier --yes");
     assert_eq!(table.keys("true"), "parked");
 }
@@ -132,16 +138,17 @@ fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
 }
 
 #[test]
-fn nothing_is_pruned_after_the_primary_key_has_changed() {
+fn a_new_primary_key_gives_an_earlier_row_no_evidence() {
     let postgres = Postgres::start_major(MAJOR);
     let table = OwnTable::new(&postgres, "(key text, body text, created_at date, id text primary key)", "");
     table.insert("values ('early', '1', '2020-01-01', 'a')");
     table.run("setup");
+    table.insert("values ('sent', '2', '2020-01-01', 'b')");
+    table.run("run --until-caught-up");
     table.sql.execute("alter table \"Outbox\" drop constraint \"Outbox_pkey\", add primary key (key, id)");
-    let refused = table.walpost("prune --older-than 1d --yes").output(seconds(30));
-    assert!(refused.stderr.contains("run `walpost setup` again"), "{}", refused.stderr);
-    table.run("setup");
-    assert!(table.run("prune --older-than 1d --dry-run").contains("1 more stay"));
+    let printed = table.run("prune --older-than 1d --yes");
+    assert!(printed.contains("1 more stay"), "{printed}");
+    assert_eq!((table.keys("true"), table.values()), ("early".to_owned(), vec!["2".to_owned()]));
 }
 
 #[test]
@@ -206,13 +213,14 @@ fn every_field_can_be_a_member_of_json_in_a_bytea() {
 #[test]
 fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut table = OwnTable::new(&postgres, "(key text, payload text, v2 text, kind text, id serial)", "");
+    let mut table = OwnTable::new(&postgres, "(key text, payload text, id serial)", "");
     table.run("setup");
     table.insert("values ('a', 'old')");
+    table.sql.execute("alter table \"Outbox\" add v2 text, add kind text");
     let settings = "on_null_payload = 'tombstone'\ncolumns.event_type = 'kind'\ncolumns.payload = ";
     table.settings = format!("{settings}'v2'");
     table.run("setup");
-    table.insert("values ('a', null, 'new', 'Paid'), ('b', null, 'other', 'Paid')");
+    table.insert("(key, v2, kind) values ('a', 'new', 'Paid'), ('b', 'other', 'Paid')");
     let relay = table.walpost("run").spawn();
     relay.wait_published(1, seconds(40));
     relay.wait_log("list its own payload column", seconds(20));

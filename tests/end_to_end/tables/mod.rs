@@ -2,6 +2,7 @@
 
 mod custom;
 mod known;
+mod migrations;
 mod moved_rows;
 mod refused;
 mod several;

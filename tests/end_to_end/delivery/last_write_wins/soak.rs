@@ -265,9 +265,13 @@ fn the_largest_token_wins_after_a_frozen_relay_is_replaced() {
             relay.pause();
             standby.wait_published(20, seconds(60));
             relay.resume();
-            relay.wait_state("standby", seconds(60));
-            relay.stop();
-            relay = standby;
+            // If the woken relay records a position that the other has not reached, both compete for the slot again.
+            let mut relays = vec![relay, standby];
+            let waiting = wait_some(seconds(60), "one of the relays to stand by", || {
+                relays.iter().position(|relay| relay.state() == "standby")
+            });
+            relays.remove(waiting).stop();
+            relay = relays.remove(0);
             soak.wait_committed(50);
         }
         drop(stopping);

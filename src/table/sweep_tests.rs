@@ -16,7 +16,7 @@ fn a_pass_sweeps_what_is_published_and_begins_again_at_what_is_left() {
     let ids =
         pass.advance(&[row(1, true, 9.0), row(2, true, 8.0), row(4, false, 7.0), row(5, true, 6.0)], CleanupMode::Mark);
     assert_eq!(ids, [1, 2, 5].map(version));
-    assert_eq!((pass.at, pass.done_to, pass.oldest_left_seconds, pass.is_over), (5, 3, Some(7.0), true));
+    assert_eq!((pass.at, pass.done_to, pass.is_over), (5, 3, true));
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn a_parked_row_is_left_and_holds_up_nothing() {
     let mut pass = CleanupScan::after(0);
     let parked = ScannedRow { parked: true, ..row(1, true, 9.0) };
     assert_eq!(pass.advance(&[parked, row(2, true, 8.0)], CleanupMode::Mark), [version(2)]);
-    assert_eq!((pass.done_to, pass.oldest_left_seconds), (2, Some(9.0)));
+    assert_eq!(pass.done_to, 2);
 }
 
 #[test]

@@ -1,0 +1,15 @@
+-- For a schema that an earlier release has created: each role receives the privileges on the tables of 005, 007 and 009 that
+-- it has on walpost.checkpoint.
+DO $privileges$
+DECLARE held record;
+BEGIN
+    FOR held IN
+        SELECT acl.privilege_type,
+               CASE acl.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(acl.grantee)) END AS grantee
+        FROM pg_class c, aclexplode(c.relacl) acl
+        WHERE c.oid = 'walpost.checkpoint'::regclass AND acl.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
+    LOOP
+        EXECUTE 'GRANT ' || held.privilege_type || ' ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, '
+             || 'walpost.unsent_messages, walpost.definitions TO ' || held.grantee;
+    END LOOP;
+END $privileges$;

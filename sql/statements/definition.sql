@@ -1,0 +1,43 @@
+-- name: read
+-- $1 outbox, $2 the table's name in the settings, $3 its oid (0: it does not exist). A renamed table keeps its oid, and a table
+-- that is restored from a dump keeps its name.
+SELECT table_oid, definition::text FROM walpost.definitions
+WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid)
+ORDER BY table_oid = $3::oid DESC LIMIT 1
+
+-- name: write
+-- The parameters of `read`, and $4 the definition.
+WITH renamed AS (
+    DELETE FROM walpost.definitions WHERE outbox = $1::text AND table_name <> $2::text AND table_oid = $3::oid
+)
+INSERT INTO walpost.definitions AS stored VALUES ($1::text, $2::text, $3::oid, $4::text::jsonb)
+ON CONFLICT (outbox, table_name) DO UPDATE SET table_oid = excluded.table_oid, definition = excluded.definition
+WHERE (stored.table_oid, stored.definition) IS DISTINCT FROM (excluded.table_oid, excluded.definition)
+
+-- name: parked_records
+-- How many parked messages have a key that a retry does not compute again. $1 slot.
+SELECT count(*) FROM walpost.parked_messages
+WHERE slot_name = $1::text AND length(key) > 0 AND (row IS NULL OR value IS NOT NULL OR headers::text <> '[]')
+
+-- name: is_dropped
+-- $1 a table's oid.
+SELECT NOT EXISTS (SELECT FROM pg_class WHERE oid = $1::oid)
+
+-- name: follow_dropped
+-- Lets the checkpoint follow a change of the publication that consists only of dropped tables. $1 slot, $2 the recorded
+-- fingerprint, $3 the current one, $4 the oids of the recorded tables, $5 the tables' names in the settings, $6 publication.
+--
+-- An entry of the publication that is older than the horizon was already part of the recorded fingerprint.
+WITH entries AS (
+    SELECT r.prrelid, r.xmin AS written_by FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+    WHERE p.pubname = $6::text
+), remaining AS (
+    SELECT oid FROM pg_class WHERE oid = ANY ($4::oid[])
+)
+UPDATE walpost.checkpoint c SET fingerprint = $3::text, updated_at = clock_timestamp()
+WHERE c.slot_name = $1::text AND c.fingerprint = $2::text AND c.state <> 'recovering' AND c.horizon IS NOT NULL
+  AND (SELECT count(*) FROM remaining) < cardinality($4::oid[])
+  AND ARRAY(SELECT prrelid FROM entries ORDER BY 1) = ARRAY(SELECT oid FROM remaining ORDER BY 1)
+  AND ARRAY(SELECT prrelid FROM entries ORDER BY 1)
+      = ARRAY(SELECT to_regclass(name)::oid FROM unnest($5::text[]) name WHERE to_regclass(name) IS NOT NULL ORDER BY 1)
+  AND NOT EXISTS (SELECT FROM entries WHERE age(written_by) BETWEEN -100000000 AND age(c.horizon::xid))

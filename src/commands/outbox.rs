@@ -1,0 +1,108 @@
+//! Looks up an outbox for the commands that work on its table: clean-up, replay, backfill and hand-back.
+
+use super::{CommandError, CommandResult, exit};
+use crate::catalog::{self, PublicationFacts, RowAccess, TableFacts, columns};
+use crate::config::Config;
+use crate::names::TableName;
+use crate::postgres::Session;
+use crate::store::receipts::{self, ReceiptAccess};
+use crate::store::shard_layout::{self, ShardState};
+use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
+use crate::table::evidence::{HorizonScope, Outbox, PublishedUnknown, SlotPublication};
+
+/// The table that the settings name.
+pub(super) async fn find_table(session: &Session, config: &Config) -> CommandResult<TableFacts> {
+    let name = TableName::parse(&config.postgres.table)?;
+    Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
+}
+
+/// Returns a cleaner for the table, if the session can see all of its rows.
+pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+    require_id_header(config)?;
+    let outbox = find(session, config).await?;
+    require_all_rows(session, &outbox.table, mode.access()).await?;
+    Ok(Cleaner::new(&outbox, mode)?)
+}
+
+/// Returns a cleaner, if new rows of the table will have some evidence for it.
+pub(super) async fn usable_cleaner(session: &Session, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+    let cleaner = cleaner(session, config, mode).await?;
+    let Outbox { scope, receipts, table, .. } = &cleaner.outbox;
+    if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
+        let reason = format!(
+            "the rows of {} need receipts, because {why}, but walpost.receipts is missing or forbidden",
+            table.sql()
+        );
+        return Err(CommandError::new(
+            exit::CONFIGURATION,
+            reason,
+            "run `walpost setup --grants ROLE` as the owner, and restart the relay",
+        ));
+    }
+    Ok(cleaner)
+}
+
+pub(super) fn require_id_header(config: &Config) -> CommandResult {
+    if config.headers.id.is_empty() {
+        let reason = "headers.id is empty, so a parked row could be mistaken for one that is in Kafka";
+        return Err(CommandError::new(exit::CONFIGURATION, reason, "give that header a name"));
+    }
+    Ok(())
+}
+
+pub(super) async fn require_all_rows(session: &Session, table: &TableFacts, access: RowAccess) -> CommandResult {
+    let hidden = catalog::hidden_rows(session, table, access).await?;
+    hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
+}
+
+/// Returns the table with its mapping, its publications and its kinds of evidence. `config` must have the stored definition.
+pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Outbox> {
+    cleanup::tune_session(session).await?;
+    let (slot, table) = (config.postgres.outbox(), find_table(session, config).await?);
+    let mapping = columns::mapping(config, &table)?;
+    let layout = shard_layout::read(session, slot).await?;
+    let mut shards: Vec<Config> = layout.in_state(ShardState::Open).map(|shard| shard.config(config)).collect();
+    if shards.is_empty() {
+        shards.push(config.clone());
+    }
+    let recorded = catalog::recorded_table(session, &config.postgres, &table).await?;
+    let (version, mut publications) = (session.server_version(), Vec::new());
+    for shard in shards {
+        let name = &shard.postgres.publication;
+        let read_fingerprint = || catalog::fingerprint(session, version, name, &recorded.schema, &recorded.name);
+        let fingerprint = read_fingerprint().await?;
+        let facts = catalog::publication(session, version, name, Some(&table)).await?;
+        if read_fingerprint().await? != fingerprint {
+            return Err(PublishedUnknown::PublicationChanged.into());
+        }
+        publications.push(SlotPublication { slot: shard.postgres.slot, fingerprint, facts });
+    }
+    let filter =
+        publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
+    let scope = HorizonScope::read(session, config, &table, &mapping, filter).await?;
+    let receipts = receipts::access(session).await?;
+    Ok(Outbox { name: slot.to_owned(), table, recorded_oid: recorded.oid, mapping, publications, scope, receipts })
+}
+
+/// Adds the remedy for a missing privilege to mark or delete.
+pub(super) fn with_grant_hint(error: impl Into<CommandError>) -> CommandError {
+    let (error, remedy) = (
+        error.into(),
+        "run `walpost setup --grants ROLE` as the owner: it grants DELETE if prune.older_than is set, and what after_publish needs",
+    );
+    if error.exit_code() == exit::NOT_PERMITTED { error.with_remedy(remedy) } else { error }
+}
+
+impl From<CleanupUnsupported> for CommandError {
+    fn from(error: CleanupUnsupported) -> CommandError {
+        CommandError::diagnosed(exit::CONFIGURATION, error.0)
+    }
+}
+
+impl From<PublishedUnknown> for CommandError {
+    fn from(error: PublishedUnknown) -> CommandError {
+        let needs_setup = matches!(error, PublishedUnknown::NoCheckpoint(_));
+        let code = if needs_setup { exit::CONFIGURATION } else { exit::TEMPORARY };
+        CommandError::caused_by(code, error).context("cannot determine which rows are in Kafka")
+    }
+}

@@ -1,0 +1,203 @@
+//! The two recurring jobs of clean-up: `after_publish` every second, and pruning every minute.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::catalog::ColumnFacts;
+use crate::commands::CommandResult;
+use crate::postgres::Session;
+use crate::status::CleanupMetrics;
+use crate::store::receipts::ReceiptAccess;
+use crate::table::cleanup::{Cleaner, CleanupMode};
+use crate::table::evidence::{HorizonEvidence, Outbox};
+use crate::table::receipts::{self, ReceiptScan};
+use crate::table::sweep::CleanupScan;
+use crate::table::{days, recovery};
+
+pub(super) const PRUNE_EVERY: Duration = Duration::from_secs(60);
+/// Between two deletions, so that vacuum and replicas keep up.
+const PRUNE_PAUSE: Duration = Duration::from_millis(100);
+/// A sweep from the start of the table is followed by a pause of twenty times its duration, within these bounds.
+const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+/// Receipts roughly follow time, so pruning leaves a stage after this many batches in a row that are mostly too young.
+const YOUNG_BATCHES: u32 = 2;
+/// Each pass also handles this many batches beyond that point, so that all receipts are reached in the end.
+const ROTATING_BATCHES: u32 = 10;
+
+/// What a job works with.
+pub(super) struct JobContext<'a> {
+    pub session: &'a Session,
+    pub outbox: &'a Outbox,
+    pub metrics: &'a CleanupMetrics,
+    /// The table's name in the settings.
+    pub name: &'a str,
+    pub is_by_day: bool,
+}
+
+impl JobContext<'_> {
+    async fn evidence(&self) -> CommandResult<HorizonEvidence> {
+        Ok(self.outbox.horizon(self.session, false).await??)
+    }
+
+    /// Counts the rows of one statement, and pauses if they were pruned.
+    async fn on_changed(&self, mode: CleanupMode, rows: u64) {
+        let counter = if mode == CleanupMode::Mark { &self.metrics.marked } else { &self.metrics.deleted };
+        if rows > 0 && counter.get() == 0 && mode != CleanupMode::Mark {
+            tracing::info!(
+                "clean-up has begun to delete published rows from {}: {rows} so far",
+                self.outbox.table.sql()
+            );
+        }
+        counter.inc_by(rows);
+        if rows > 0 && !mode.is_immediate() {
+            sleep(PRUNE_PAUSE).await;
+        }
+    }
+
+    /// Sweeps the rows that the horizon covers, from the one after `id`. Returns the finished scan.
+    async fn sweep(&self, cleaner: &Cleaner, evidence: &HorizonEvidence, id: i64) -> CommandResult<CleanupScan> {
+        let mut pass = CleanupScan::after(id);
+        while !pass.is_over {
+            self.on_changed(cleaner.mode, cleaner.sweep(self.session, evidence, &mut pass).await?).await;
+        }
+        Ok(pass)
+    }
+}
+
+fn after_sweep(started: Instant) -> Instant {
+    Instant::now() + (started.elapsed() * 20).clamp(SWEEP_PAUSE.0, SWEEP_PAUSE.1)
+}
+
+/// Marks or deletes rows as soon as they are in Kafka.
+///
+/// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings, are swept
+/// until the horizon has passed the start of this job, and again when a message that was parked by then is resolved. The job
+/// starts over when a column changes, because the receipts of that moment may no longer match their rows.
+#[derive(Default)]
+pub(super) struct AfterPublishJob {
+    /// The sweeps continue until the horizon reaches this transaction. None before the first pass.
+    sweeps_until: Option<u64>,
+    /// The horizon of the last sweep. Another one is pointless until the horizon moves.
+    swept_to: u64,
+    sweep_at: Option<Instant>,
+    /// The highest id of the messages that were parked at the first pass, and how many of them are left.
+    parked: (i64, i64),
+    columns: Vec<ColumnFacts>,
+}
+
+impl AfterPublishJob {
+    pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult {
+        let JobContext { session, outbox, .. } = *context;
+        if self.columns != outbox.table.columns {
+            *self = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
+        }
+        let evidence = context.evidence().await?;
+        let mut pass = ReceiptScan::default();
+        while !pass.is_over() {
+            context.on_changed(cleaner.mode, pass.step(session, outbox, Some(cleaner)).await?).await;
+        }
+        if evidence.covers.is_some() && self.needs_sweep(context, evidence.horizon).await? {
+            let started = Instant::now();
+            context.sweep(cleaner, &evidence, i64::MIN).await?;
+            (self.swept_to, self.sweep_at) = (evidence.horizon, Some(after_sweep(started)));
+        }
+        if cleaner.mode != CleanupMode::Mark {
+            context.metrics.pruned(context.name);
+        }
+        Ok(())
+    }
+
+    async fn needs_sweep(&mut self, context: &JobContext<'_>, horizon: u64) -> CommandResult<bool> {
+        let session = context.session;
+        if self.sweeps_until.is_none() {
+            self.parked = receipts::parked_up_to(session, i64::MAX).await?;
+            self.sweeps_until = Some(recovery::next_transaction(session).await?);
+        } else if self.parked.1 > 0
+            && let (_, left) = receipts::parked_up_to(session, self.parked.0).await?
+            && left < self.parked.1
+        {
+            (self.parked.1, self.swept_to) = (left, 0);
+        }
+        let gets_receipts = context.outbox.receipts == ReceiptAccess::Writable;
+        let is_owed = !gets_receipts || self.sweeps_until.is_some_and(|until| self.swept_to < until);
+        // Without receipts, a resolved message shows only in a sweep.
+        let may_find_rows = horizon > self.swept_to || !gets_receipts;
+        Ok(is_owed && may_find_rows && self.sweep_at.is_none_or(|at| at <= Instant::now()))
+    }
+}
+
+/// Deletes rows at their age, and removes the receipts of rows that are gone.
+#[derive(Default)]
+pub(super) struct PruneJob {
+    next_at: Option<Instant>,
+    /// The id after which the next sweep begins, and until when. A later sweep begins at the start again, and so finds the rows
+    /// of long transactions and those that were parked.
+    resume: Option<(i64, Instant)>,
+    rotation: ReceiptScan,
+}
+
+impl PruneJob {
+    /// Without a `cleaner`, only receipts are removed.
+    pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: Option<&Cleaner>) -> CommandResult {
+        if self.next_at.is_some_and(|at| at > Instant::now()) {
+            return Ok(());
+        }
+        let mut next_at = Instant::now();
+        if let Some(cleaner) = cleaner {
+            next_at = self.prune_by_horizon(context, cleaner).await?;
+        }
+        self.go_through_receipts(context, cleaner.filter(|_| !context.is_by_day)).await?;
+        if cleaner.is_some() {
+            context.metrics.pruned(context.name);
+        }
+        self.next_at = Some(next_at.max(Instant::now() + PRUNE_EVERY));
+        Ok(())
+    }
+
+    /// Returns the earliest time for the next pass.
+    async fn prune_by_horizon(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult<Instant> {
+        let (session, evidence, started) = (context.session, context.evidence().await?, Instant::now());
+        if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
+            let old = days::old(session, &context.outbox.table, older_than).await?;
+            let dropped = days::drop_published(session, cleaner, &evidence, old).await?.dropped;
+            if !dropped.is_empty() {
+                tracing::info!("dropped partitions whose rows are all in Kafka: {}", dropped.join(", "));
+            }
+            return Ok(after_sweep(started));
+        }
+        let resume = self.resume.filter(|(_, until)| started < *until);
+        let pass = context.sweep(cleaner, &evidence, resume.map_or(i64::MIN, |(id, _)| id)).await?;
+        self.resume = Some((pass.done_to, resume.map_or_else(|| after_sweep(started), |(_, until)| until)));
+        // With a cursor, every sweep reads the whole table.
+        Ok(Instant::now() + (pass.cursor_time.unwrap_or_default() * 20).min(SWEEP_PAUSE.1))
+    }
+
+    async fn go_through_receipts(&mut self, context: &JobContext<'_>, cleaner: Option<&Cleaner>) -> CommandResult {
+        let step = async |pass: &mut ReceiptScan| -> CommandResult {
+            let rows = pass.step(context.session, context.outbox, cleaner).await?;
+            if let Some(cleaner) = cleaner {
+                context.on_changed(cleaner.mode, rows).await;
+            }
+            Ok(())
+        };
+        let (mut pass, mut is_complete) = (ReceiptScan::default(), true);
+        while !pass.is_over() {
+            step(&mut pass).await?;
+            if pass.young_batches >= YOUNG_BATCHES {
+                is_complete = false;
+                pass.next_stage();
+            }
+        }
+        // Batches that are removed do not count, so that the rotation keeps up with any rate of rows.
+        let mut young_batches = 0;
+        while !is_complete && young_batches < ROTATING_BATCHES && !self.rotation.is_over() {
+            step(&mut self.rotation).await?;
+            young_batches += self.rotation.young_batches.min(1);
+        }
+        if self.rotation.is_over() {
+            self.rotation = ReceiptScan::default();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,181 @@
+//! Chooses columns for the fields that no setting names. A choice that was stored earlier takes precedence over column names.
+
+use super::Mapping;
+use crate::config::{Columns, Config, InferredColumn, InferredMapping, Preset};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::field::{TOPIC_NAMES, plain};
+use crate::message::outbox::{Field, FieldReader, table_name};
+use crate::pgoutput::Relation;
+use crate::pgoutput::oid::TEXT_ARRAYS;
+
+/// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
+/// that a table which has grown away from them is still read whole.
+pub(super) fn recognise(relation: &Relation) -> Preset {
+    let has = |name: &str| relation.columns.iter().any(|column| column.name == name);
+    if has("aggregateid") || has("aggregatetype") {
+        Preset::Debezium
+    } else if has("topic") && has("available_at") && !has("event_type") && !has("headers") {
+        Preset::LaravelTopic
+    } else if has("attempts") && !has("topic") && !has("headers") && !has("available_at") {
+        Preset::Laravel
+    } else {
+        Preset::Walpost
+    }
+}
+
+/// Returns the stored choices, unless they were made with another `preset` setting.
+pub(super) fn stored_for(columns: &Columns, preset: Option<Preset>) -> Option<&InferredMapping> {
+    columns.inferred.as_ref().filter(|stored| stored.preset_is_set.then_some(stored.preset) == preset)
+}
+
+/// Returns the stored choice for a field, which may be that it has no column. The outer None means that a new choice is
+/// needed, which is also the case if the relation lacks the stored column.
+pub(super) fn stored_column<'a>(
+    stored: Option<&'a InferredMapping>,
+    field: Field,
+    relation: &Relation,
+) -> Option<Option<&'a InferredColumn>> {
+    let chosen = stored?.fields.get(field.name())?.as_ref();
+    chosen.is_none_or(|chosen| FieldReader::column(relation, &chosen.column).is_some()).then_some(chosen)
+}
+
+/// Returns the only column that is named like a topic.
+pub(super) fn topic_column(relation: &Relation, stored: Option<&InferredMapping>) -> Option<FieldReader> {
+    if let Some(stored) = stored
+        && let chosen @ Some(_) = FieldReader::column(relation, stored.topic_column.as_ref()?)
+    {
+        return chosen;
+    }
+    let mut columns = relation.columns.iter().filter(|column| TOPIC_NAMES.contains(&plain(&column.name).as_str()));
+    FieldReader::column(relation, &columns.next()?.name).filter(|_| columns.next().is_none())
+}
+
+impl Mapping {
+    /// Where the payload is a member of a larger JSON, the message's id, topic and headers may stand beside it.
+    pub(super) fn look_into_envelope(&mut self, columns: &Columns) {
+        let Some(payload) = self.found(Field::Payload).cloned() else { return };
+        for (field, names) in [
+            (Field::MessageId, Field::MessageId.other_names()),
+            (Field::Topic, &TOPIC_NAMES),
+            (Field::Headers, Field::Headers.other_names()),
+        ] {
+            if field.configured(columns).is_empty()
+                && self.found(field).is_none()
+                && let Some(found) = payload.sibling(names)
+            {
+                self.found[field as usize] = Some(found);
+                self.by_name.push(field);
+            }
+        }
+    }
+
+    /// Finds what no setting and no preset names by other names that are usual for it. Returns the fields for which there are several.
+    pub(super) fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
+        let is_mapped = |mapping: &Mapping, field| mapping.found(field).is_some();
+        // An older release could read such a table, and must be upgradable without new settings.
+        let was_readable = is_mapped(self, Field::AggregateId) && is_mapped(self, Field::Payload);
+        let has_topic = is_mapped(self, Field::Topic);
+        let mut unclear = Vec::new();
+        for field in Field::ALL {
+            let is_skipped = match field {
+                // The row's own id is unique, whatever else is called an id.
+                Field::MessageId => is_mapped(self, Field::Id),
+                // Without a topic the number may be that of one of Postgres' partitions. And where a relay has read the table so far, its
+                // keys would move: there a setting has to say so.
+                Field::Partition => !has_topic || was_readable,
+                _ => false,
+            };
+            let is_stored = matches!(stored_column(stored_for(columns, None), field, relation), Some(Some(_)));
+            if is_skipped && !is_stored || is_mapped(self, field) || !field.configured(columns).is_empty() {
+                continue;
+            }
+            let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
+            if let Some(chosen) = stored_column(stored_for(columns, None), field, relation) {
+                let reader = chosen.and_then(|chosen| FieldReader::column(relation, &chosen.column));
+                let reader = reader.filter(|reader| reader.plain().is_some_and(|index| !used.contains(&index)));
+                self.by_name.extend(reader.is_some().then_some(field));
+                self.found[field as usize] = reader;
+                continue;
+            }
+            let names = field.other_names().iter();
+            let of_name = |name: &&str| {
+                let mut columns = relation.columns.iter().enumerate();
+                columns.find(|(at, column)| plain(&column.name) == **name && field.fits(column) && !used.contains(at))
+            };
+            let names: Vec<String> = names.filter_map(of_name).map(|(_, column)| column.name.clone()).collect();
+            match names.as_slice() {
+                [] => {}
+                [first, others @ ..] if others.is_empty() || field == Field::CreatedAt => {
+                    self.found[field as usize] = FieldReader::column(relation, first);
+                    self.by_name.push(field);
+                }
+                _ if was_readable => self.ambiguous.push((field, names)),
+                _ => unclear.push((field, names)),
+            }
+        }
+        unclear
+    }
+
+    /// Returns the choices to store. `relation` and `columns` are those that this mapping was resolved with.
+    pub fn inferred(&self, relation: &Relation, columns: &Columns) -> InferredMapping {
+        let stored = stored_for(columns, self.preset_is_set.then_some(self.preset));
+        let mut fields = stored.map(|stored| stored.fields.clone()).unwrap_or_default();
+        for field in Field::ALL.into_iter().filter(|field| field.configured(columns).is_empty()) {
+            let column = self.column(field).and_then(|index| relation.columns.get(index));
+            let chosen = column.map(|it| InferredColumn { column: it.name.clone(), by_name: self.is_by_name(field) });
+            fields.insert(field.name().to_owned(), chosen);
+        }
+        let topic_column = self.topic_column.as_ref().map(|column| column.name().to_string());
+        InferredMapping { preset: self.preset, preset_is_set: self.preset_is_set, fields, topic_column }
+    }
+
+    /// Describes each column that would be chosen for a field today, but that the stored mapping does not use for it.
+    pub fn unused_columns(table: &Relation, config: &Config) -> Vec<String> {
+        let unstored = Columns { inferred: None, ..config.columns.clone() };
+        let [Ok(mapping), Ok(new)] = [&config.columns, &unstored].map(|it| Mapping::resolve(table, it, config.preset))
+        else {
+            return Vec::new();
+        };
+        let unused = |field: Field| {
+            let column = new.column_name(field).filter(|column| mapping.column_name(field) != Some(column))?;
+            let (table, field) = (table_name(table), field.name());
+            Some(format!(
+                "column {column:?} of {table} is not used as {field}, because the stored mapping is older; to use it, set \
+                 columns.{field} = {column:?}"
+            ))
+        };
+        Field::ALL.into_iter().filter_map(unused).collect()
+    }
+
+    /// What the mapping of `table` leaves out or can only guess. These are no errors, because an
+    /// upgrade must not stop a relay that already reads the table.
+    pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
+        let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
+        // The stored mapping hides the candidates.
+        let unstored = Columns { inferred: None, ..config.columns.clone() };
+        let mut ambiguous = Mapping::resolve(table, &unstored, config.preset).map_or(Vec::new(), |new| new.ambiguous);
+        ambiguous.retain(|(field, _)| mapping.found(*field).is_none());
+        let warning = |(field, columns): &(Field, Vec<String>)| {
+            let (table, field, columns) = (table_name(table), field.name(), columns.join("\" and \""));
+            Diagnosis::new(
+                format!(
+                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no {field}"
+                ),
+                format!("set columns.{field} to the right one and run `walpost setup`"),
+            )
+        };
+        let (name, mut warnings) = (table_name(table), ambiguous.iter().map(warning).collect::<Vec<_>>());
+        if mapping.is_by_name(Field::Topic)
+            && mapping.found(Field::AggregateType).is_none()
+            && config.route.topic == Config::default().route.topic
+        {
+            let reason = format!("a row of {name} cannot be sent unless its JSON has a topic beside the payload");
+            warnings.push(Diagnosis::new(reason, "set route.topic, or name that member with columns.topic"));
+        }
+        if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&table.columns[index].type_oid)) {
+            let reason = format!("the headers of {name} are a Postgres array, and walpost reads only JSON");
+            warnings.push(Diagnosis::new(reason, "set columns.headers to a JSON column, which a trigger can fill"));
+        }
+        warnings
+    }
+}

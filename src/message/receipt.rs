@@ -1,0 +1,123 @@
+//! A receipt identifies a row as it was sent, so that clean-up can find exactly that row later. This module does no I/O.
+//!
+//! The key finds the row through an index. The witness, a digest that SQL can compute too, proves that it is the same row: after
+//! `TRUNCATE ... RESTART IDENTITY`, a key alone would match a row that was never sent.
+
+use std::sync::Arc;
+
+use openssl::sha::Sha256;
+
+use crate::message::outbox::column_bytes;
+use crate::pgoutput::{Relation, Row};
+
+/// `concat_ws` takes at most 100 arguments, and one of them is the separator.
+const WITNESS_COLUMNS_MAX: usize = 99;
+const SEPARATOR: u8 = 31;
+
+/// The first half of a SHA-256 digest. `statement!(receipts, witness)` computes the same value.
+pub type Witness = [u8; 16];
+
+/// Which columns of a table the receipts should be made of.
+#[derive(Clone, Debug, Default)]
+pub struct ReceiptPlan {
+    pub table_oid: u32,
+    /// The first of these keys is used whose columns are all in the stream.
+    pub keys: Vec<Vec<String>>,
+    /// The columns that, together with the key, distinguish a row from every other.
+    pub witness: Vec<String>,
+    /// Columns that are expected to be updated.
+    pub changing: Vec<String>,
+}
+
+/// The columns that some receipts were made of. They are stored with the receipts, because the table can change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReceiptColumns {
+    pub table_oid: u32,
+    pub key: Vec<String>,
+    pub witness: Vec<String>,
+}
+
+/// The identity of one row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    pub columns: Arc<ReceiptColumns>,
+    /// The texts of the key columns, each followed by a zero byte, which no text of Postgres contains.
+    pub key: Vec<u8>,
+    pub witness: Witness,
+}
+
+/// Makes receipts for the rows of one relation.
+#[derive(Clone, Debug)]
+pub struct ReceiptReader {
+    columns: Arc<ReceiptColumns>,
+    key: Vec<usize>,
+    witness: Vec<usize>,
+}
+
+impl ReceiptReader {
+    /// If the relation lacks a column of the planned witness, all of its constant columns form the witness.
+    pub fn new(plan: &ReceiptPlan, relation: &Relation) -> ReceiptReader {
+        let position = |name: &String| relation.columns.iter().position(|column| column.name == *name);
+        let positions = |names: &Vec<String>| names.iter().map(position).collect::<Option<Vec<usize>>>();
+        let key = plan.keys.iter().find_map(positions).unwrap_or_default();
+        let is_constant = |index: &usize| !plan.changing.contains(&relation.columns[*index].name);
+        let planned = positions(&plan.witness);
+        let others = planned.unwrap_or_else(|| (0..relation.columns.len()).filter(is_constant).collect());
+        let others = others.into_iter().filter(|index| !key.contains(index));
+        let witness: Vec<usize> = key.iter().copied().chain(others).take(WITNESS_COLUMNS_MAX).collect();
+        let names = |indexes: &[usize]| indexes.iter().map(|index| relation.columns[*index].name.clone()).collect();
+        let columns = ReceiptColumns { table_oid: plan.table_oid, key: names(&key), witness: names(&witness) };
+        ReceiptReader { columns: Arc::new(columns), key, witness }
+    }
+
+    /// Returns None if a column of the key is NULL, because such a row cannot be found again.
+    pub fn read(&self, row: &Row) -> Option<Receipt> {
+        let mut key = Vec::new();
+        for index in &self.key {
+            let text = column_bytes(row, *index)?;
+            key.reserve_exact(text.len() + 1);
+            key.extend_from_slice(text);
+            key.push(0);
+        }
+        let mut digest = Sha256::new();
+        // Like `concat_ws`, this skips NULL.
+        for (number, text) in self.witness.iter().filter_map(|index| column_bytes(row, *index)).enumerate() {
+            if number > 0 {
+                digest.update(&[SEPARATOR]);
+            }
+            digest.update(text);
+        }
+        let witness = *digest.finish().first_chunk()?;
+        (!self.witness.is_empty()).then(|| Receipt { columns: self.columns.clone(), key, witness })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::outbox::tests::{relation, row};
+
+    fn plan(keys: &[&[&str]], witness: &[&str]) -> ReceiptPlan {
+        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let keys = keys.iter().map(|key| names(key)).collect();
+        ReceiptPlan { table_oid: 1, keys, witness: names(witness), changing: names(&["status"]) }
+    }
+
+    #[test]
+    fn the_witness_is_the_digest_of_the_key_and_the_other_columns_without_nulls() {
+        let relation = relation(&["id", "note", "payload"]);
+        let reader = ReceiptReader::new(&plan(&[&["id"]], &["id", "note", "payload"]), &relation);
+        let receipt = reader.read(&row(&relation, &[("id", b"7"), ("payload", b"x")])).unwrap();
+        assert_eq!(receipt.key, b"7\0");
+        assert_eq!(receipt.witness, openssl::sha::sha256(b"7\x1fx")[..16]);
+        assert_eq!(reader.read(&row(&relation, &[("payload", b"x")])), None);
+    }
+
+    #[test]
+    fn columns_that_the_stream_lacks_are_replaced() {
+        let relation = relation(&["payload", "status", "id"]);
+        let reader = ReceiptReader::new(&plan(&[&["tenant", "id"], &["id"]], &["uuid"]), &relation);
+        assert_eq!(reader.columns.key, ["id"]);
+        assert_eq!(reader.columns.witness, ["id", "payload"]);
+    }
+}

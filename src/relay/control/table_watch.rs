@@ -1,0 +1,109 @@
+//! Notices, from the catalog and the statistics, what happens to the outbox tables without showing in the stream.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::catalog::{self, RelationKind, TableFacts};
+use crate::config::{AfterPublish, Config};
+use crate::postgres::{Client, QueryError, query};
+use crate::relay::receipts::ReceiptPolicy;
+use crate::store::first_rows;
+use crate::store::receipts::{self, ReceiptAccess};
+
+/// Each poll looks at one table, so that many tables cost no more than one.
+const POLL_EVERY: Duration = Duration::from_secs(4);
+
+/// Watches the tables of one session in turn.
+pub struct TableWatch {
+    tables: Vec<WatchedTable>,
+    next_poll: Instant,
+}
+
+struct WatchedTable {
+    facts: TableFacts,
+    policy: Option<Arc<ReceiptPolicy>>,
+    /// The number of updates at the first poll. None before it.
+    updates: Option<i64>,
+    /// Partitions that existed before they were attached. None before the first poll.
+    attached: Option<Vec<u32>>,
+    warned_of_updates: bool,
+    warned_of_successor: bool,
+}
+
+impl TableWatch {
+    pub fn new(tables: &[TableFacts], policies: &[Arc<ReceiptPolicy>]) -> TableWatch {
+        let watch = |facts: &TableFacts| WatchedTable {
+            facts: facts.clone(),
+            policy: policies.iter().find(|policy| policy.table_oid() == facts.oid).cloned(),
+            updates: None,
+            attached: None,
+            warned_of_updates: false,
+            warned_of_successor: false,
+        };
+        TableWatch { tables: tables.iter().map(watch).collect(), next_poll: Instant::now() }
+    }
+
+    pub(super) async fn poll(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
+        let has_several = self.tables.len() > 1;
+        let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
+        table.check_updates(client, config.of_table(&table.facts.schema, &table.facts.name)).await?;
+        if table.facts.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
+            table.check_partitions(client, config.postgres.outbox()).await?;
+        }
+        if has_several {
+            table.check_successor(client).await?;
+        }
+        self.tables.rotate_left(1);
+        self.next_poll = Instant::now() + POLL_EVERY;
+        Ok(())
+    }
+}
+
+impl WatchedTable {
+    async fn check_updates(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
+        let (inserted, updated) = catalog::row_activity(client, self.facts.oid).await?;
+        let before = *self.updates.get_or_insert(updated);
+        // Marks are updates too, about one for each row.
+        let is_updated =
+            updated > before && (config.after_publish != AfterPublish::Mark || updated > inserted + inserted / 2);
+        if is_updated && !std::mem::replace(&mut self.warned_of_updates, true) {
+            tracing::warn!(
+                "rows of {} are being updated, and walpost publishes each row as it was inserted, even if the same transaction \
+                 updates it; this is harmless only if the updates leave the event's columns alone, as a polling relay's marks do",
+                self.facts.sql()
+            );
+        }
+        Ok(())
+    }
+
+    async fn check_partitions(&mut self, client: &Client, outbox: &str) -> Result<(), QueryError> {
+        let statement = first_rows::attached_partitions(outbox, self.facts.oid);
+        let attached: Vec<u32> = query::read(client, "the partitions").all(&statement, &[]).await?;
+        if self.attached.as_ref().is_some_and(|known| attached.iter().any(|oid| !known.contains(oid))) {
+            tracing::warn!(
+                "an existing table was attached to {} as a partition: the rows that it already held are not published, and \
+                 clean-up keeps them",
+                self.facts.sql()
+            );
+        }
+        self.policy.iter().filter(|_| !attached.is_empty()).for_each(|policy| policy.require_receipts());
+        self.attached = Some(attached);
+        Ok(())
+    }
+
+    /// The relay continues without a dropped table, so a new table of that name would go unnoticed.
+    async fn check_successor(&mut self, client: &Client) -> Result<(), QueryError> {
+        let TableFacts { oid, schema, name, .. } = &self.facts;
+        let is_replaced =
+            query::read(client, "the table").one(statement!(catalog, is_replaced), &[schema, name, oid]).await?;
+        if is_replaced && !std::mem::replace(&mut self.warned_of_successor, true) {
+            let table = self.facts.sql();
+            tracing::error!(
+                "{table} was created again, and its rows are not published; stop the relay and run `walpost setup`"
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! What a start does for each table: it warns about its columns, stores its definition, and decides whether it gets receipts.
+
+use std::sync::Arc;
+
+use super::{SessionStarter, StartBlocked, Warning};
+use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, columns};
+use crate::diagnosis::ErrorText as _;
+use crate::message::outbox::Mapping;
+use crate::postgres::{Client, QueryError};
+use crate::relay::receipts::ReceiptPolicy;
+use crate::store::backlog::{self, PreSlotRows};
+use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
+use crate::store::{definition, first_rows};
+
+impl SessionStarter {
+    /// `publication` is described as it relates to the first table.
+    pub(super) fn warn_about_tables(&mut self, tables: &[TableFacts], publication: Option<&PublicationFacts>) {
+        for dropped in self.config.further.iter().map(|config| &config.postgres) {
+            if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(Warning::Columns(oid))) {
+                tracing::warn!("table {} was dropped; remove its section from the settings", dropped.table);
+            }
+        }
+        let tables = self.config.tables().zip(tables);
+        for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
+            let (name, relation) = (table.sql(), table.relation());
+            Mapping::warnings(&relation, config)
+                .into_iter()
+                .chain(table.unpublished_partitions())
+                .for_each(|warning| tracing::warn!("{warning}"));
+            Mapping::unused_columns(&relation, config).iter().for_each(|note| tracing::info!("{note}"));
+            match (
+                columns::mapped_columns(config, table),
+                publication.filter(|_| config.postgres.first_table.is_none()),
+            ) {
+                (Err(error), _) => {
+                    tracing::warn!(
+                        "rows of {name} will be parked, because its columns cannot be read: {}",
+                        error.text()
+                    );
+                }
+                (Ok(mapped), Some(publication)) if !publication.without(&mapped).is_empty() => tracing::warn!(
+                    "the publication's column list leaves out {} of {name}, so its records lack them; `walpost setup` adds them",
+                    publication.without(&mapped).join(", ")
+                ),
+                (Ok(_), _) => {}
+            }
+        }
+    }
+
+    /// Also completes a schema of an earlier release, and records what `walpost setup` would have for a slot that SQL created.
+    pub(super) async fn store_definitions(
+        &self,
+        client: &Client,
+        inspection: &Inspection,
+        tables: &[TableFacts],
+    ) -> Result<(), StartBlocked> {
+        if receipts::create_if_missing(client).await? != ReceiptAccess::Writable {
+            return Ok(());
+        }
+        for (config, table) in self.config.tables().zip(tables) {
+            definition::store(client, config, table)
+                .await?
+                .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
+            let (None, Ok(mapping)) = (&inspection.checkpoint, columns::mapping(config, table)) else { continue };
+            let (outbox, slot) = (config.postgres.outbox(), &config.postgres.slot);
+            first_rows::forget(client, outbox, Some(table.oid)).await?;
+            // If the role may not read the table, its rows get no evidence from the horizon.
+            let _ = first_rows::record(client, outbox, table, &mapping).await;
+            if let Some(rows) = PreSlotRows::of_existing_slot(client, slot).await? {
+                backlog::note(client, slot, table.oid, &rows).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn receipts(
+        &mut self,
+        client: &Client,
+        version: u32,
+        tables: &[TableFacts],
+    ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
+        let (access, mut policies) = (receipts::access(client).await?, Vec::new());
+        if access == ReceiptAccess::Writable {
+            for (config, table) in self.config.tables().zip(tables) {
+                let publication =
+                    catalog::publication(client, version, &config.postgres.publication, Some(table)).await?;
+                let row_filter = publication.as_ref().and_then(PublicationFacts::row_filter);
+                policies.extend(ReceiptPolicy::read(client, config, table, row_filter).await?.map(Arc::new));
+            }
+        } else if self.warned.insert(Warning::NoReceipts) {
+            tracing::warn!(
+                "walpost.receipts is missing or may not be written, so the mapping is not stored and clean-up has only the horizon \
+                 as evidence; run `walpost setup --grants ROLE` as the owner, and restart the relay"
+            );
+        }
+        let outbox = self.config.postgres.outbox().to_owned();
+        Ok((ReceiptStore { outbox, access, queue: self.receipts.clone() }, policies))
+    }
+}

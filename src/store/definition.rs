@@ -1,0 +1,189 @@
+//! `walpost.definitions`: the columns that walpost has chosen for a table. Every command maps rows through the stored choice,
+//! so that neither a new column nor a new release changes a record.
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Client;
+
+use super::receipts::{self, ReceiptAccess};
+use super::shard_layout::{self, ShardState};
+use crate::catalog::{self, Inspection, TableFacts, checkpoint, fingerprint};
+use crate::config::{Columns, Config, InferredMapping};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::{Field, FieldReader, Mapping};
+use crate::names::TableName;
+use crate::postgres::ErrorKind;
+use crate::postgres::query::{self, Json, Params, QueryError};
+
+const WHAT: &str = "walpost.definitions";
+
+/// What is stored for one table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Definition {
+    mapping: InferredMapping,
+    /// The column or expression of the message key, whether or not a setting names it.
+    key: Option<String>,
+}
+
+/// Returns the settings, completed with the stored definition of each table.
+pub async fn apply(client: &Client, config: &Config) -> Result<Config, QueryError> {
+    let mut config = config.clone();
+    apply_to_table(client, &mut config).await?;
+    for further in &mut config.further {
+        apply_to_table(client, further).await?;
+    }
+    Ok(config)
+}
+
+async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), QueryError> {
+    let Ok(name) = TableName::parse(&config.postgres.table) else { return Ok(()) };
+    let lookup = catalog::table(client, &name).await?;
+    let stored = read(client, config, lookup.found()).await?;
+    config.postgres.dropped_oid = None;
+    config.columns.inferred = match (lookup.found(), stored) {
+        (Some(_), Some((_, stored))) => Some(stored.mapping),
+        (Some(table), None) => streamed_so_far(client, config, table).await?,
+        (None, Some((oid, stored))) if config.postgres.first_table.is_some() => {
+            let is_dropped: bool = query::read(client, WHAT).one(statement!(definition, is_dropped), &[&oid]).await?;
+            config.postgres.dropped_oid = is_dropped.then_some(oid);
+            Some(stored.mapping)
+        }
+        (None, _) => None,
+    };
+    Ok(())
+}
+
+/// Returns the stored definition with the oid of its table. A role that may not read it can still use `tail` and `doctor`.
+async fn read(
+    client: &Client,
+    config: &Config,
+    table: Option<&TableFacts>,
+) -> Result<Option<(u32, Definition)>, QueryError> {
+    if !catalog::has_own_table(client, "definitions").await? {
+        return Ok(None);
+    }
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.map_or(0, |table| table.oid)];
+    let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
+        stored => stored?.map(|(oid, Json(stored)): (u32, Json<Definition>)| (oid, stored)),
+    };
+    // Another table of the same name is a restored copy only if it has the same columns.
+    let applies = |(oid, stored): &(u32, Definition), table: &TableFacts| {
+        *oid == table.oid || stored.mapping.fields.values().flatten().all(|field| table.has_column(&field.column))
+    };
+    Ok(stored.filter(|stored| table.is_none_or(|table| applies(stored, table))))
+}
+
+/// An earlier release stored no definition, but chose among the columns that the publication lists.
+async fn streamed_so_far(
+    client: &Client,
+    config: &Config,
+    table: &TableFacts,
+) -> Result<Option<InferredMapping>, QueryError> {
+    let layout = match shard_layout::read(client, config.postgres.outbox()).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(None),
+        layout => layout?,
+    };
+    let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.config(config));
+    let postgres = &shard.as_ref().unwrap_or(config).postgres;
+    if !matches!(checkpoint::read(client, &postgres.slot).await, Ok(Some(_))) {
+        return Ok(None);
+    }
+    let version = catalog::server_version(client).await?;
+    let Some(publication) = catalog::publication(client, version, &postgres.publication, Some(table)).await? else {
+        return Ok(None);
+    };
+    let mut relation = table.relation();
+    relation.columns.retain(|column| publication.without(std::slice::from_ref(&column.name)).is_empty());
+    let columns = Columns { published_at: Vec::new(), inferred: None, ..config.columns.clone() };
+    let Ok(mapping) = Mapping::resolve(&relation, &columns, config.preset) else { return Ok(None) };
+    let mut inferred = mapping.inferred(&relation, &columns);
+    // Clean-up has used these two even if the publication did not list them.
+    let is_for_cleanup = |field: &str| matches!(Field::by_name(field), Some(Field::Id | Field::CreatedAt));
+    inferred.fields.retain(|field, column| column.is_some() || !is_for_cleanup(field));
+    Ok(Some(inferred))
+}
+
+/// Stores the definition that `config` gives the table, if the role may. `config` must come from [`apply`].
+///
+/// Returns why that must not happen yet: parked records keep their key, so rows with a new key would overtake them.
+pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<Diagnosis>, QueryError> {
+    let relation = table.relation();
+    let Ok(mapping) = Mapping::resolve(&relation, &config.columns, config.preset) else { return Ok(None) };
+    if receipts::access(client).await? != ReceiptAccess::Writable {
+        return Ok(None);
+    }
+    let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
+    let definition = Definition { mapping: mapping.inferred(&relation, &config.columns), key };
+    let stored = read(client, config, Some(table)).await?.and_then(|(_, stored)| stored.key);
+    // If the old column is gone or still listed, the values have only moved to another column.
+    let is_replaced = |old: &String| {
+        FieldReader::named(&relation, old).is_ok_and(|reader| reader.is_some())
+            && !config.columns.aggregate_id.contains(old)
+    };
+    if let (Some(old), Some(new)) = (stored.filter(is_replaced), &definition.key)
+        && old != *new
+    {
+        let (name, parked) = (table.sql(), query::read(client, "walpost.parked_messages"));
+        if let count @ 1.. = parked.one::<i64>(statement!(definition, parked_records), &[&config.postgres.slot]).await?
+        {
+            return Ok(Some(Diagnosis::new(
+                format!(
+                    "the key of {name} cannot change from {old} to {new} while messages with the old key are parked ({count})"
+                ),
+                format!(
+                    "set columns.aggregate_id back to {old}, retry or discard the messages, and then change it again"
+                ),
+            )));
+        }
+        tracing::warn!(
+            "the key of {name} changes from {old} to {new}; records with the new key are not ordered with earlier ones"
+        );
+    }
+    let table_of_definitions = query::write(client, WHAT);
+    let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.oid, &json];
+    table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
+}
+
+/// Lets the checkpoint follow the publication if its only change is that some of several tables were dropped. No row of the
+/// other tables can be missing then. Returns whether the checkpoint has followed.
+pub async fn follow_dropped_tables(
+    client: &Client,
+    config: &Config,
+    recorded: &str,
+    current: &str,
+) -> Result<bool, QueryError> {
+    let Some(oids) = fingerprint::tables_if_only_they_differ(recorded, current) else { return Ok(false) };
+    let tables = std::iter::once(config).chain(&config.further);
+    let names: Vec<String> =
+        tables.filter_map(|table| Some(TableName::parse(&table.postgres.table).ok()?.to_string())).collect();
+    let postgres = &config.postgres;
+    let params: Params<'_> = &[&postgres.slot, &recorded, &current, &oids, &names, &postgres.publication];
+    let followed =
+        match query::checkpoint(client, "write").execute(statement!(definition, follow_dropped), params).await {
+            // Names cannot be resolved without USAGE on their schemas.
+            Err(QueryError::NotPermitted { .. }) => false,
+            changed => changed? > 0,
+        };
+    if followed {
+        tracing::warn!(
+            "one of the outbox tables was dropped, and the others continue; remove its section from the settings, or run \
+             `walpost setup` after creating it again"
+        );
+    }
+    Ok(followed)
+}
+
+/// The same for an inspection, which then shows the new checkpoint.
+pub async fn follow_inspection(
+    client: &Client,
+    config: &Config,
+    inspection: &mut Inspection,
+) -> Result<(), QueryError> {
+    if let Some(checkpoint) = &mut inspection.checkpoint
+        && follow_dropped_tables(client, config, &checkpoint.fingerprint, &inspection.fingerprint).await?
+    {
+        checkpoint.fingerprint.clone_from(&inspection.fingerprint);
+    }
+    Ok(())
+}

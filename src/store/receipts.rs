@@ -1,0 +1,291 @@
+//! Writes `walpost.receipts` and `walpost.unsent_messages`.
+//!
+//! The publisher adds to a [`ReceiptQueue`], and an SQL session writes the queue before each checkpoint. The queue outlives a
+//! replication session, because the next session skips the rows that this one has delivered.
+
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+use tokio_postgres::Client;
+
+use super::first_rows;
+use super::parked::RetryOutcome;
+use crate::catalog::setup_plan;
+use crate::diagnosis::ErrorText as _;
+use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
+use crate::postgres::query::{self, Params, QueryError};
+
+const WHAT: &str = "walpost.receipts";
+
+/// The number of outbox rows in one row of `walpost.receipts`, and in one statement of the clean-up.
+pub const BATCH_ROWS: usize = 5_000;
+/// Receipts beyond this number are dropped while the queue cannot be written. They take about 20 MB.
+const QUEUED_MAX: usize = 250_000;
+/// A lock on the table must not delay the checkpoint for long.
+const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '1s'";
+
+/// What the session's role can do with `walpost.receipts`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReceiptAccess {
+    /// An earlier release has set up the schema.
+    #[default]
+    Missing,
+    NotWritable,
+    Writable,
+}
+
+pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
+    Ok(match query::read(client, WHAT).first(statement!(receipts, access), &[]).await? {
+        None => ReceiptAccess::Missing,
+        Some(false) => ReceiptAccess::NotWritable,
+        Some(true) => ReceiptAccess::Writable,
+    })
+}
+
+/// Adds the tables that a schema of an earlier release lacks, if the role may do that.
+pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryError> {
+    let found = access(client).await?;
+    if found != ReceiptAccess::Missing {
+        return Ok(found);
+    }
+    // A batch is one transaction. If another relay wins the race, this one fails and then finds the tables.
+    let create = format!("SET LOCAL lock_timeout = '1s'; {}", setup_plan::schema_completion());
+    if let Err(error) = query::to(client, "create", WHAT).batch(&create).await {
+        tracing::debug!(error = error.text(), "schema walpost was not completed");
+    }
+    access(client).await
+}
+
+/// Removes the receipts, the unsent messages and the definitions of an outbox that is torn down.
+pub async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
+    query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox]).await.map(drop)
+}
+
+/// What became of a row that has a receipt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReceiptOutcome {
+    Published,
+    /// The settings say that the row is no event.
+    Discarded,
+    /// The outcome is known when the parked message with this `parked_as` is resolved.
+    Parked(String),
+}
+
+/// Why a message will never be in its own topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnsentOutcome {
+    Skipped,
+    DeadLetter,
+}
+
+/// The receipts that one statement writes.
+#[derive(Debug)]
+struct ReceiptBatch {
+    columns: Arc<ReceiptColumns>,
+    outlives_mark: bool,
+    /// None for parked messages.
+    outcome: Option<&'static str>,
+    keys: Vec<Vec<u8>>,
+    witnesses: Vec<Witness>,
+    parked_as: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+struct QueuedReceipts {
+    open: Vec<ReceiptBatch>,
+    /// A batch stays here until it is committed, so that a cancelled write loses nothing.
+    closed: VecDeque<Arc<ReceiptBatch>>,
+    count: usize,
+    dropped: u64,
+    unsent: Vec<(String, UnsentOutcome)>,
+    is_failing: bool,
+}
+
+/// Receipts and unsent messages that are not committed yet. Clones share their content.
+#[derive(Clone, Debug, Default)]
+pub struct ReceiptQueue(Arc<(Mutex<QueuedReceipts>, Notify)>);
+
+impl ReceiptQueue {
+    fn lock(&self) -> MutexGuard<'_, QueuedReceipts> {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `outlives_mark` is true if the receipt is the only evidence for its row, so that pruning still needs it after a mark.
+    pub fn push(&self, receipt: Receipt, outcome: ReceiptOutcome, outlives_mark: bool) {
+        let queued = &mut *self.lock();
+        if queued.count >= QUEUED_MAX {
+            queued.dropped += 1;
+            return;
+        }
+        let Receipt { columns, key, witness } = receipt;
+        let (outcome, parked_as) = match outcome {
+            ReceiptOutcome::Published => (Some("published"), None),
+            ReceiptOutcome::Discarded => (Some("discarded"), None),
+            ReceiptOutcome::Parked(parked_as) => (None, Some(parked_as)),
+        };
+        let fits = |batch: &ReceiptBatch| {
+            (batch.outcome, batch.outlives_mark) == (outcome, outlives_mark) && batch.columns == columns
+        };
+        let index = queued.open.iter().position(fits).unwrap_or_else(|| {
+            let (keys, witnesses, parked_as) = Default::default();
+            queued.open.push(ReceiptBatch { columns, outlives_mark, outcome, keys, witnesses, parked_as });
+            queued.open.len() - 1
+        });
+        let batch = &mut queued.open[index];
+        batch.keys.push(key);
+        batch.witnesses.push(witness);
+        batch.parked_as.extend(parked_as);
+        queued.count += 1;
+        if batch.keys.len() >= BATCH_ROWS {
+            queued.closed.push_back(Arc::new(queued.open.swap_remove(index)));
+        }
+        // One transaction can be larger than the queue, so writing cannot wait for its checkpoint.
+        if queued.count.is_multiple_of(BATCH_ROWS) {
+            self.0.1.notify_one();
+        }
+    }
+
+    pub fn push_unsent(&self, message_id: &[u8], outcome: UnsentOutcome) {
+        let mut queued = self.lock();
+        queued.unsent.push((String::from_utf8_lossy(message_id).replace('\0', "\u{fffd}"), outcome));
+        if queued.unsent.len().is_multiple_of(BATCH_ROWS) {
+            self.0.1.notify_one();
+        }
+    }
+
+    /// Resolves when a batch is worth writing. It is safe to cancel.
+    pub async fn filled(&self) {
+        self.0.1.notified().await;
+    }
+
+    /// Returns how many receipts were dropped since the last call.
+    pub fn take_dropped(&self) -> u64 {
+        take(&mut self.lock().dropped)
+    }
+}
+
+/// Writes the queue of one outbox.
+#[derive(Clone, Debug)]
+pub struct ReceiptStore {
+    pub outbox: String,
+    pub access: ReceiptAccess,
+    pub queue: ReceiptQueue,
+}
+
+impl ReceiptStore {
+    /// Commits what is queued. If the server rejects receipts, they stay in the queue and this still succeeds, because a missing
+    /// receipt only leaves a row in the table. After an error, no checkpoint may be written.
+    pub async fn flush(&self, client: &Client) -> Result<(), QueryError> {
+        self.flush_unsent(client).await?;
+        let batches = {
+            let queued = &mut *self.queue.lock();
+            queued.closed.extend(queued.open.drain(..).map(Arc::new));
+            queued.closed.clone()
+        };
+        if batches.is_empty() {
+            return Ok(());
+        }
+        let insert = async {
+            for batch in &batches {
+                self.insert(client, batch).await?;
+            }
+            Ok(())
+        };
+        let rejection = in_transaction(client, insert).await?;
+        let mut queued = self.queue.lock();
+        match (&rejection, std::mem::replace(&mut queued.is_failing, rejection.is_some())) {
+            (Some(error), false) => tracing::warn!(
+                "{}; walpost keeps up to {QUEUED_MAX} receipts in memory and tries again, and the rows of further ones stay in the table",
+                error.text()
+            ),
+            (None, true) => tracing::info!("receipts are written again"),
+            _ => {}
+        }
+        if rejection.is_none() {
+            queued.closed.drain(..batches.len());
+            queued.count -= batches.iter().map(|batch| batch.keys.len()).sum::<usize>();
+        }
+        Ok(())
+    }
+
+    async fn insert(&self, client: &Client, batch: &ReceiptBatch) -> Result<u64, QueryError> {
+        let ReceiptColumns { table_oid, key, witness } = &*batch.columns;
+        let witnesses: Vec<&[u8]> = batch.witnesses.iter().map(Witness::as_slice).collect();
+        let common: Params<'_> =
+            &[&self.outbox, table_oid, key, witness, &batch.keys, &witnesses, &batch.outlives_mark];
+        let (statement, last): (_, Params<'_>) = match &batch.outcome {
+            Some(outcome) => (statement!(receipts, insert), &[outcome]),
+            None => (statement!(receipts, insert_parked), &[&batch.parked_as]),
+        };
+        query::write(client, WHAT).execute(statement, &[common, last].concat()).await
+    }
+
+    /// The horizon would cover an unsent message that is not recorded. If it cannot be recorded, the horizon is given up instead.
+    async fn flush_unsent(&self, client: &Client) -> Result<(), QueryError> {
+        let unsent = self.queue.lock().unsent.clone();
+        if unsent.is_empty() {
+            return Ok(());
+        }
+        let outcome = |outcome| if outcome == UnsentOutcome::Skipped { "skipped" } else { "dead_letter" };
+        let (ids, outcomes): (Vec<&str>, Vec<&str>) = unsent.iter().map(|(id, of)| (&**id, outcome(*of))).unzip();
+        let params: Params<'_> = &[&self.outbox, &ids, &outcomes];
+        let insert = async {
+            let table = query::write(client, "walpost.unsent_messages");
+            table.execute(statement!(receipts, insert_unsent), params).await.map(drop)
+        };
+        if let Some(error) = in_transaction(client, insert).await? {
+            let consequence = match first_rows::forget(client, &self.outbox, None).await {
+                Ok(()) => "clean-up now keeps all earlier rows, so that it does not delete those of unsent messages",
+                Err(error) if error.sqlstate().is_none() => return Err(error),
+                Err(_) => "clean-up may delete the rows of messages that were skipped or sent as dead letters",
+            };
+            tracing::warn!("{}; {consequence}. Run `walpost setup --grants ROLE` as the owner", error.text());
+        }
+        self.queue.lock().unsent.drain(..unsent.len());
+        Ok(())
+    }
+
+    /// Gives the receipts of resolved messages their outcome. This belongs in the transaction that deletes the messages.
+    pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryOutcome) -> Result<(), QueryError> {
+        if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
+            let params: Params<'_> = &[&self.outbox, &outcome.done, &outcome.discarded];
+            query::write(client, WHAT).execute(statement!(receipts, resolve_parked), params).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error with which the server has rejected a statement, if the session is still usable after it.
+async fn in_transaction(
+    client: &Client,
+    statements: impl Future<Output = Result<(), QueryError>>,
+) -> Result<Option<QueryError>, QueryError> {
+    let table = query::write(client, WHAT);
+    table.batch(BEGIN).await?;
+    match statements.await {
+        Ok(()) => table.batch("COMMIT").await.map(|()| None),
+        Err(error) if table.batch("ROLLBACK").await.is_ok() => Ok(Some(error)),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_that_is_not_written_drops_receipts_but_no_unsent_message() {
+        let queue = ReceiptQueue::default();
+        let columns = Arc::new(ReceiptColumns { table_oid: 1, key: Vec::new(), witness: Vec::new() });
+        for _ in 0..QUEUED_MAX + 3 {
+            let receipt = Receipt { columns: columns.clone(), key: Vec::new(), witness: Witness::default() };
+            queue.push(receipt, ReceiptOutcome::Published, false);
+        }
+        queue.push_unsent(b"7", UnsentOutcome::Skipped);
+        assert_eq!((queue.take_dropped(), queue.take_dropped()), (3, 0));
+        let queued = queue.lock();
+        assert_eq!((queued.closed.len(), queued.unsent.len()), (QUEUED_MAX / BATCH_ROWS, 1));
+    }
+}

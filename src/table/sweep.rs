@@ -1,0 +1,176 @@
+//! Marks or deletes the rows that the horizon covers.
+//!
+//! A table with an integer id is read in batches by id. Any other table is read once into a cursor, and its rows are addressed by
+//! `ctid`; that happens only for `--include-earlier`, and for rows that an earlier release has published.
+
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Client;
+
+use super::cleanup::{Cleaner, CleanupMode};
+use super::evidence::HorizonEvidence;
+use crate::postgres::query::{self, QueryError};
+use crate::store::first_rows::integer_id;
+use crate::store::receipts::BATCH_ROWS;
+
+/// A row as one transaction wrote it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowVersion {
+    /// The integer id, or else a hash of the message id.
+    pub id: i64,
+    /// Its `xmin`; without an integer id also its `ctid`.
+    pub written_by: String,
+}
+
+#[derive(Clone, Debug)]
+struct ScannedRow {
+    version: RowVersion,
+    /// The checkpoint is past it.
+    confirmed: bool,
+    /// A parked, skipped or dead-lettered row is confirmed, but not in Kafka.
+    parked: bool,
+    age_seconds: Option<f64>,
+}
+
+/// The progress of one scan of the table.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct CleanupScan {
+    /// The last id that was read.
+    pub at: i64,
+    /// Every row up to this id is confirmed, so the next scan may start here.
+    pub done_to: i64,
+    pub is_over: bool,
+    /// How long it took to fill the cursor. None: no cursor was opened.
+    pub cursor_time: Option<Duration>,
+}
+
+impl CleanupScan {
+    /// Starts after this id.
+    pub fn after(id: i64) -> CleanupScan {
+        CleanupScan { at: id, done_to: id, ..CleanupScan::default() }
+    }
+
+    /// Advances over `rows`, which are ordered by id, and returns those to mark or delete.
+    fn advance(&mut self, rows: &[ScannedRow], mode: CleanupMode) -> Vec<RowVersion> {
+        let is_due = |row: &ScannedRow| match mode {
+            CleanupMode::Mark | CleanupMode::DELETE_ALL => true,
+            CleanupMode::Delete { older_than } => row.age_seconds.is_some_and(|age| age >= older_than.as_secs_f64()),
+        };
+        let mut ids = Vec::new();
+        let mut due = 0;
+        // The next scan starts at the first unconfirmed row, but not at a parked one, which may stay for days.
+        let mut is_held = self.done_to < self.at;
+        for row in rows {
+            due += usize::from(is_due(row));
+            let swept = is_due(row) && row.confirmed && !row.parked;
+            if swept {
+                ids.push(row.version.clone());
+            }
+            if !is_held {
+                let id = row.version.id;
+                is_held = !row.confirmed || !is_due(row);
+                self.done_to = if is_held { id.saturating_sub(1) } else { id };
+            }
+            self.at = row.version.id;
+        }
+        // Ids roughly follow time: no old row comes after a whole batch of young ones, and no confirmed row after unconfirmed ones.
+        self.is_over = rows.len() < BATCH_ROWS || due == 0 || rows.iter().all(|row| !row.confirmed);
+        ids
+    }
+}
+
+impl Cleaner {
+    fn integer_id(&self) -> Option<String> {
+        integer_id(&self.outbox.table, &self.outbox.mapping)
+    }
+
+    /// [`Cleaner::sql`] with the placeholders that identify the version of a row.
+    fn sweep_sql(&self, statement: &str, words: &[(&str, &str)]) -> String {
+        let (address, version, id) = match self.integer_id() {
+            Some(id) => (format!("{id} = ANY ($1::int8[])"), "xmin::text", id),
+            None => {
+                let hash = self.sql("hashtextextended(row_message_id, 0)", &[]);
+                (
+                    statement!(cleanup, by_ctid).to_owned(),
+                    "(xmin::text || ' ' || ctid::text)",
+                    format!("coalesce({hash}, 0)"),
+                )
+            }
+        };
+        self.sql(statement, &[words, &[("is_addressed", &address), ("row_version", version), ("row_id", &id)]].concat())
+    }
+
+    /// Returns a query for the [`RowVersion`] of each row that the horizon covers once it has passed the row.
+    pub fn versions(&self, evidence: &HorizonEvidence) -> String {
+        let words =
+            [("is_covered", evidence.covers.as_deref().unwrap_or("false")), ("exception_ids", &evidence.exceptions)];
+        self.sweep_sql(statement!(cleanup, versions), &words)
+    }
+
+    /// Marks or deletes the covered rows of the next batch, and returns their number.
+    pub async fn sweep(
+        &self,
+        client: &Client,
+        evidence: &HorizonEvidence,
+        pass: &mut CleanupScan,
+    ) -> Result<u64, QueryError> {
+        let Some(covers) = &evidence.covers else {
+            pass.is_over = true;
+            return Ok(0);
+        };
+        let (table, horizon, has_integer_id) =
+            (self.outbox.table.sql(), evidence.horizon.to_string(), self.integer_id().is_some());
+        let query = query::read(client, &table);
+        let scan = |scope: &str| {
+            let scope = self.sweep_sql(scope, &[]);
+            let words = [
+                ("in_scope", &*scope),
+                ("is_covered", covers),
+                ("horizon", &horizon),
+                ("exception_ids", &evidence.exceptions),
+            ];
+            self.sweep_sql(statement!(cleanup, scan), &words)
+        };
+        if !has_integer_id && pass.cursor_time.is_none() {
+            // WITH HOLD keeps no snapshot, so vacuum continues while the batches are processed.
+            let started = Instant::now();
+            query.batch(&format!("DECLARE walpost_scan NO SCROLL CURSOR WITH HOLD FOR {}", scan("is_due"))).await?;
+            pass.cursor_time = Some(started.elapsed());
+        }
+        let select = match has_integer_id {
+            true => scan(&format!("row_id > {} ORDER BY row_id LIMIT {BATCH_ROWS}", pass.at)) + " ORDER BY scanned_id",
+            false => format!("FETCH {BATCH_ROWS} FROM walpost_scan"),
+        };
+        let rows = query.all(&select, &[]).await?.into_iter();
+        let rows = rows.map(|(id, written_by, confirmed, parked, age_seconds)| ScannedRow {
+            version: RowVersion { id, written_by },
+            confirmed,
+            parked,
+            age_seconds,
+        });
+        let rows: Vec<_> = rows.collect();
+        let due = pass.advance(&rows, self.mode);
+        if !has_integer_id {
+            // The rows are unordered, so the scan cannot end early.
+            pass.is_over = rows.len() < BATCH_ROWS;
+            if pass.is_over {
+                query.batch("CLOSE walpost_scan").await?;
+            }
+        }
+        self.clean_rows(client, &due).await
+    }
+
+    /// Marks or deletes these rows, for which the caller must have evidence. Returns how many still existed.
+    pub async fn clean_rows(&self, client: &Client, rows: &[RowVersion]) -> Result<u64, QueryError> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        let (ids, versions): (Vec<i64>, Vec<&str>) = rows.iter().map(|row| (row.id, &*row.written_by)).unzip();
+        let (table, statement) = (self.outbox.table.sql(), self.sweep_sql(statement!(cleanup, by_version), &[]));
+        query::to(client, self.mode.verb(), &table).execute(&statement, &[&ids, &versions]).await
+    }
+}
+
+#[cfg(test)]
+#[path = "sweep_tests.rs"]
+mod tests;

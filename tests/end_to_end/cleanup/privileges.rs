@@ -1,0 +1,138 @@
+//! Every documented way of setting up leaves clean-up working, and clean-up that cannot work is reported.
+
+use crate::kit::*;
+
+const MARK: &str = "published_at timestamptz";
+const UNMARKED: &str = "published_at is null";
+
+#[test]
+fn an_owner_without_replication_and_a_relay_role_together_can_mark() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));
+    outbox.sql.execute(&format!(
+        "create role owner login; alter database {name} owner to owner; alter table outbox_messages owner to owner"
+    ));
+    outbox.add("earlier");
+    outbox.set("AFTER_PUBLISH", "mark").set("DATABASE_URL", &postgres.url_as("owner", &name));
+    outbox.refuses(&format!("setup --grants {role}"), 77);
+    outbox.set("DATABASE_URL", &url).run("setup");
+    outbox.run("backfill --where-unpublished --yes");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_in_table(UNMARKED, "");
+    assert_eq!(outbox.run("prune --older-than 1d --dry-run --json").json()["kept"]["unknown"], 0);
+    assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(0.0));
+
+    outbox.sql.execute(&format!("revoke update on outbox_messages from {role}"));
+    outbox.add("b");
+    let error =
+        relay.wait_status(seconds(40), "the failure", |status| status["cleanup_error"].as_str().map(str::to_owned));
+    assert!(error.contains("--grants"), "{error}");
+    assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(1.0));
+    let status = outbox.walpost("status").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(30));
+    assert!(status.stdout.contains("failing: "), "{status:?}");
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("after_publish").outcome, "fail");
+}
+
+#[test]
+fn the_printed_statements_give_a_complete_installation() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let (role, url) = outbox.role(&postgres);
+    outbox.add("earlier");
+    let script = outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --print --grants {role}")).stdout;
+    assert!(
+        script.contains("Then run `walpost setup` as the relay's role") && script.contains("schema_filter"),
+        "{script}"
+    );
+    let (objects, slot) = script.split_at(script.find("\n-- slot ").expect("a step for the slot"));
+    outbox.sql.execute(objects);
+    outbox.sql.execute(slot);
+
+    outbox.set("DATABASE_URL", &url);
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("table.backlog").outcome, "warn");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_log("walpost backfill", seconds(30));
+    outbox.add("a");
+    outbox.wait_in_table(UNMARKED, "earlier");
+    relay.stop();
+    outbox.run("backfill --where-unpublished --yes");
+    outbox.add("b");
+    outbox.run("hand-back --yes");
+    assert_eq!((&*outbox.published(), &*outbox.in_table(UNMARKED)), ("a earlier b", ""));
+}
+
+#[test]
+fn row_security_that_hides_rows_is_reported_and_loses_no_receipt() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let (role, url) = outbox.role(&postgres);
+    outbox.sql.execute(
+        "alter table outbox_messages enable row level security; create policy none on outbox_messages using (false)",
+    );
+    outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --grants {role}"));
+    outbox.add("a");
+    let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
+    outbox.wait_published("a");
+    relay.wait_log("row security hides rows", seconds(30));
+    for command in ["replay --all --dry-run", "prune --older-than 1d --yes", "hand-back --yes"] {
+        assert!(outbox.refuses(command, 77).contains("row security"), "{command}");
+    }
+    outbox.sql.execute(&format!("create policy relay on outbox_messages to {role} using (true)"));
+    outbox.wait_in_table(UNMARKED, "");
+}
+
+#[test]
+fn row_security_that_is_enabled_later_or_passes_only_select_loses_no_receipt() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table =
+        format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
+    let mut outbox = TextOutbox::with(&postgres, &table);
+    let (role, url) = outbox.role(&postgres);
+    outbox.set("AFTER_PUBLISH", "delete").run(&format!("setup --grants {role}"));
+    let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_in_table("true", "");
+    outbox.sql.execute(
+        "alter table outbox_messages enable row level security; create policy reads on outbox_messages for select using (true)",
+    );
+    outbox.add("b");
+    relay.wait_status(seconds(40), "the failure", |status| {
+        status["cleanup_error"].as_str()?.contains("security").then_some(())
+    });
+    assert!(outbox.refuses("prune --older-than 1d --yes", 77).contains("for SELECT and DELETE"));
+    outbox.sql.execute("create policy deletes on outbox_messages for delete using (true)");
+    outbox.wait_in_table("true", "");
+}
+
+#[test]
+fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, &format!("{MARK} check (published_at is null)"));
+    let (role, url) = outbox.role(&postgres);
+    outbox.run(&format!("setup --grants {role}"));
+    let hand_back = outbox.walpost("hand-back --yes").env("WALPOST_DATABASE_URL", &url).output(seconds(30));
+    assert!(hand_back.code == 77 && hand_back.stderr.contains("--grants"), "{hand_back:?}");
+
+    let relay = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
+    outbox.add("confidential");
+    relay.wait_log("violates check constraint", seconds(40));
+    let doctor =
+        outbox.walpost("doctor --json").env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(60));
+    assert_eq!(doctor.check("after_publish").outcome, "fail");
+    assert!(!doctor.stdout.contains("confidential") && !relay.log().contains("confidential"), "{doctor:?}");
+}
+
+#[test]
+fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::with(&postgres, "");
+    let script = outbox.run("setup --print --create-table --partition-by day --install record").stdout;
+    assert!(script.contains("FUNCTION walpost.record(") && script.contains("no partitions yet"), "{script}");
+    outbox.sql.execute(script.split("\n-- slot ").next().expect("the statements before the slot"));
+    outbox.sql.execute(&script[script.find("\n-- function walpost.record").expect("the function")..]);
+    outbox.set("COLUMNS_PAYLOAD", "payload->'data'").set("MESSAGES_PREFIX", "events");
+    assert!(outbox.run("setup --install emit").stdout.contains("function walpost.emit(): created"));
+    assert!(outbox.refuses("setup --install payload-limit", 78).contains("not a plain column"));
+}

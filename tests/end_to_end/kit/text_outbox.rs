@@ -1,0 +1,174 @@
+//! An outbox whose table a test defines itself, and whose payloads are short texts that all go to one partition.
+
+use std::path::PathBuf;
+
+use super::kafka::Kafka;
+use super::postgres::Postgres;
+use super::read::ConsumedRecord;
+use super::run::{new_dir, unique};
+use super::sql::Sql;
+use super::wait::{seconds, wait_for, wait_some};
+use super::walpost::{Output, WalpostCommand, walpost};
+
+/// The columns that most of these tables have. Their rows are a month old, so that pruning reaches them.
+pub const EVENT_COLUMNS: &str =
+    "aggregate_id text default 'k', payload text, created_at timestamptz not null default now() - interval '30 days'";
+
+pub struct TextOutbox {
+    /// Of the database, the slot and the topic.
+    pub name: String,
+    pub sql: Sql,
+    url: String,
+    settings: Vec<(String, String)>,
+    program: Option<PathBuf>,
+}
+
+impl TextOutbox {
+    /// A table `outbox_messages` with a serial id, [`EVENT_COLUMNS`] and the further `columns`.
+    pub fn new(postgres: &Postgres, columns: &str) -> TextOutbox {
+        let columns = if columns.is_empty() { String::new() } else { format!(", {columns}") };
+        TextOutbox::with(
+            postgres,
+            &format!("create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS}{columns})"),
+        )
+    }
+
+    /// A database in which `statements` have run. walpost is not set up.
+    pub fn with(postgres: &Postgres, statements: &str) -> TextOutbox {
+        let name = format!("text{}", unique());
+        postgres.create_database(&name).execute(statements);
+        TextOutbox::in_database(postgres, &name)
+    }
+
+    pub fn in_database(postgres: &Postgres, name: &str) -> TextOutbox {
+        Kafka::shared().create_topic(name, 1, &[("max.message.bytes", "2000")]);
+        TextOutbox {
+            name: name.to_owned(),
+            sql: postgres.sql(name),
+            url: postgres.url(name),
+            settings: Vec::new(),
+            program: None,
+        }
+    }
+
+    /// Sets `WALPOST_{name}` for all later commands.
+    pub fn set(&mut self, name: &str, value: &str) -> &mut TextOutbox {
+        let name = format!("WALPOST_{name}");
+        self.settings.retain(|(other, _)| *other != name);
+        self.settings.push((name, value.to_owned()));
+        self
+    }
+
+    /// Gives all later commands this settings file.
+    pub fn configure(&mut self, toml: &str) -> &mut TextOutbox {
+        let path = new_dir("settings").join("walpost.toml");
+        std::fs::write(&path, toml).expect("a settings file");
+        self.set("CONFIG", path.to_str().expect("UTF-8"))
+    }
+
+    /// Runs all later commands with another binary, or with the built one.
+    pub fn use_program(&mut self, program: Option<PathBuf>) {
+        self.program = program;
+    }
+
+    pub fn walpost(&self, arguments: &str) -> WalpostCommand {
+        let command = walpost(arguments).env("WALPOST_DATABASE_URL", &self.url).kafka(Kafka::shared()).slot(&self.name);
+        let command = self.program.iter().fold(command, WalpostCommand::installed_at).env("WALPOST_TOPIC", &self.name);
+        self.settings.iter().fold(command, |command, (name, value)| command.env(name, value))
+    }
+
+    /// Runs a command that must succeed.
+    #[track_caller]
+    pub fn run(&self, arguments: &str) -> Output {
+        self.walpost(arguments).succeeds(seconds(60))
+    }
+
+    /// Runs a command that must end with this exit code, and returns its standard error.
+    #[track_caller]
+    pub fn refuses(&self, arguments: &str, code: i32) -> String {
+        let output = self.walpost(arguments).output(seconds(60));
+        assert_eq!(output.code, code, "{output:?}");
+        output.stderr
+    }
+
+    #[track_caller]
+    pub fn catch_up(&self) -> Output {
+        self.run("run --until-caught-up")
+    }
+
+    /// Inserts a row for each payload. The payloads are separated by spaces.
+    #[track_caller]
+    pub fn add(&self, payloads: &str) {
+        for payload in payloads.split_whitespace() {
+            self.sql.execute(&format!("insert into outbox_messages (payload) values ('{payload}')"));
+        }
+    }
+
+    /// Inserts a row of the key `large` whose record the topic rejects.
+    #[track_caller]
+    pub fn add_too_large(&self) {
+        self.sql.execute(
+            "insert into outbox_messages (aggregate_id, payload)
+             select 'large', 'large ' || string_agg(md5(n::text), '') from generate_series(1, 500) n",
+        );
+    }
+
+    /// The first word of each payload in the table that meets the condition, in alphabetical order.
+    #[track_caller]
+    pub fn in_table(&self, condition: &str) -> String {
+        let words = "string_agg(split_part(payload, ' ', 1), ' ' order by payload collate \"C\")";
+        self.sql.value(&format!("select coalesce({words}, '') from outbox_messages where {condition}"))
+    }
+
+    #[track_caller]
+    pub fn wait_in_table(&self, condition: &str, expected: &str) {
+        wait_for(seconds(60), &format!("the rows {expected:?} to be those with {condition}"), || {
+            self.sql.grow_wal();
+            self.in_table(condition) == expected
+        });
+    }
+
+    pub fn records(&self) -> Vec<ConsumedRecord> {
+        Kafka::shared().read(&[&self.name])
+    }
+
+    /// The first word of each record's value, in the order of the topic.
+    pub fn published(&self) -> String {
+        let text =
+            |record: ConsumedRecord| String::from_utf8(record.value.unwrap_or(b"tombstone".into())).expect("UTF-8");
+        let values: Vec<String> = self.records().into_iter().map(text).collect();
+        values.iter().filter_map(|value| value.split(' ').next()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[track_caller]
+    pub fn wait_published(&self, expected: &str) {
+        let is_decided = |published: &String| published == expected || !expected.starts_with(published);
+        assert_eq!(wait_some(seconds(60), expected, || Some(self.published()).filter(is_decided)), expected);
+    }
+
+    /// Waits until the checkpoints of a running relay have passed every transaction that has committed so far.
+    #[track_caller]
+    pub fn wait_horizon(&self) {
+        let next = self.sql.value("select pg_snapshot_xmax(pg_current_snapshot())");
+        wait_for(seconds(60), "the horizon", || {
+            self.sql.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            self.sql.is_true(&format!("select bool_and(horizon >= '{next}') from walpost.checkpoint"))
+        });
+    }
+
+    /// Drops the slots as soon as no relay holds them.
+    #[track_caller]
+    pub fn lose_slots(&self) {
+        let drop =
+            "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()";
+        wait_for(seconds(30), "the slots to be free", || self.sql.try_execute(drop).is_ok());
+    }
+
+    /// Creates a role that may replicate, and returns its name and its address.
+    pub fn role(&self, postgres: &Postgres) -> (String, String) {
+        let role = format!("{}_relay", self.name);
+        self.sql.execute(&format!("create role {role} login replication"));
+        let url = postgres.url_as(&role, &self.name);
+        (role, url)
+    }
+}

@@ -1,0 +1,116 @@
+//! A database that the previous release has set up works with this one, and with the previous one again afterwards.
+
+use std::path::PathBuf;
+
+use crate::kit::*;
+
+const UNMARKED: &str = "published_at is null";
+
+fn uuid_outbox(postgres: &Postgres) -> TextOutbox {
+    let id = "id uuid primary key default gen_random_uuid()";
+    TextOutbox::with(
+        postgres,
+        &format!("create table outbox_messages ({id}, {EVENT_COLUMNS}, published_at timestamptz)"),
+    )
+}
+
+/// The relay's role cannot create the added tables, so the owner's `setup` has to.
+#[test]
+fn a_schema_without_the_added_tables_keeps_marking_by_the_horizon() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let (role, url) = outbox.role(&postgres);
+    outbox.add("earlier");
+    outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --grants {role}"));
+    outbox.sql.execute("drop table walpost.receipts, walpost.unsent_messages, walpost.definitions");
+    let relay = outbox.walpost("run").env("WALPOST_DATABASE_URL", &url).spawn();
+    outbox.add("a");
+    outbox.wait_in_table(UNMARKED, "earlier");
+    relay.wait_log("walpost.receipts is missing", seconds(20));
+    relay.stop();
+
+    outbox.run("setup");
+    outbox.add("b");
+    assert!(!outbox.set("DATABASE_URL", &url).catch_up().stderr.contains("walpost.receipts is missing"));
+    assert_eq!(outbox.sql.number("select max(version) from walpost.schema_version"), 2);
+}
+
+#[test]
+fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "aggregate_type text default 'order', type text default 'Placed'");
+    outbox.set("HEADERS_PROFILE", "cloudevents").run("setup");
+    outbox.add("a");
+    outbox.catch_up();
+    for (name, value) in [("WALPOST_COLUMNS_EVENT_TYPE", "aggregate_type"), ("WALPOST_PRESET", "walpost")] {
+        outbox.walpost("replay --all --yes").env(name, value).succeeds(seconds(60));
+    }
+    let types: Vec<String> = outbox.records().iter().filter_map(|record| record.header("ce_type")).collect();
+    assert_eq!(types, ["Placed", "order", "order"]);
+}
+
+#[test]
+#[ignore = "needs the previous release's binary: make upgrade"]
+fn both_releases_run_side_by_side_and_the_previous_one_takes_over_again() {
+    let previous = Some(PathBuf::from(std::env::var_os("WALPOST_TEST_PREVIOUS").expect("WALPOST_TEST_PREVIOUS")));
+    let postgres = Postgres::start_major(MAJOR);
+    for (has_uuid, setup) in
+        [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]
+    {
+        let mut outbox =
+            if has_uuid { uuid_outbox(&postgres) } else { TextOutbox::new(&postgres, "published_at timestamptz") };
+        outbox.use_program(previous.clone());
+        outbox.add("earlier");
+        outbox.run(setup);
+        let relay = outbox.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+        outbox.add("marked");
+        outbox.wait_in_table(UNMARKED, "earlier");
+        relay.stop();
+        outbox.add("unmarked");
+        outbox.add_too_large();
+        // The column list hides this column from the previous release, and the stored mapping must hide it from this one.
+        outbox.sql.execute("alter table outbox_messages add type text default 'Placed'");
+        let old = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+
+        // The new release stands by, and takes over with a backlog and a parked message.
+        outbox.use_program(None);
+        let new = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
+        new.wait_state("standby", seconds(40));
+        outbox.add("beside");
+        outbox.wait_horizon();
+        new.pause();
+        old.stop();
+        outbox.add("backlog");
+        new.resume();
+        outbox.wait_in_table(UNMARKED, "earlier large");
+        outbox.run("setup");
+        Kafka::shared().alter_topic(&outbox.name, &[]);
+        wait_for(seconds(60), "the retry to be marked", || {
+            outbox.run("parked retry --all");
+            outbox.sql.grow_wal();
+            outbox.in_table(UNMARKED) == "earlier"
+        });
+        outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values (null, 'keyless')");
+        outbox.wait_horizon();
+        assert!(outbox.records().iter().all(|record| record.header("eventType").is_none()));
+
+        // The rollback.
+        outbox.sql.execute("alter table outbox_messages drop type");
+        outbox.use_program(previous.clone());
+        let old = outbox.set("ON_NULL_KEY", "allow").walpost("run").spawn();
+        old.wait_state("standby", seconds(40));
+        new.stop();
+        outbox.add("back");
+        outbox.wait_in_table(UNMARKED, "earlier keyless");
+        outbox.run("parked retry --all");
+        outbox.wait_in_table(UNMARKED, "earlier");
+        outbox.wait_horizon();
+        old.stop();
+
+        outbox.use_program(None);
+        outbox.run("prune --older-than 1d --yes");
+        assert_eq!(outbox.in_table("true"), "earlier", "{setup}");
+        assert_eq!(outbox.published(), "marked unmarked beside backlog large back keyless", "{setup}");
+    }
+}

@@ -1,0 +1,64 @@
+//! Rows that are published from the table come in the order of their transactions, and the commands say what they send early.
+
+use crate::kit::*;
+
+/// Two instances of an application write one key in turn, each with its own block of ids.
+fn insert_with_pooled_ids(outbox: &TextOutbox) {
+    for (id, payload) in [(51, "a"), (1, "b"), (52, "c"), (2, "d")] {
+        outbox.sql.execute(&format!("insert into outbox_messages (id, payload) values ({id}, '{payload}')"));
+    }
+}
+
+#[test]
+fn ids_from_blocks_do_not_decide_the_order() {
+    let postgres = Postgres::start_major(MAJOR);
+    for ids in
+        ["alter sequence outbox_messages_id_seq increment 50", "alter table outbox_messages alter id drop default"]
+    {
+        let outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+        outbox.sql.execute(ids);
+        insert_with_pooled_ids(&outbox);
+        outbox.run("setup");
+        outbox.run("backfill --where-unpublished --yes");
+        outbox.run("replay --all --yes");
+        outbox.run("replay --all --after 1 --yes");
+        outbox.lose_slots();
+        outbox.run("recover --all-rows --yes");
+        assert_eq!(outbox.published(), "a b c d a b c d c d a b c d", "{ids}");
+    }
+}
+
+#[test]
+fn a_backfill_warns_of_rows_that_are_not_due_and_exposes_no_marked_row_to_pruning() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = TextOutbox::new(
+        &postgres,
+        "available_at timestamptz default now() + interval '30 days', published_at timestamptz",
+    );
+    outbox.add("marked a b");
+    outbox.sql.execute("update outbox_messages set published_at = now() where id = 1");
+    outbox.run("setup");
+    let preview = outbox.run("backfill --where-unpublished --dry-run").stdout;
+    assert!(
+        preview.contains("available_at lies in the future for 2 rows") && preview.contains("--include-earlier"),
+        "{preview}"
+    );
+    assert_eq!(outbox.run("backfill --where-unpublished --yes --json").json()["early"], 2);
+    let relay = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "1d").spawn();
+    outbox.wait_in_table("true", "marked");
+    relay.wait_log("clean-up has begun to delete", seconds(20));
+}
+
+#[test]
+fn a_row_that_reuses_the_id_of_a_parked_message_is_recovered() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = TextOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add_too_large();
+    outbox.catch_up();
+    outbox.lose_slots();
+    outbox.sql.execute("truncate outbox_messages restart identity");
+    outbox.add("a");
+    outbox.run("recover --yes");
+    assert_eq!(outbox.published(), "a");
+}

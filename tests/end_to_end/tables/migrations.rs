@@ -1,0 +1,242 @@
+//! An application's schema migration passes while walpost runs, and changes no record.
+
+use crate::kit::*;
+
+fn keys(outbox: &TextOutbox) -> Vec<String> {
+    outbox
+        .records()
+        .into_iter()
+        .map(|record| String::from_utf8(record.key.unwrap_or_default()).expect("UTF-8"))
+        .collect()
+}
+
+#[test]
+fn columns_can_be_widened_unless_a_column_list_saves_something() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = |more: &str| {
+        format!(
+            "create table outbox_messages (id serial primary key, aggregate_id varchar(9) default 'k', payload text, {more})"
+        )
+    };
+    let widen = "alter table outbox_messages alter id type bigint, alter aggregate_id type text";
+    for (more, has_list) in [("last_error text", false), ("snapshot jsonb", true)] {
+        let outbox = TextOutbox::with(&postgres, &table(more));
+        outbox.run("setup");
+        let _relay = outbox.walpost("run").spawn();
+        outbox.add("a");
+        outbox.wait_published("a");
+        if has_list {
+            assert!(outbox.sql.try_execute(widen).is_err());
+            assert!(outbox.run("doctor --json").check("publication.migrations").remedy.contains("--all-columns"));
+            outbox.run("setup --all-columns");
+        }
+        outbox.sql.execute(widen);
+        outbox.add("b");
+        outbox.wait_published("a b");
+    }
+}
+
+#[test]
+fn a_row_whose_receipt_a_migration_has_outdated_is_still_marked_in_a_plain_table() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_in_table("published_at is null", "");
+    outbox.sql.execute(
+        "insert into outbox_messages (payload) values ('b'); alter table outbox_messages rename created_at to inserted_at",
+    );
+    outbox.wait_in_table("published_at is null", "");
+    assert!(!relay.log().contains("does not exist"), "{}", relay.log());
+}
+
+#[test]
+fn a_new_column_changes_no_record_until_a_setting_names_it() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::with(
+        &postgres,
+        "create table outbox_messages (id bigserial primary key, partition_key text default 'k', payload text)",
+    );
+    outbox.run("setup");
+    outbox.add("a");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_published("a");
+    outbox.sql.execute(
+        "alter table outbox_messages add entity_id text default 'entity', add aggregate_id text default 'other',
+           add topic text default 'elsewhere', add type text default 'Placed', add headers json default '{\"h\": \"v\"}',
+           add message_id uuid default gen_random_uuid()",
+    );
+    outbox.add("b");
+    outbox.wait_published("a b");
+    relay.stop();
+    outbox.add("c");
+    outbox.run("run --setup --until-caught-up");
+    outbox.run("replay --ids 3..3 --yes");
+    let names =
+        |record: &ConsumedRecord| record.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>().join(" ");
+    let records = outbox.records();
+    assert_eq!(records.iter().map(names).collect::<Vec<_>>(), ["id token", "id token", "id token", "id origin"]);
+    assert_eq!(records.iter().filter_map(|record| record.header("id")).collect::<Vec<_>>(), ["1", "2", "3", "3"]);
+    assert_eq!(keys(&outbox), ["k"; 4]);
+
+    outbox.set("COLUMNS_EVENT_TYPE", "type").add("d");
+    outbox.catch_up();
+    assert_eq!((outbox.records()[4].header("eventType").as_deref(), &*keys(&outbox)[4]), (Some("Placed"), "k"));
+}
+
+#[test]
+fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "");
+    outbox.sql.execute("create publication walpost for table outbox_messages (id, aggregate_id, payload, created_at) with (publish = 'insert')");
+    outbox.set("COLUMNS_PAYLOAD", "*").run("run --setup --until-caught-up");
+    outbox.sql.execute("alter table outbox_messages add discount int");
+    assert!(outbox.catch_up().stderr.contains("leaves out discount"));
+}
+
+#[test]
+fn a_payload_that_moves_to_a_new_column_is_read_from_the_table_as_it_was_streamed() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "");
+    outbox.set("ON_NULL_PAYLOAD", "tombstone").run("setup");
+    outbox.add("old");
+    outbox.sql.execute(
+        "alter table outbox_messages add body text; insert into outbox_messages (body) values ('new'), (null)",
+    );
+    outbox.configure("[columns]\npayload = [\"body\", \"payload\"]").catch_up();
+    outbox.run("replay --all --yes");
+    outbox.lose_slots();
+    outbox.run("recover --all-rows --yes");
+    assert_eq!(outbox.published(), ["old new tombstone"; 3].join(" "));
+}
+
+#[test]
+fn the_key_changes_only_if_no_record_can_be_overtaken() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut sharded = TextOutbox::new(&postgres, "customer text default 'c'");
+    sharded.run("setup --shards 2");
+    sharded.set("COLUMNS_AGGREGATE_ID", "customer");
+    for command in ["setup", "setup --shards 3", "run --until-caught-up"] {
+        assert!(sharded.refuses(command, 78).contains("divided by aggregate_id"), "{command}");
+    }
+    sharded.refuses("doctor", 1);
+
+    let mut outbox = TextOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add_too_large();
+    outbox.catch_up();
+    outbox.add("a");
+    outbox.sql.execute("alter table outbox_messages add customer text default 'c'");
+    outbox.add("b");
+    assert!(outbox.set("COLUMNS_AGGREGATE_ID", "customer").refuses("run --until-caught-up", 78).contains("are parked"));
+    outbox.sql.execute("delete from walpost.parked_messages");
+    // The first row of the backlog has no such column.
+    outbox.refuses("run --until-caught-up", 100);
+    assert_eq!(outbox.published(), "");
+    outbox.set("COLUMNS_AGGREGATE_ID", "customer,aggregate_id").catch_up();
+    assert_eq!((outbox.published(), keys(&outbox)), ("a b".to_owned(), vec!["k".to_owned(), "c".to_owned()]));
+}
+
+#[test]
+fn a_table_that_replaces_the_outbox_works_after_the_printed_statement() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = TextOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("a");
+    outbox.catch_up();
+    outbox.sql.execute("alter table outbox_messages rename to outbox_old; create table outbox_messages (like outbox_old including all)");
+    let statement = "ALTER PUBLICATION walpost DROP TABLE public.outbox_old";
+    for command in ["setup --accept-gap", "recover --all-rows --yes"] {
+        let said = outbox.refuses(command, 78);
+        assert!(said.contains(statement), "{said}");
+    }
+    outbox.sql.execute(statement);
+    outbox.run("setup --accept-gap");
+    outbox.add("b");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "a b");
+}
+
+#[test]
+fn tenants_come_and_go_without_stopping_the_others() {
+    let postgres = Postgres::start_major(MAJOR);
+    let tenant = |name: &str| {
+        format!(
+            "create schema {name}; create table {name}.outbox (message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS});"
+        )
+    };
+    let mut outbox = TextOutbox::with(&postgres, &["a", "b", "c", "d"].map(tenant).concat());
+    let settings = "[postgres]\ntable = \"a.outbox\"\n[tables.\"b.outbox\"]\n[tables.\"c.outbox\"]\n";
+    outbox.configure(settings).run("setup");
+    outbox.sql.execute("insert into d.outbox (payload) values ('early')");
+    let said = outbox.configure(&format!("{settings}[tables.\"d.outbox\"]\n")).run("setup").stdout;
+    assert!(said.contains("rows of d.outbox that are older than the slot, and not published: 1"), "{said}");
+
+    let add = |tenant: &str| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ('{tenant}')"));
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    outbox.sql.execute("drop schema b cascade");
+    add("a");
+    outbox.wait_horizon();
+    relay.stop();
+    // The last row of a tenant is still in the WAL when its table is dropped.
+    add("c");
+    outbox.sql.execute("drop schema c cascade");
+    add("d");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "a c d");
+
+    // Taking a table out of the publication still costs rows.
+    outbox.sql.execute("alter publication walpost drop table d.outbox");
+    outbox.refuses("run --until-caught-up", 100);
+}
+
+#[test]
+fn updated_rows_and_default_or_foreign_partitions_are_warned_of() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = TextOutbox::with(
+        &postgres,
+        &format!(
+            "create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS}) partition by range (id);
+             create table rest partition of outbox_messages default"
+        ),
+    );
+    assert!(outbox.run("setup").stdout.contains("has a default partition, rest"));
+    let foreign = TextOutbox::with(
+        &postgres,
+        &format!(
+            "create table outbox_messages (id bigserial, {EVENT_COLUMNS}) partition by range (id);
+             create foreign data wrapper nowhere; create server archive foreign data wrapper nowhere;
+             create foreign table archived partition of outbox_messages for values from (-9) to (0) server archive"
+        ),
+    );
+    assert!(foreign.run("setup").stdout.contains("is never published: archived"));
+    let relay = outbox.walpost("run").spawn();
+    wait_for(seconds(40), "the warning", || {
+        // A session reports its statistics when it ends.
+        postgres.sql(&outbox.name).execute(
+            "insert into outbox_messages (payload) values ('{}'); update outbox_messages set payload = 'real'",
+        );
+        relay.log().contains("are being updated")
+    });
+    let doctor = outbox.run("doctor --json");
+    assert_eq!([doctor.check("table.partitions").outcome, doctor.check("table.updates").outcome], ["warn", "warn"]);
+}
+
+#[test]
+fn rows_before_one_that_cannot_be_converted_arrive() {
+    let postgres = Postgres::start_major(MAJOR);
+    let name = format!("win{}", unique());
+    postgres
+        .sql("postgres")
+        .execute(&format!("create database {name} encoding 'WIN1252' locale 'C' template template0"));
+    let outbox = TextOutbox::in_database(&postgres, &name);
+    outbox.sql.execute(&format!("create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS})"));
+    outbox.run("setup");
+    assert_eq!(outbox.run("doctor --json").check("server.encoding").outcome, "warn");
+    outbox.add("a");
+    outbox.sql.execute(r"insert into outbox_messages (payload) values (E'\x9d')");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.wait_published("a");
+}
