@@ -359,7 +359,11 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.room_again = true
             }
             ControlEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
-            ControlEvent::Settled { gone, empty } => publisher.on_retries_settled(gone, &empty, now),
+            ControlEvent::Settled { gone, empty } => {
+                // The relay can run out of room while a round is under way.
+                self.room_again |= publisher.parking.full && gone.messages > 0;
+                publisher.on_retries_settled(gone, &empty, now);
+            }
             ControlEvent::Slot(slot) => {
                 show_slot(self.telemetry, slot.as_deref());
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);

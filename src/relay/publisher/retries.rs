@@ -35,7 +35,7 @@ pub struct ParkedRetries {
     pub exclusive: bool,
     /// The round includes the queue of a whole table.
     has_table: bool,
-    /// How many more messages may be parked before the round ends, if the queues must shrink. It is negative once exceeded.
+    /// How many more messages may be parked before the round ends, if the queues must shrink.
     allowance: i64,
 }
 
@@ -73,7 +73,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     pub fn retries_come_first(&self) -> bool {
         let (queues, limits, retries) = (&self.parking.queues, self.config.parked, &self.retries);
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
-        let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance < 0 && (retries.has_table || tight());
+        let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
         !queues.is_empty() && (retries.exclusive || outgrows())
     }
 
