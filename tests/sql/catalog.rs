@@ -60,8 +60,10 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
             assert_eq!(step.done, round == 1 && step.kind != StepKind::Grants, "round {round}: {step:?}");
             database.sql(&step.script()).await;
         }
-        assert_eq!(plan.notes.len(), 1, "{:?}", plan.notes);
-        assert!(plan.notes[0].contains("ALTER ROLE \"Relay o'neil\" LOGIN REPLICATION"), "{:?}", plan.notes);
+        // Only the round that creates the schema has the note about tools that compare schemas.
+        let (last, earlier) = plan.notes.split_last().unwrap();
+        assert_eq!(earlier.len(), usize::from(round == 0), "{:?}", plan.notes);
+        assert!(last.contains("ALTER ROLE \"Relay o'neil\" LOGIN REPLICATION"), "{:?}", plan.notes);
     }
     let relay = database.as_role("Relay o'neil").await;
     assert_eq!(checkpoint::read(&relay, &database.slot).await.unwrap(), None);

@@ -37,7 +37,7 @@ async fn setup_makes_everything_once_and_says_from_where_the_slot_streams() {
 async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they_change() {
     let database = TestDatabase::new("columns").await;
     database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    database.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise text").await;
+    database.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise jsonb").await;
     database.setup(SetupArgs::default()).await;
     let mut settings = database.settings();
     settings.headers.columns.insert("tenant".into(), "tenant".into());
