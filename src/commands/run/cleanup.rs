@@ -164,9 +164,9 @@ impl CleanupWorker {
     }
 
     fn report_failure(&mut self, error: &CommandError) {
-        // The server quotes a row that violates a constraint, and a payload belongs neither in the status nor in the log.
+        // An error's detail quotes the row that violates a constraint, and a payload belongs neither in the status nor in the log.
         let mut text = error.to_string();
-        text.truncate(text.find("DETAIL: Failing row").map_or(text.len(), |at| text[..at].trim_end().len()));
+        text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
         self.status.swept.set_failure(&self.config.postgres.table, Some(text.clone()));
         if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("published rows are not marked or deleted now (retrying): {text}");
