@@ -2,7 +2,7 @@
 
 use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccess, TableFacts, columns};
-use crate::config::Config;
+use crate::config::{Config, OnPoison};
 use crate::names::TableName;
 use crate::postgres::Session;
 use crate::store::receipts::{self, ReceiptAccess};
@@ -21,6 +21,12 @@ pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMod
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
+    if outbox.receipts != ReceiptAccess::Writable && matches!(config.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
+        let reason = "walpost.unsent_messages is missing or forbidden, so the row of a skipped message or a dead letter could be \
+                      mistaken for one that is in Kafka";
+        let remedy = "run `walpost setup --grants ROLE` as the owner, and restart the relay";
+        return Err(CommandError::new(exit::CONFIGURATION, reason, remedy));
+    }
     Ok(Cleaner::new(&outbox, mode)?)
 }
 

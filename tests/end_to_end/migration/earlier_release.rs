@@ -28,6 +28,13 @@ fn a_schema_without_the_added_tables_keeps_marking_by_the_horizon() {
     outbox.wait_in_table(UNMARKED, "earlier");
     relay.wait_log("walpost.receipts is missing", seconds(20));
     relay.stop();
+    // Without the added tables, nothing says which messages were not sent.
+    for policy in ["skip", "dead_letter"] {
+        let prune = outbox.walpost("prune --older-than 1d --yes").env("WALPOST_ON_POISON", policy);
+        let output = prune.env("WALPOST_DEAD_LETTER_TOPIC", "dead").output(seconds(30));
+        assert!(output.code == 78 && output.stderr.contains("unsent_messages"), "{output:?}");
+    }
+    assert_eq!(outbox.in_table("payload = 'a'"), "a");
 
     outbox.run("setup");
     outbox.add("b");
