@@ -81,6 +81,18 @@ WHERE c.relname = $2::text
   AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
   AND CASE WHEN $1::text IS NULL THEN pg_table_is_visible(c.oid) ELSE n.nspname = $1::text END
 
+-- name: all_tables
+-- The application's tables with their columns, without partitions.
+SELECT coalesce(jsonb_agg(jsonb_build_object(
+           'schema', n.nspname,
+           'name', c.relname,
+           'columns', ARRAY(SELECT a.attname FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped))
+           ORDER BY n.nspname, c.relname), '[]')::text
+FROM pg_class c
+JOIN pg_namespace n ON n.oid = c.relnamespace
+WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence = 'p'
+  AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'walpost')
+
 -- name: table_elsewhere
 -- Tables of that name in any schema, also in other letter case: for a hint when the search path does not reach it, and for a name that was
 -- written without its quotes. $1 name.

@@ -139,3 +139,9 @@ SELECT published.fingerprint,
        c.fingerprint, c.epoch, c.state, c.confirmed_lsn::text
 FROM (SELECT {fingerprint} AS fingerprint) published
 LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
+
+-- name: skip_to
+-- Lets a slot that no relay has streamed from begin at a later position. The horizon stays, which is the safe side. $1 slot, $2 the LSN.
+UPDATE walpost.checkpoint
+SET confirmed_lsn = greatest(confirmed_lsn, $2::text::pg_lsn), updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND state = 'signed_off' AND kafka_cluster_id IS NULL AND pending_lsn IS NULL

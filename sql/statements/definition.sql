@@ -41,3 +41,31 @@ WHERE c.slot_name = $1::text AND c.fingerprint = $2::text AND c.state <> 'recove
   AND ARRAY(SELECT prrelid FROM entries ORDER BY 1)
       = ARRAY(SELECT to_regclass(name)::oid FROM unnest($5::text[]) name WHERE to_regclass(name) IS NOT NULL ORDER BY 1)
   AND NOT EXISTS (SELECT FROM entries WHERE age(written_by) BETWEEN -100000000 AND age(c.horizon::xid))
+
+-- name: described_columns
+-- What Debezium reads about each column to build its schema. $1 the table's oid.
+SELECT coalesce(jsonb_agg(jsonb_build_object(
+           'name', a.attname,
+           'type_oid', a.atttypid::int8,
+           'base_type_oid', base.oid::int8,
+           'base_type', base.typname,
+           'type_modifier', base.modifier,
+           'not_null', a.attnotnull,
+           'default', CASE WHEN a.attgenerated = '' THEN pg_get_expr(d.adbin, d.adrelid) END,
+           'labels', (SELECT jsonb_agg(e.enumlabel ORDER BY e.enumsortorder) FROM pg_enum e WHERE e.enumtypid = base.oid))
+           ORDER BY a.attnum), '[]')::text
+FROM pg_attribute a
+LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
+CROSS JOIN LATERAL (
+    WITH RECURSIVE types AS (
+        SELECT t.oid, t.typname, t.typbasetype, greatest(a.atttypmod, t.typtypmod) AS modifier
+        FROM pg_type t WHERE t.oid = a.atttypid
+        UNION ALL
+        SELECT t.oid, t.typname, t.typbasetype, greatest(types.modifier, t.typtypmod)
+        FROM types JOIN pg_type t ON t.oid = types.typbasetype)
+    SELECT * FROM types WHERE typbasetype = 0) base
+WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
+
+-- name: set_keys_would_move
+-- $1 outbox, $2 whether the check of a topic has stopped its relay.
+UPDATE walpost.definitions SET definition = definition || jsonb_build_object('keys_would_move', $2::bool) WHERE outbox = $1::text

@@ -41,6 +41,10 @@ LIMIT $1::int8
 -- $1 slot.
 SELECT pg_drop_replication_slot($1::text)
 
+-- name: advance
+-- $1 slot, $2 the LSN.
+SELECT FROM pg_replication_slot_advance($1::text, $2::text::pg_lsn)
+
 -- name: waiting_rows
 -- Rows that the slot has to send, counted without taking them from it. $1 slot, $2 publication, as an identifier.
 SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8

@@ -1,5 +1,5 @@
 //! What a database looks like, and whether a relay can stream from it. [`Inspection`] is the entry point for `setup`, `doctor`, `run`,
-//! `recover` and `teardown`. Only [`slot::create`] and [`slot::drop`] change anything.
+//! `recover` and `teardown`. Only [`slot::create`], [`slot::advance`] and [`slot::drop`] change anything.
 
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;

@@ -340,7 +340,7 @@ fn table_file(preset: Preset) -> &'static str {
         Preset::Walpost => include_str!("../../sql/001_outbox_table.sql"),
         Preset::Laravel => include_str!("../../sql/001_outbox_table_laravel.sql"),
         Preset::LaravelTopic => include_str!("../../sql/001_outbox_table_laravel_topic.sql"),
-        Preset::Debezium => include_str!("../../sql/001_outbox_table_debezium.sql"),
+        Preset::Debezium | Preset::EventRouter => include_str!("../../sql/001_outbox_table_debezium.sql"),
     }
 }
 

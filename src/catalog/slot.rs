@@ -281,6 +281,14 @@ pub async fn drop(client: &Client, name: &str) -> Result<(), QueryError> {
     query::to(client, "drop", &format!("slot {name}")).execute(statement!(slot, drop), &[&name]).await.map(|_| ())
 }
 
+/// Moves a free slot forward, so that it does not send what committed before `lsn`.
+pub async fn advance(client: &Client, name: &str, lsn: Lsn) -> Result<(), QueryError> {
+    query::to(client, "advance", &format!("slot {name}"))
+        .execute(statement!(slot, advance), &[&name, &lsn.to_string()])
+        .await
+        .map(|_| ())
+}
+
 /// How many rows the slot has to send; None: that could not be counted within a few seconds.
 pub async fn waiting_rows(client: &Client, name: &str, publication: &str) -> Option<i64> {
     let (limit, statement) = ("SET LOCAL statement_timeout = '5s'", statement!(slot, waiting_rows));

@@ -3,9 +3,11 @@
 use serde::Deserialize;
 
 use crate::config;
+use crate::config::import::CatalogTable;
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::{Column, Relation};
+use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, query};
 
 /// A table as the catalog describes it.
@@ -214,6 +216,11 @@ pub async fn recorded_table(
         return Ok(facts.clone());
     };
     table(client, &first).await?.found().cloned().ok_or_else(|| QueryError::NoRow { what: format!("table {first}") })
+}
+
+/// The application's tables, without partitions, in the order of their names.
+pub async fn all_tables(client: &Client) -> Result<Vec<CatalogTable>, QueryError> {
+    Ok(query::read(client, "the tables").one::<Json<_>>(statement!(catalog, all_tables), &[]).await?.0)
 }
 
 /// Where this session makes a table that is named without a schema.

@@ -7,8 +7,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
-    bench, completions, doctor, hand_back, man, parked, prune, recover, replay, run, setup, status, tail, teardown,
-    version,
+    bench, completions, doctor, hand_back, man, parked, prune, recover, replay, run, setup, status, tail, take_over,
+    teardown, version,
 };
 use crate::config::settings::{self, Kind};
 use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
@@ -106,7 +106,7 @@ pub enum Command {
     ///
     /// Reads through a slot of its own, which the server drops when this ends, whatever happens. Needs the publication that
     /// `walpost setup` makes, and no broker. `--compare` compares the rows with the marks (`published_at`) of the polling relay
-    /// that is still running: exit code 1 where the two differ.
+    /// that is still running, and `--compare --records` with the records that the old relay writes. The exit code is 1 if they differ.
     Tail(tail::TailArgs),
     /// Publish what a polling relay has left unpublished, then let walpost take over without a gap
     ///
@@ -116,6 +116,12 @@ pub enum Command {
     /// are published, behind newer messages of their keys, and the slot stays as it is. If interrupted, it starts over when it
     /// is run again.
     Backfill(recover::BackfillArgs),
+    /// Take over from a Debezium connector at the position of its replication slot
+    ///
+    /// Creates the publication and walpost's slot, waits until the running connector has passed them, tells you when to stop the
+    /// connector, and copies its position. No event is lost or reordered. The connector's slot is not changed. If this is
+    /// interrupted, run it again.
+    TakeOver(take_over::TakeOverArgs),
     /// Drop slot and publication; refuses while a relay uses the slot
     Teardown(teardown::TeardownArgs),
     /// Publish rows again that are already in Kafka
@@ -137,7 +143,7 @@ pub enum Command {
     /// and marked, so that the polling relay continues exactly after it. Then the slot, its checkpoint and the publication are dropped,
     /// as by `teardown`. Start the polling relay when this has ended.
     HandBack(hand_back::HandBackArgs),
-    /// Check, show or print the settings, without connecting to anything
+    /// Check, show, print or import the settings
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Watch rows arrive in Kafka, on servers of its own that it stops again
@@ -213,6 +219,7 @@ impl Cli {
     fn needs(&self) -> RequiredServers {
         match &self.command {
             Command::Run(args) if args.to_stdout => RequiredServers { postgres: true, kafka: false },
+            Command::Tail(args) if args.records => RequiredServers { postgres: true, kafka: true },
             Command::Run(_)
             | Command::Doctor(_)
             | Command::Recover(_)
@@ -221,9 +228,12 @@ impl Cli {
             | Command::Replay(_)
             | Command::Bench(_) => RequiredServers { postgres: true, kafka: true },
             Command::Setup(args) => RequiredServers { postgres: !args.print, kafka: false },
-            Command::Status(_) | Command::Parked(_) | Command::Tail(_) | Command::Prune(_) | Command::Teardown(_) => {
-                RequiredServers { postgres: true, kafka: false }
-            }
+            Command::Status(_)
+            | Command::Parked(_)
+            | Command::Tail(_)
+            | Command::Prune(_)
+            | Command::Teardown(_)
+            | Command::TakeOver(_) => RequiredServers { postgres: true, kafka: false },
             // As `run` would need them.
             Command::Config(ConfigCommand::Check { .. }) => RequiredServers { postgres: true, kafka: true },
             Command::Config(_)

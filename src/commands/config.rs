@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use crate::commands::cli::{self, Cli};
+use crate::commands::import::ImportArgs;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, LoadedConfig, Problem, reference, schema, show, template};
@@ -33,6 +34,13 @@ pub enum ConfigCommand {
     },
     /// Print the JSON Schema of the file, for editors and checks
     Schema,
+    /// Translate the configuration of a Debezium outbox connector, and print a walpost.toml
+    ///
+    /// FILE is in Kafka Connect's JSON or properties format, a KafkaConnector of Strimzi, or the application.properties of
+    /// Debezium Server. Every option is translated, listed in a comment, or refused with the reason (exit code 78). Secrets are
+    /// never copied. If table.include.list is a pattern, name the outbox with --table, or give --database-url so that walpost
+    /// can look the tables up.
+    Import(ImportArgs),
 }
 
 /// Prints what was asked for. Problems are the result of `check` and go to `out`; for `show`
@@ -56,6 +64,7 @@ pub fn run(
         ConfigCommand::Template { markdown: true } => reference::markdown(),
         ConfigCommand::Template { markdown: false } => template::template(),
         ConfigCommand::Schema => format!("{:#}\n", schema::schema()),
+        ConfigCommand::Import(_) => unreachable!("it may connect to the database, so it is dispatched by itself"),
     };
     Ok(out.write_all(text.as_bytes())?)
 }

@@ -12,6 +12,7 @@ mod error;
 pub mod demo;
 pub mod doctor;
 pub mod hand_back;
+pub mod import;
 pub mod man;
 mod outbox;
 pub mod parked;
@@ -25,6 +26,7 @@ pub mod shards;
 pub mod slot_admin;
 pub mod status;
 pub mod tail;
+pub mod take_over;
 pub mod teardown;
 pub mod top;
 pub mod version;
@@ -66,6 +68,7 @@ async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
         Command::Recover(args) => args.run(&config()?, console).await,
         Command::Backfill(args) => args.run(&config()?, console).await,
         Command::Parked(args) => args.run(&config()?, console).await,
+        Command::TakeOver(args) => args.run(&config()?, console).await,
         Command::Teardown(args) => args.run(&config()?, console).await,
         Command::Replay(args) => args.run(&config()?, console).await,
         Command::Prune(args) => args.run(&config()?, console).await,
@@ -74,6 +77,7 @@ async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
         Command::Tail(args) => args.run(&config()?).await,
         Command::Top => top::run(&config()?).await,
         Command::Demo => config().map(|_| demo::run())?.await,
+        Command::Config(config::ConfigCommand::Import(args)) => args.run(cli, &environment, console).await,
         Command::Config(command) => config::run(cli, command, &environment, console, &mut io::stderr()),
         Command::Completions(args) => Ok(completions::run(args, console)?),
         Command::Man(args) => man::run(args, console),

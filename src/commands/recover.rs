@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::by_later_failure;
+use super::slot_admin::check_topics;
 use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::KafkaSink;
 use crate::message::router::Origin;
 use crate::postgres::{ConnectError, Connector, Session};
+use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, TableSource};
 use crate::store::definition;
@@ -129,6 +131,12 @@ struct Recovery<'a> {
 impl Recovery<'_> {
     async fn run(&self, sink: &mut KafkaSink, console: &mut Console<'_>) -> CommandResult {
         let Some(plan) = self.plan(console).await? else { return Ok(()) };
+        let checked =
+            if self.is_first_backfill(&plan) { check_topics(&self.control, self.config).await } else { Ok(()) };
+        match checked {
+            Err(error) if self.args.dry_run => tracing::warn!("the backfill will not start: {error}"),
+            checked => checked?,
+        }
         if self.args.dry_run || !self.args.yes {
             self.preview(&plan, console).await?;
         }
@@ -195,10 +203,17 @@ impl Recovery<'_> {
             epoch: plan.checkpoint.epoch,
             holder: None,
         };
+        // The check before the start has seen only some of the rows.
+        publisher.topic_gate =
+            self.is_first_backfill(plan).then(|| TopicGate::new(Arc::new(self.config.clone()), None, false));
         publisher.load_parked(&self.control, store, requeue).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         reader.begin().await.map_err(replication_failed)?;
         Ok((publisher, reader))
+    }
+
+    fn is_first_backfill(&self, plan: &RecoveryPlan<'_>) -> bool {
+        self.args.backfill && plan.checkpoint.is_unused()
     }
 
     fn command(&self) -> &'static str {

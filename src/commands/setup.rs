@@ -47,6 +47,9 @@ pub struct SetupArgs {
     /// Set by `run --setup`.
     #[arg(skip)]
     pub at_start: bool,
+    /// Set by `take-over`: another relay has published the rows that are older than the slot.
+    #[arg(skip)]
+    pub takes_over: bool,
     /// Write SQL for a migration to standard output and touch nothing
     #[arg(long)]
     pub print: bool,
@@ -88,7 +91,11 @@ pub struct SetupArgs {
 impl SetupArgs {
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
         match connect::postgres(config, APPLICATION_NAME).await {
-            Ok((_, session)) => Setup { client: &session, args: self, out }.run(config).await,
+            Ok((_, session)) => {
+                let mut setup = Setup { client: &session, args: self, out };
+                setup.run(config).await?;
+                setup.warn_about_topics(config).await
+            }
             Err(error) if self.print => {
                 print::comment(out, &error.to_string())?;
                 self.print_offline(config, out)
@@ -225,6 +232,7 @@ impl Setup<'_> {
         }
         if let Some(backlog) = backlog
             && shard_filter.is_none()
+            && !self.args.takes_over
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
             for config in config.tables() {

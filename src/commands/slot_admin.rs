@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::Client;
+use crate::relay::continuity;
 use crate::table::recovery;
 
 /// How long a new slot may wait for open transactions.
@@ -43,6 +44,13 @@ pub fn refuse_if(problem: Option<Diagnosis>) -> CommandResult {
 
 pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspection> {
     Ok(Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?)
+}
+
+/// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other differences.
+pub async fn check_topics(client: &Client, config: &Config) -> CommandResult {
+    let findings = continuity::check_tables(client, config).await;
+    let refusal = continuity::decide(config, findings, |difference| tracing::warn!("{difference}"));
+    refusal.map_or(Ok(()), |why| Err(CommandError::new(exit::DECISION, why.reason, why.remedy)))
 }
 
 pub fn require_primary(database: &Inspection) -> CommandResult {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use crate::catalog::slot;
@@ -10,6 +11,7 @@ use crate::catalog::synchronous;
 use crate::catalog::{self, TableFacts};
 use crate::commands::{CommandError, CommandResult, connect, exit};
 use crate::config::Config;
+use crate::kafka::sample;
 use crate::names::TableName;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::Decoder;
@@ -24,15 +26,19 @@ use crate::units::{Lsn, counted, human_bytes};
 
 mod compare;
 mod print;
+mod records;
 mod view;
 
-use compare::Comparison;
+use compare::{Comparison, ComparisonReport};
 use print::Printer;
+use records::RecordComparison;
 use view::{Previewer, RowPosition};
 
 /// Shows up in `pg_stat_replication`.
 const APPLICATION_NAME: &str = "walpost tail";
 const FEEDBACK_EVERY: Duration = Duration::from_secs(1);
+/// The brokers only tell the partitions, and `tail` also works without them.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 /// For the rest of the log, once the marks are read.
 const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 /// A new slot waits for every transaction that is open.
@@ -53,6 +59,9 @@ pub struct TailArgs {
     /// Do not print the messages, but at the end which of them the polling relay has not marked as published, and the reverse
     #[arg(long, conflicts_with = "messages")]
     pub compare: bool,
+    /// With --compare, match each row with the record that the old relay writes for it, and report the first difference
+    #[arg(long, requires = "compare")]
+    pub records: bool,
     /// Print JSON, an object a line
     #[arg(long)]
     pub json: bool,
@@ -85,6 +94,11 @@ impl TailArgs {
         let lookup = catalog::table(&control, &name).await?;
         let table = catalog::usable(&name, &lookup)?;
         let publications = publications(&control, config, table).await?;
+        let for_kafka = config.clone();
+        let has_brokers = config.kafka.brokers.is_some() && !self.compare;
+        let partitions = tokio::task::spawn_blocking(move || {
+            has_brokers.then(|| sample::partition_counts(&for_kafka, METADATA_TIMEOUT).ok()).flatten()
+        });
         let opening = open(&connector, &publications, config.messages.prefix.is_some());
         let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::FOUND)) };
         let opened = tokio::select! {
@@ -103,12 +117,17 @@ impl TailArgs {
         let mut tail = Tail {
             stream,
             decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
-            previewer: Previewer::new(config)?,
+            previewer: Previewer::new(config, partitions.await.ok().flatten().unwrap_or_default())?,
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,
             waiting: None,
-            comparison: if self.compare { Some(Comparison::begin(&control, config, table).await?) } else { None },
+            comparison: if self.compare {
+                Comparison::begin(&control, config, table, self.records).await?
+            } else {
+                None
+            },
+            records: self.records.then(|| RecordComparison::new(config)),
             printer: Printer::start()?,
         };
         let end = tail.follow(&control, &slot, self, &mut shutdown).await?;
@@ -145,8 +164,7 @@ async fn publications(control: &Session, config: &Config, table: &TableFacts) ->
     }
     for name in &names {
         if catalog::publication(control, control.server_version(), name, Some(table)).await?.is_none() {
-            let remedy =
-                "`walpost setup --print` shows the statement that creates it; a publication alone retains no WAL";
+            let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement: `walpost setup --print` shows it, and a publication alone retains no WAL";
             return Err(CommandError::new(exit::CONFIGURATION, format!("there is no publication {name}"), remedy));
         }
     }
@@ -187,6 +205,7 @@ struct Tail {
     /// Did not fit into the printer.
     waiting: Option<String>,
     comparison: Option<Comparison>,
+    records: Option<RecordComparison>,
     printer: Printer,
 }
 
@@ -259,10 +278,9 @@ impl Tail {
                     let view = self.previewer.view(&row, place)?;
                     place.ordinal += 1;
                     self.shown += 1;
-                    match &mut self.comparison {
-                        Some(comparison) => comparison.add(&view),
-                        None => self.waiting = Some(if args.json { view.json() } else { view.line() }),
-                    }
+                    self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
+                    self.records.iter_mut().for_each(|records| records.add(&view));
+                    self.waiting = (!args.compare).then(|| if args.json { view.json() } else { view.line() });
                 }
                 Some(SourceEvent::Keepalive { .. } | SourceEvent::Ignored(_)) | None => {}
             }
@@ -278,9 +296,28 @@ impl Tail {
         Ok(())
     }
 
-    /// Reads the marks, then the WAL up to that moment. False: the two differ.
+    /// Prints the results of the comparisons. Returns false if one has found a difference.
     async fn compare(&mut self, control: &Session, args: &TailArgs) -> CommandResult<bool> {
-        let Some(comparison) = &mut self.comparison else { return Ok(true) };
+        let marks = self.compare_marks(control, args).await?;
+        let records = match self.records.take() {
+            Some(records) => Some(records.report().await?),
+            None => None,
+        };
+        if args.compare && args.json {
+            let mut json = marks.as_ref().map_or_else(|| json!({}), |marks| json!(marks));
+            records.iter().for_each(|records| json["records"] = json!(records));
+            self.printer.print_all(format!("{json}\n")).await;
+        } else if args.compare {
+            self.printer
+                .print_all(marks.iter().map(|it| it.text()).chain(records.iter().map(|it| it.text())).collect())
+                .await;
+        }
+        Ok(marks.is_none_or(|marks| marks.is_equal()) && records.is_none_or(|records| records.is_equal()))
+    }
+
+    /// Reads the marks, then the WAL up to that moment.
+    async fn compare_marks(&mut self, control: &Session, args: &TailArgs) -> CommandResult<Option<ComparisonReport>> {
+        let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();
         let reached = comparison.read_marks(control).await?;
         let mut feedback = interval(FEEDBACK_EVERY);
@@ -298,9 +335,7 @@ impl Tail {
                 }
             }
         }
-        let Some(comparison) = self.comparison.take() else { return Ok(true) };
-        let report = comparison.report(control, ended).await?;
-        self.printer.print_all(if args.json { report.json() } else { report.text() }).await;
-        Ok(report.is_equal())
+        let Some(comparison) = self.comparison.take() else { return Ok(None) };
+        comparison.report(control, ended).await.map(Some)
     }
 }

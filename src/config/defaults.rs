@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
 use super::{
-    AfterPublish, Columns, Config, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages, OnNullKey, OnNullPayload,
-    OnPoison, OnRouteError, Parked, Partitioner, Postgres, Prune, Route, Shutdown, Topics, TopicsCreate, Traces,
-    Window,
+    AfterPublish, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages,
+    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Parked, Partitioner, Postgres, Prune, Route,
+    Shutdown, Topics, TopicsCreate, Traces, Window,
 };
 
 /// Applies a `headers.profile`.
@@ -53,10 +53,16 @@ fn blank() -> Config {
         shard: None,
         postgres: Postgres::default(),
         kafka: Kafka { brokers: None, properties: BTreeMap::new() },
-        topics: Topics { create: TopicsCreate::Broker },
-        route: Route { topic: String::new(), partitioner: Partitioner::Murmur2, row_filter: String::new() },
+        topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new() },
+        route: Route {
+            topic: String::new(),
+            partitioner: Partitioner::Murmur2,
+            row_filter: String::new(),
+            on_moved_keys: OnMovedKeys::Stop,
+        },
         columns: Columns::default(),
         headers: Headers::default(),
+        connect: ConnectFormat::default(),
         preset: None,
         read_back: true,
         on_poison: OnPoison::Stop,

@@ -166,7 +166,7 @@ fn unknown(name: &str) -> String {
 }
 
 /// Whether libpq's own variables say where the database is.
-pub(super) fn names_a_database(environment: &Environment) -> bool {
+pub fn names_a_database(environment: &Environment) -> bool {
     const LIBPQ: [&str; 6] = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE"];
     LIBPQ.iter().any(|name| environment.get_foreign(name).is_some())
 }

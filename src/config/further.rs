@@ -13,13 +13,14 @@ use crate::names::TableName;
 pub const TABLES: &str = "tables";
 
 /// Settings that may differ from table to table: what a row becomes, and what becomes of the row.
-const OF_A_TABLE: [&str; 9] = [
+const OF_A_TABLE: [&str; 10] = [
     "preset",
     "route.topic",
     "route.row_filter",
     "columns.",
     "headers.columns",
     "headers.fixed",
+    "connect.",
     "on_null_",
     "after_publish",
     "prune.older_than",
@@ -36,7 +37,9 @@ pub(super) struct TableSection {
 }
 
 pub(super) fn is_of_a_table(setting: &Setting) -> bool {
-    OF_A_TABLE.iter().any(|key| setting.key == *key || key.ends_with(['.', '_']) && setting.key.starts_with(key))
+    // The message id is read back from the headers of records, whichever table they come from.
+    setting.key != "connect.headers"
+        && OF_A_TABLE.iter().any(|key| setting.key == *key || key.ends_with(['.', '_']) && setting.key.starts_with(key))
 }
 
 /// A table's name as a key of the file, in quotes.

@@ -10,7 +10,7 @@ use super::defaults;
 use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
-use super::{Config, Secret, SecretSource, amounts, file, further, kafka, redact, values, written};
+use super::{Config, Secret, SecretSource, amounts, file, further, kafka, redact, tables, values, written};
 use crate::diagnosis::ErrorText as _;
 
 /// What the command line gives.
@@ -119,6 +119,7 @@ pub fn load(
     }
     sources.extend(apply_properties(&entries, &mut config, &mut problems));
     further::add(&mut config, tables, &mut sources, &mut problems);
+    tables::complete(&mut config, environment, &mut problems);
     if file_is_known {
         missing(&config, environment, needs, &mut problems);
     }

@@ -26,10 +26,12 @@ mod accept;
 pub mod aliases;
 mod amounts;
 mod brokers;
+mod connect;
 mod defaults;
 pub mod environment;
 mod file;
 mod further;
+pub mod import;
 mod inferred;
 pub mod kafka;
 pub mod load;
@@ -39,12 +41,14 @@ pub mod reference;
 pub mod schema;
 pub mod settings;
 pub mod show;
+mod tables;
 pub mod template;
 #[cfg(test)]
 mod tests;
 mod values;
 mod written;
 
+pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TimeMode};
 pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
@@ -68,6 +72,7 @@ pub struct Config {
     pub route: Route,
     pub columns: Columns,
     pub headers: Headers,
+    pub connect: ConnectFormat,
     /// `preset`; found from the table's columns if unset.
     pub preset: Option<Preset>,
     /// `read_back`, default true: in a new session, what a topic holds already is not published again.
@@ -225,6 +230,8 @@ impl fmt::Display for TopicsCreate {
 #[derive(Clone, Debug)]
 pub struct Topics {
     pub create: TopicsCreate,
+    /// `topics.config`: the configuration of the topics that walpost creates.
+    pub config: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
@@ -235,6 +242,14 @@ pub struct Route {
     pub partitioner: Partitioner,
     /// `route.row_filter`: the condition under which `setup` has the publication pass a row; empty: every one.
     pub row_filter: String,
+    pub on_moved_keys: OnMovedKeys,
+}
+
+/// What happens before the first record if a topic proves that walpost would send its keys to other partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnMovedKeys {
+    Stop,
+    Continue,
 }
 
 /// Which hash of the key chooses the partition, so that a key stays where an earlier producer put it.
@@ -270,6 +285,8 @@ pub struct Columns {
     pub key_may_lack: bool,
     /// What walpost chose earlier for the fields that no setting names. It comes from the database, not from the settings.
     pub inferred: Option<InferredMapping>,
+    /// The table's columns according to the catalog, if `connect.*` needs them.
+    pub described: Vec<ColumnDescription>,
 }
 
 /// `headers.*`: names of the headers that walpost writes; an empty name switches that header off.
@@ -301,6 +318,7 @@ impl Preset {
             Preset::Laravel => "laravel",
             Preset::LaravelTopic => "laravel-topic",
             Preset::Debezium => "debezium",
+            Preset::EventRouter => "event-router",
         }
     }
 }
@@ -312,6 +330,8 @@ pub enum Preset {
     Laravel,
     LaravelTopic,
     Debezium,
+    /// Debezium's table as its event router reads it: columns named `topic` and `headers` have no meaning.
+    EventRouter,
 }
 
 /// What happens with a message that can never be sent as it is.
@@ -361,6 +381,8 @@ pub enum OnNullPayload {
     Tombstone,
     /// Not published; counted.
     Skip,
+    /// `connect.value` writes the NULL. Without that setting, the record has no value.
+    Convert,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::brokers::{Brokers, brokers};
 use super::defaults::set_header_names;
-use super::{AfterPublish, LogFormat, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset};
+use super::{
+    AfterPublish, LogFormat, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset,
+};
 use super::{Secret, kafka, values};
 
 mod setting;
@@ -60,6 +62,9 @@ macro_rules! header {
     };
 }
 
+// Declared after the macros, which it uses.
+mod connect;
+
 /// Sizes are bounded far below what a usize holds on every machine that librdkafka supports, so this never saturates
 /// within the bounds of the table.
 fn to_usize(value: u64) -> usize {
@@ -84,7 +89,7 @@ pub static SETTINGS: &[Setting] = &[
     .unset("all of them", "0"),
     Setting::new(
         "preset",
-        choice!(c => c.preset, Preset { "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium }),
+        choice!(c => c.preset, Preset { "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium, "event-router" => EventRouter }),
         "Which known table layout the outbox has",
     )
     .unset("found from the table's columns", "\"laravel\""),
@@ -109,8 +114,8 @@ pub static SETTINGS: &[Setting] = &[
     .default("wait"),
     Setting::new(
         "on_null_payload",
-        choice!(c => c.on_null_payload, OnNullPayload { "error" => Error, "tombstone" => Tombstone, "skip" => Skip }),
-        "A row whose payload is NULL: error (it is poison), tombstone (a record without a value) or skip (counted)",
+        choice!(c => c.on_null_payload, OnNullPayload { "error" => Error, "tombstone" => Tombstone, "skip" => Skip, "convert" => Convert }),
+        "A row whose payload is NULL: error (it is poison), tombstone (a record without a value), skip (counted) or convert (connect.value writes it)",
     )
     .default("error"),
     Setting::new(
@@ -200,6 +205,13 @@ pub static SETTINGS: &[Setting] = &[
     .flag("topics-create")
     .default("broker"),
     Setting::new(
+        "topics.config",
+        Kind::Map(|c, map| c.topics.config = map),
+        "Configuration of the topics that walpost creates: name = value",
+    )
+    .unset("the broker's defaults", "{ \"retention.ms\" = \"604800000\" }")
+    .empty("the broker's defaults"),
+    Setting::new(
         "route.topic",
         text!(printable, route.topic),
         "The topic of a row, a template over its columns; a topic column wins",
@@ -213,6 +225,12 @@ pub static SETTINGS: &[Setting] = &[
         "Which hash of the key chooses the partition: murmur2 (Java), crc32 (librdkafka) or fnv1a (Sarama)",
     )
     .default("murmur2"),
+    Setting::new(
+        "route.on_moved_keys",
+        choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
+        "What a first run or a backfill does if existing records prove that keys would move to other partitions: stop or continue",
+    )
+    .default("stop"),
     Setting::new(
         "route.row_filter",
         text!(printable, route.row_filter),
@@ -267,6 +285,18 @@ pub static SETTINGS: &[Setting] = &[
     )
     .unset("none, or what headers.profile requires", "{ ce_source = \"/shop/orders\" }")
     .empty("none"),
+    connect::KEY,
+    connect::VALUE,
+    connect::HEADERS,
+    connect::KEEP_BYTEA,
+    connect::EXPAND_JSON,
+    connect::KEEP_JSON_NULLS,
+    connect::ENVELOPE,
+    connect::SCHEMA_PREFIX,
+    connect::TIMESTAMP,
+    connect::TIMES,
+    connect::DECIMALS,
+    connect::BINARY,
     Setting::new(
         "window.messages",
         Kind::Integer { min: 1, max: 10_000_000, set: |c, value| c.window.messages = to_usize(value) },

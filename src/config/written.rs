@@ -122,7 +122,11 @@ pub fn path(text: &str, base: &Path) -> PathBuf {
 
 /// The text of a file: UTF-8, or UTF-16 with its byte order mark, as PowerShell and Notepad save it.
 pub fn file(path: &Path) -> io::Result<String> {
-    let bytes = std::fs::read(path)?;
+    decode(std::fs::read(path)?)
+}
+
+/// The same for the bytes of a file.
+pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes[2..].as_chunks::<2>();
         let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());

@@ -213,7 +213,9 @@ impl AdminClient {
             TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
             TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
         };
+        let config = || self.config.topics.config.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let topics = names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(replication)));
+        let topics = topics.map(|topic| NewTopic { config: config(), ..topic });
         let (topics, options) = (Vec::from_iter(topics), options(REQUEST_TIMEOUT).validate_only(validate_only));
         let results = self.runtime.block_on(self.client.create_topics(&topics, &options)).map_err(|it| code_of(&it))?;
         for topic in results.iter().flatten().filter(|_| !validate_only) {

@@ -45,7 +45,7 @@ impl ReportingContext {
         }
     }
 
-    /// The record as it was produced, except for its partition hash, which the sink keeps.
+    /// The record as it was produced, except for its partition hash and timestamp, which the sink keeps.
     fn record_of(&self, message: &BorrowedMessage<'_>) -> Record {
         // A panic cannot leave the names inconsistent.
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
@@ -54,7 +54,14 @@ impl ReportingContext {
             headers.iter().map(|header| Header { name: names.intern(header.key), value: copy(header.value) }).collect()
         });
         let topic = names.intern(message.topic());
-        Record { topic, key: copy(message.key()), value: copy(message.payload()), headers, partition_hash: 0 }
+        Record {
+            topic,
+            key: copy(message.key()),
+            value: copy(message.payload()),
+            headers,
+            partition_hash: 0,
+            timestamp: None,
+        }
     }
 
     /// -1 for all records of a batch that was acknowledged without an offset. librdkafka counts up from the negative number,

@@ -31,6 +31,7 @@ pub mod properties;
 pub mod reader;
 pub mod refusal;
 pub mod rights;
+pub mod sample;
 pub mod sink;
 pub mod mock_broker;
 pub mod tail;

@@ -1,6 +1,5 @@
 //! Consumers for commands that show or check what topics contain.
 
-use std::collections::HashSet;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -19,10 +18,6 @@ use crate::kafka::{ffi, properties, worker};
 const QUEUE_RECORDS: usize = 1_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// Limits of [`recent_keys`]: a larger sample adds nothing.
-const SAMPLE_KEYS: i64 = 20;
-const SAMPLE_PARTITIONS: u32 = 32;
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Consumer = BaseConsumer<QuietContext>;
 
@@ -45,12 +40,14 @@ pub struct ConsumedRecord {
     pub key: Option<Vec<u8>>,
     pub value: Option<Vec<u8>>,
     pub headers: Vec<(String, Option<Vec<u8>>)>,
+    /// Milliseconds since 1970.
+    pub timestamp: Option<i64>,
     /// When it was consumed.
     pub at: Instant,
 }
 
 impl ConsumedRecord {
-    fn of(message: &BorrowedMessage<'_>) -> ConsumedRecord {
+    pub(super) fn of(message: &BorrowedMessage<'_>) -> ConsumedRecord {
         // SAFETY: the headers are copied while the message is borrowed.
         let headers = unsafe { ffi::headers(message.ptr()) };
         ConsumedRecord {
@@ -62,6 +59,7 @@ impl ConsumedRecord {
             headers: headers
                 .map(|(name, value)| (String::from_utf8_lossy(name).into(), value.map(Vec::from)))
                 .collect(),
+            timestamp: message.timestamp().to_millis(),
             at: Instant::now(),
         }
     }
@@ -137,25 +135,6 @@ pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
     Ok(records)
 }
 
-/// The distinct keys of each partition's last records, with their partitions. Blocks for at most five seconds.
-pub fn recent_keys(config: &Config, topic: &str, partitions: u32) -> Result<Vec<(u32, Vec<u8>)>, ReadError> {
-    let consumer: Consumer = properties::tail(config).create_with_context(QuietContext::default())?;
-    let mut open: HashSet<i32> = (0..partitions.min(SAMPLE_PARTITIONS).cast_signed()).collect();
-    consumer.assign(&positions(open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(SAMPLE_KEYS))))?)?;
-    let (mut keys, until) = (HashSet::new(), Instant::now() + SAMPLE_TIMEOUT);
-    while !open.is_empty() && Instant::now() < until {
-        match consumer.poll(POLL_EVERY) {
-            None => {}
-            Some(Err(KafkaError::PartitionEOF(partition))) => _ = open.remove(&partition),
-            Some(message) => {
-                let ConsumedRecord { partition, key, .. } = ConsumedRecord::of(&message?);
-                keys.extend(key.filter(|key| !key.is_empty()).map(|key| (partition.cast_unsigned(), key)));
-            }
-        }
-    }
-    Ok(keys.into_iter().collect())
-}
-
 /// Whether a cluster responds at `brokers`. Blocks for a few seconds if none does.
 pub fn answers(brokers: &str) -> bool {
     let metadata = consumer(brokers).and_then(|consumer| consumer.fetch_metadata(None, REQUEST_TIMEOUT));
@@ -211,6 +190,7 @@ mod tests {
             key: None,
             value: None,
             headers: vec![("id".into(), Some(b"1".to_vec())), ("none".into(), None), ("raw".into(), Some(vec![0xff]))],
+            timestamp: None,
             at: Instant::now(),
         };
         assert_eq!(arrival.header("id"), Some("1"));

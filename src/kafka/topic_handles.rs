@@ -46,6 +46,8 @@ impl TopicHandles {
             argument(Type::RD_KAFKA_VTYPE_VALUE, ProduceArgument { mem: value }),
             argument(Type::RD_KAFKA_VTYPE_KEY, ProduceArgument { mem: key }),
             argument(Type::RD_KAFKA_VTYPE_OPAQUE, opaque),
+            // librdkafka replaces 0 with the current time.
+            argument(Type::RD_KAFKA_VTYPE_TIMESTAMP, ProduceArgument { i64_: record.timestamp.map_or(0, i64::from) }),
             argument(Type::RD_KAFKA_VTYPE_HEADERS, ProduceArgument { headers }),
         ];
         // Without headers the last argument is left out: librdkafka takes no null there.

@@ -7,6 +7,7 @@
 //!  headers    the row's JSON object → Kafka headers     token     where a record stands in the stream
 //!  own_headers  what walpost writes on every record     event_time  times as CloudEvents requires them
 //!  partition  the hashes of Java, librdkafka, Sarama    intern    one copy of each name, bounded
+//!  connect    the formats of Debezium and Kafka Connect, if `connect.*` asks for them
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +15,10 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::config::{Config, OnNullKey, OnNullPayload, Partitioner};
+use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, Printable, QuotedBytes,
-    REPLACE_ROW, column_names, nearest_name, table_name,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW,
+    column_names, nearest_name, table_name,
 };
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -26,6 +27,7 @@ use crate::pgoutput::{Relation, Row, oid};
 #[cfg(test)]
 mod fuzz_tests;
 mod binding;
+mod connect;
 mod event_time;
 mod headers;
 pub(crate) mod intern;
@@ -33,6 +35,7 @@ mod own_headers;
 pub mod partition;
 #[cfg(test)]
 mod recorded_tests;
+mod record;
 mod template;
 #[cfg(test)]
 mod tests;
@@ -40,56 +43,16 @@ mod token;
 mod topic;
 
 use binding::{RelationRouting, TopicPart, bound, topic_name};
+use connect::ConnectBinding;
 use intern::InternedNames;
 use own_headers::OwnHeaders;
 use template::{Template, TemplatePart};
 
+pub use connect::plain_key;
+pub use record::{Header, Record};
 pub use template::TemplateError;
 pub use token::{ParseTokenError, Token};
 pub use topic::{BadTopicName, check as check_topic_name};
-
-/// What goes to Kafka.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    pub topic: Arc<str>,
-    pub key: Option<Bytes>,
-    pub value: Option<Bytes>,
-    /// In the order in which they are written; a name may repeat.
-    pub headers: Vec<Header>,
-    /// The partition is `partition_hash % partitions`, once the topic's count is known.
-    pub partition_hash: u32,
-}
-
-impl Record {
-    /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
-    pub fn describe(&self) -> String {
-        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
-        let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
-        let headers: Vec<String> =
-            headers.take(3).map(|(name, value)| format!("{} {}", Printable(name), QuotedBytes(value))).collect();
-        let bytes = self.value.as_ref().map_or(0, Bytes::len);
-        format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
-    }
-
-    /// The first header of this name that has a value.
-    pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.headers.iter().find(|header| &*header.name == name)?.value.as_ref()
-    }
-
-    /// The whole record as a JSON object on one line, as [`crate::message::outbox::row_json`].
-    pub fn to_json(&self) -> String {
-        let headers = self.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
-        let fixed =
-            [("topic", Some(self.topic.as_bytes())), ("key", self.key.as_deref()), ("value", self.value.as_deref())];
-        crate::message::outbox::object_json(fixed.into_iter().chain(headers))
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Header {
-    pub name: Arc<str>,
-    pub value: Option<Bytes>,
-}
 
 /// Why a row is published from the table: the value of the header `headers.origin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -152,6 +115,8 @@ pub struct Router {
     on_null_payload: OnNullPayload,
     on_null_key: OnNullKey,
     own: OwnHeaders,
+    /// None unless the settings convert a part of the record.
+    connect: Option<ConnectFormat>,
     /// By the relation's OID.
     bindings: BTreeMap<u32, RelationRouting>,
     topics: InternedNames,
@@ -177,6 +142,7 @@ impl Router {
             on_null_payload: config.on_null_payload,
             on_null_key: config.on_null_key,
             own: OwnHeaders::new(&config.headers),
+            connect: config.connect.is_used().then(|| config.connect.clone()),
             bindings: BTreeMap::new(),
             topics: InternedNames::default(),
             header_names: InternedNames::default(),
@@ -250,7 +216,8 @@ impl Router {
         let name_of =
             |field: Field| mapping.found(field).map_or_else(|| field.name().into(), |found| found.name().clone());
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
-        let binding = RelationRouting {
+        let mut binding = RelationRouting {
+            connect: None,
             topic,
             uses_row_topic: infers_topic || !mapping.is_by_name(Field::Topic),
             columns: columns.collect::<Result<_, _>>()?,
@@ -261,6 +228,10 @@ impl Router {
             headers_are_by_name: mapping.is_by_name(Field::Headers),
             payload_is_json: payload.is_some_and(|column| matches!(column.type_oid, oid::JSON | oid::JSONB)),
         };
+        if let Some(format) = &self.connect {
+            let tombstones = self.on_null_payload == OnNullPayload::Tombstone;
+            binding.connect = Some(Box::new(ConnectBinding::new(format, relation, mapping, &self.own, tombstones)?));
+        }
         self.bindings.insert(relation.oid, binding);
         Ok(())
     }
@@ -277,6 +248,7 @@ impl Router {
         Field::ALL.into_iter().filter_map(|field| mapping.found(field)).for_each(&mut note);
         if let Some(binding) = self.of(relation).bindings.get(&relation.oid) {
             binding.columns.iter().flatten().for_each(&mut note);
+            binding.connect.iter().flat_map(|connect| connect.readers()).for_each(&mut note);
             for source in &binding.topic {
                 if let TopicPart::Field(reader) = source {
                     note(reader);
@@ -324,18 +296,40 @@ impl Router {
         }
         let topic = topic_name(binding, &self.template, &mut self.topics, &mut self.scratch, message, row)?;
         let headers = self.own.write(binding, &mut self.header_names, message, row, read)?;
-        let partition_hash = match &message.partition {
-            None => self.partition_hash(message.aggregate_id.as_ref(), &message.message_id),
+        let (key, value) = (message.aggregate_id.clone(), message.payload.clone());
+        let mut record = Record { topic, key, value, headers, partition_hash: 0, timestamp: None };
+        if let Some(connect) = &binding.connect {
+            connect.convert(&mut record, message, row)?;
+        }
+        record.partition_hash = match (&message.partition, &record.key) {
             // The partition is the hash modulo the number of partitions, so a number below that is its own.
-            Some(number) => partition_number(number)?,
+            (Some(number), _) => partition_number(number)?,
+            // Java's producer hashes an empty key like any other.
+            (None, Some(key)) if binding.connect.as_ref().is_some_and(|connect| connect.converts_key()) => {
+                partition::hash(self.partitioner, key)
+            }
+            (None, key) => self.partition_hash(key.as_ref(), &message.message_id),
         };
-        Ok(RouteResult::Publish(Record {
-            topic,
-            key: message.aggregate_id.clone(),
-            value: framed(message)?,
-            headers,
-            partition_hash,
-        }))
+        if let (Some(value), Some(schema_id)) = (&record.value, &message.schema_id) {
+            record.value = Some(framed(value, schema_id)?);
+        }
+        Ok(RouteResult::Publish(record))
+    }
+
+    /// The key that the message's record has, or would have if the rest of the row could be sent.
+    ///
+    /// # Panics
+    ///
+    /// As [`Router::route`].
+    pub fn key(&mut self, message: &OutboxMessage, row: &Row) -> Option<Bytes> {
+        let connect = bound(&self.of(&row.relation).bindings, row).connect.as_ref();
+        connect.and_then(|connect| connect.key(message, row).ok()).unwrap_or_else(|| message.aggregate_id.clone())
+    }
+
+    /// The id of the message that a record was made of, if the record has a header for it.
+    pub fn message_id(&self, record: &Record) -> Option<Bytes> {
+        let id = record.header(self.own.id.as_ref()?)?;
+        Some(connect::plain_id(self.connect.as_ref().and_then(|format| format.headers), id))
     }
 
     /// The hash that chooses the partition of a key; without one, of the message's id.
@@ -378,11 +372,11 @@ impl Router {
             let fields = fields.into_iter().filter(|(_, value)| value.is_some());
             headers.extend(fields.map(|(name, value)| Header { name: name.into(), value: value.clone() }));
         }
-        let key = message.and_then(|message| message.aggregate_id.clone());
+        let key = message.and_then(|message| self.key(message, row));
         let partition_hash = self.partition_hash(key.as_ref(), id.as_deref().unwrap_or_default());
         let payload = message.and_then(|message| message.payload.clone());
         let value = payload.unwrap_or_else(|| Bytes::from(row.to_json()));
-        Record { topic, key, value: Some(value), headers, partition_hash }
+        Record { topic, key, value: Some(value), headers, partition_hash, timestamp: None }
     }
 
     /// The topic alone, for what is told about a message that has no record.
@@ -399,10 +393,7 @@ impl Router {
 
 /// The payload, with the frame of a schema registry where the row names a schema: a zero byte and the schema's number, four bytes with the
 /// highest first (Confluent's wire format).
-fn framed(message: &OutboxMessage) -> Result<Option<Bytes>, Poison> {
-    let (Some(payload), Some(schema_id)) = (&message.payload, &message.schema_id) else {
-        return Ok(message.payload.clone());
-    };
+fn framed(payload: &[u8], schema_id: &[u8]) -> Result<Bytes, Poison> {
     let number = std::str::from_utf8(schema_id).ok().and_then(|text| text.parse::<u32>().ok());
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
         return Err(Poison::new(
@@ -414,7 +405,7 @@ fn framed(message: &OutboxMessage) -> Result<Option<Bytes>, Poison> {
     value.put_u8(0);
     value.put_u32(number);
     value.put_slice(payload);
-    Ok(Some(value.freeze()))
+    Ok(value.freeze())
 }
 
 /// A partition that the row itself names.

@@ -14,6 +14,8 @@ pub fn of(config: &Config, mut record: Record, reason: &str, sentence: &str) -> 
         header("dead_letter.reason", reason),
         header("dead_letter.error", sentence),
     ]);
+    // The row's own timestamp may be the reason for the refusal.
+    record.timestamp = None;
     record.topic = config.dead_letter.topic.as_str().into();
     record
 }

@@ -31,6 +31,7 @@ use crate::units::{Lsn, counted};
 
 pub mod ack;
 pub mod resume_state;
+pub mod continuity;
 pub mod control;
 pub mod condition;
 pub mod dead_letter;

@@ -17,6 +17,7 @@ use crate::message::outbox::Mapping;
 use crate::message::router::{Origin, Record, RouteResult, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
+use crate::relay::continuity::{Admission, TopicGate};
 use crate::relay::parking::Parking;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::store::parking::reference::LargeRow;
@@ -82,6 +83,8 @@ pub(super) struct Publisher<'a, O> {
     pub parking: Parking,
     pub retries: ParkedRetries,
     pub receipts: ReceiptIssuer,
+    /// Checks the topics of a new relay before their first records.
+    pub topic_gate: Option<TopicGate>,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRow>,
     /// Why no more rows are taken until the user acts.
@@ -114,6 +117,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             parking,
             retries: ParkedRetries::default(),
             receipts: ReceiptIssuer::default(),
+            topic_gate: None,
             large_rows: BTreeMap::new(),
             stopped: None,
             last_delivery: Instant::now(),
@@ -187,7 +191,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn remember_if_large(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
-        if let Some(large) = LargeRow::of(row, mapping) {
+        if let Some(large) = LargeRow::of(row, mapping, self.config) {
             self.large_rows.insert(ticket, large);
         }
     }
@@ -200,9 +204,25 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
-        if let Err(SinkBusy(record)) = self.sink.send(ticket, record, now) {
+        if self.topic_gate.is_some() && !self.passes_gate(ticket, &record, now) {
+            self.pending = Some((ticket, record));
+        } else if let Err(SinkBusy(record)) = self.sink.send(ticket, record, now) {
             self.pending = Some((ticket, record));
         }
+    }
+
+    fn passes_gate(&mut self, ticket: Ticket, record: &Record, now: Instant) -> bool {
+        match self.topic_gate.as_ref().map_or(Admission::Open, |gate| gate.admit(record, now)) {
+            Admission::Admitted => {}
+            Admission::Open => self.topic_gate = None,
+            Admission::Wait => return false,
+            Admission::Refused(why) => {
+                self.sink.freeze(ticket);
+                self.stop(Diagnosis { remedy: format!("{}; then {}", why.remedy, self.restart()), ..why });
+                return false;
+            }
+        }
+        true
     }
 
     /// Handles the sink's delivery reports.

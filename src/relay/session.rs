@@ -81,7 +81,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let mut publisher =
             Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed);
         publisher.retries.exclusive = start.parked_first;
-        publisher.receipts = start.receipts;
+        (publisher.receipts, publisher.topic_gate) = (start.receipts, start.topic_gate);
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
         Session {

@@ -20,6 +20,7 @@ use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
+use crate::relay::continuity::TopicGate;
 use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, TableWatch};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::{AcquiredSlot, ResumeState};
@@ -79,6 +80,8 @@ pub struct SessionStarter {
     until: Option<Lsn>,
     /// Read nothing that committed there or later.
     ends_before: Option<Lsn>,
+    /// Set if this is the first run of the slot.
+    topic_gate: Option<TopicGate>,
 }
 
 /// What is logged only once.
@@ -120,6 +123,7 @@ impl SessionStarter {
             placed: 0,
             version: None,
             seen_slot: None,
+            topic_gate: None,
             until: ends_before,
             ends_before,
         }
@@ -158,6 +162,8 @@ impl SessionStarter {
         let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
         let postgres = &self.config.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
+            // The other relay makes the first run.
+            self.topic_gate = None;
             return Err(held(&postgres.slot, &holder));
         }
         // Rows that a polling relay has left are in no stream.
@@ -170,6 +176,7 @@ impl SessionStarter {
 
         if inspection.checkpoint_error.is_none() {
             self.store_definitions(&control, &inspection, &tables).await?;
+            self.prepare_topic_gate(&control, &inspection, &tables[0]).await?;
         }
 
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
@@ -409,6 +416,7 @@ impl SessionStarter {
             queues,
             parked_first: self.resume_state.parked_first(),
             receipts: issuer.unwrap_or_default(),
+            topic_gate: self.topic_gate.clone(),
         })
     }
 }

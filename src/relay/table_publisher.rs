@@ -19,6 +19,7 @@ use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::relay::condition::STALLED_AFTER;
+use crate::relay::continuity::TopicGate;
 use crate::relay::parking::Parking;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
@@ -150,6 +151,8 @@ pub struct TablePublisher<'a> {
     origin: Origin,
     /// Every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
+    /// Checks each topic before its first record.
+    pub topic_gate: Option<TopicGate>,
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
     parking: Parking,
@@ -161,7 +164,17 @@ pub struct TablePublisher<'a> {
 impl<'a> TablePublisher<'a> {
     pub fn new(origin: Origin) -> TablePublisher<'a> {
         let (parking, parked_ids, next_row, tally) = Default::default();
-        TablePublisher { origin, to: None, store: None, receipts: None, parking, parked_ids, next_row, tally }
+        TablePublisher {
+            origin,
+            to: None,
+            topic_gate: None,
+            store: None,
+            receipts: None,
+            parking,
+            parked_ids,
+            next_row,
+            tally,
+        }
     }
 
     /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With `settings`, rows
@@ -248,6 +261,7 @@ impl<'a> TablePublisher<'a> {
         let (mut tally, parking) = (self.take_tally(source), take(&mut self.parking));
         let (TableSource { config, router, layout, .. }, rows) = (source, RowSource::Table(self.origin));
         let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID);
+        publisher.topic_gate = self.topic_gate.clone();
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
             (publisher.receipts, queue) = (ReceiptIssuer::new(config, store, policies.clone()), store.queue.clone());
@@ -351,8 +365,15 @@ impl<'a> TablePublisher<'a> {
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // It is published from the parked table when its turn comes.
-        let payload = message.as_ref().ok().and_then(|message| message.payload.clone());
-        if self.parked_ids.contains(&id, || payload.into_iter().chain([row.to_json().into()]).collect()) {
+        let contents = || {
+            let message = message.as_ref().ok();
+            let value = match message.map(|message| router.route_from_table(message, row, self.origin)) {
+                Some(Ok(RouteResult::Publish(record))) => record.value,
+                _ => None,
+            };
+            message.and_then(|it| it.payload.clone()).into_iter().chain(value).chain([row.to_json().into()]).collect()
+        };
+        if self.parked_ids.contains(&id, contents) {
             tally.parked += 1;
             return PreparedRow::LeftOut;
         }

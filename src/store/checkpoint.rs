@@ -203,6 +203,12 @@ pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<b
     execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &NewerThanSlot::Publication.suffix()]).await
 }
 
+/// Lets a slot that no relay has streamed from begin at `lsn`. Returns false if one has streamed from it.
+pub async fn skip_to(client: &Client, slot: &str, lsn: Lsn) -> Result<bool, QueryError> {
+    Ok(query::checkpoint(client, "write").execute(statement!(checkpoint, skip_to), &[&slot, &lsn.to_string()]).await?
+        > 0)
+}
+
 /// Gives the checkpoint to this relay; its Kafka cluster will be the one that the next run meets.
 pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, adopt), &[&slot, &relay]).await

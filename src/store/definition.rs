@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
 use crate::catalog::{self, Inspection, TableFacts, checkpoint, fingerprint};
-use crate::config::{Columns, Config, InferredMapping};
+use crate::config::{ColumnDescription, Columns, Config, Converter, InferredMapping};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, FieldReader, Mapping};
 use crate::names::TableName;
@@ -22,6 +22,16 @@ struct Definition {
     mapping: InferredMapping,
     /// The column or expression of the message key, whether or not a setting names it.
     key: Option<String>,
+    /// `connect.key`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_converter: Option<Converter>,
+    /// The key's column as it was when `connect.key` was first used. The schema is a part of the key, so a migration that adds
+    /// NOT NULL or a default would otherwise move every key to another partition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key_column: Option<ColumnDescription>,
+    /// The first run has stopped because a topic's keys would move, so the next run checks the topics again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    keys_would_move: bool,
 }
 
 /// Returns the settings, completed with the stored definition of each table.
@@ -39,6 +49,10 @@ async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), Quer
     let lookup = catalog::table(client, &name).await?;
     let stored = read(client, config, lookup.found()).await?;
     config.postgres.dropped_oid = None;
+    if config.connect.is_used() {
+        let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
+        config.columns.described = describe(client, lookup.found(), key_column).await?;
+    }
     config.columns.inferred = match (lookup.found(), stored) {
         (Some(_), Some((_, stored))) => Some(stored.mapping),
         (Some(table), None) => streamed_so_far(client, config, table).await?,
@@ -50,6 +64,24 @@ async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), Quer
         (None, _) => None,
     };
     Ok(())
+}
+
+/// Returns the table's columns as they are now, except that the stored description of the key stays while the column keeps its type.
+async fn describe(
+    client: &Client,
+    table: Option<&TableFacts>,
+    key_column: Option<ColumnDescription>,
+) -> Result<Vec<ColumnDescription>, QueryError> {
+    let Some(table) = table else { return Ok(Vec::from_iter(key_column)) };
+    let query = query::read(client, "the table's columns");
+    let Json(mut columns): Json<Vec<ColumnDescription>> =
+        query.one(statement!(definition, described_columns), &[&table.oid]).await?;
+    if let Some(key) = key_column
+        && let Some(column) = columns.iter_mut().find(|it| it.name == key.name && it.base_type == key.base_type)
+    {
+        (column.not_null, column.default, column.labels) = (key.not_null, key.default, key.labels);
+    }
+    Ok(columns)
 }
 
 /// Returns the stored definition with the oid of its table. A role that may not read it can still use `tail` and `doctor`.
@@ -113,16 +145,18 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
         return Ok(None);
     }
     let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
-    let definition = Definition { mapping: mapping.inferred(&relation, &config.columns), key };
-    let stored = read(client, config, Some(table)).await?.and_then(|(_, stored)| stored.key);
-    // If the old column is gone or still listed, the values have only moved to another column.
-    let is_replaced = |old: &String| {
-        FieldReader::named(&relation, old).is_ok_and(|reader| reader.is_some())
-            && !config.columns.aggregate_id.contains(old)
+    let key_converter = config.connect.key;
+    let key_column =
+        config.columns.described.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
+    let stored = read(client, config, Some(table)).await?;
+    let definition = Definition {
+        keys_would_move: stored.as_ref().is_some_and(|(_, stored)| stored.keys_would_move),
+        mapping: mapping.inferred(&relation, &config.columns),
+        key_column: key_column.cloned(),
+        key,
+        key_converter,
     };
-    if let (Some(old), Some(new)) = (stored.filter(is_replaced), &definition.key)
-        && old != *new
-    {
+    if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(config, table, &stored, &definition)) {
         let (name, parked) = (table.sql(), query::read(client, "walpost.parked_messages"));
         if let count @ 1.. = parked.one::<i64>(statement!(definition, parked_records), &[&config.postgres.slot]).await?
         {
@@ -130,9 +164,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
                 format!(
                     "the key of {name} cannot change from {old} to {new} while messages with the old key are parked ({count})"
                 ),
-                format!(
-                    "set columns.aggregate_id back to {old}, retry or discard the messages, and then change it again"
-                ),
+                format!("set {setting} back to {old}, retry or discard the messages, and then change it again"),
             )));
         }
         tracing::warn!(
@@ -143,6 +175,34 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
     let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.oid, &json];
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
+}
+
+/// Whether the check of a topic has stopped the last run.
+pub async fn keys_would_move(client: &Client, config: &Config, table: &TableFacts) -> Result<bool, QueryError> {
+    Ok(read(client, config, Some(table)).await?.is_some_and(|(_, stored)| stored.keys_would_move))
+}
+
+pub async fn set_keys_would_move(client: &Client, config: &Config, would_move: bool) -> Result<(), QueryError> {
+    let params: Params<'_> = &[&config.postgres.outbox(), &would_move];
+    query::write(client, WHAT).execute(statement!(definition, set_keys_would_move), params).await.map(drop)
+}
+
+/// Returns the setting that gives rows another key than before, with its old and its new value.
+fn key_change(
+    config: &Config,
+    table: &TableFacts,
+    stored: &Definition,
+    current: &Definition,
+) -> Option<(&'static str, String, String)> {
+    let (old, new) = (stored.key.as_ref()?, current.key.as_ref()?);
+    // If the old column is gone or still listed, the values have only moved to another column.
+    let is_replaced = FieldReader::named(&table.relation(), old).is_ok_and(|reader| reader.is_some())
+        && !config.columns.aggregate_id.contains(old);
+    if is_replaced && old != new {
+        return Some(("columns.aggregate_id", old.clone(), new.clone()));
+    }
+    let [old, new] = [stored, current].map(|it| it.key_converter.map_or("its default", Converter::as_str));
+    (old != new).then(|| ("connect.key", old.to_owned(), new.to_owned()))
 }
 
 /// Lets the checkpoint follow the publication if its only change is that some of several tables were dropped. No row of the

@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::HashMap;
+use std::num::NonZeroI64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -97,7 +98,7 @@ pub struct ParkedMessage {
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
     /// As JSON: the row's columns if no record could be made of them. For a record, the [`mod@reference`] to its value and
-    /// its partition, as far as they are needed.
+    /// its partition and timestamp, as far as they are needed.
     pub row: Option<String>,
     pub state: ParkedState,
 }
@@ -114,11 +115,13 @@ impl ParkedMessage {
         ParkedMessage { value: None, row: Some(row), ..self }
     }
 
-    /// Stores the hash that chooses a record's partition, for a record whose key does not give it.
-    pub fn with_partition_hash(mut self, hash: u32) -> ParkedMessage {
+    /// Stores the hash that chooses a record's partition and its timestamp, for a record that has one or whose key does not give
+    /// the hash.
+    pub fn with_placement(mut self, hash: u32, timestamp: Option<NonZeroI64>) -> ParkedMessage {
         let reference = self.row.as_deref().and_then(|row| row.strip_prefix('{'));
         let rest = reference.map_or_else(|| "}".to_owned(), |members| format!(",{members}"));
-        self.row = Some(format!("{PARTITION_HASH}{hash}{rest}"));
+        let timestamp = timestamp.map(|timestamp| format!(",{TIMESTAMP}{timestamp}")).unwrap_or_default();
+        self.row = Some(format!("{PARTITION_HASH}{hash}{timestamp}{rest}"));
         self
     }
 
@@ -132,7 +135,15 @@ impl ParkedMessage {
 /// The hash is the first member of the JSON, so that a large row need not be parsed to find that it has none.
 const PARTITION_HASH: &str = r#"{"partition_hash":"#;
 
-/// What [`ParkedMessage::with_partition_hash`] has stored in `row`.
+/// The second member, if there is one.
+const TIMESTAMP: &str = r#""timestamp":"#;
+
+/// The timestamp that [`ParkedMessage::with_placement`] has stored in `row`.
+pub fn stored_timestamp(row: Option<&str>) -> Option<NonZeroI64> {
+    row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).nth(1)?.strip_prefix(TIMESTAMP)?.parse().ok()
+}
+
+/// The hash that [`ParkedMessage::with_placement`] has stored in `row`.
 pub fn stored_partition_hash(row: Option<&str>) -> Option<u32> {
     row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).next()?.parse().ok()
 }
@@ -345,7 +356,7 @@ mod tests {
                 row: row.map(str::to_owned),
                 state: ParkedState::Waiting,
             };
-            message.with_partition_hash(3).row.unwrap()
+            message.with_placement(3, None).row.unwrap()
         };
         assert_eq!(stored(None), r#"{"partition_hash":3}"#);
         assert_eq!(stored(Some(r#"{"in_table":{}}"#)), r#"{"partition_hash":3,"in_table":{}}"#);

@@ -390,6 +390,7 @@ impl Process {
         state.note(|| format!("relay {}: session {session} in epoch {epoch} goes on after {confirmed}", self.number));
         drop(state);
         Ok(SessionStart {
+            topic_gate: None,
             stream: Stream::new(socket, bytes::BytesMut::new()),
             control: control::start(&self.world, holder, again.identity, epoch),
             epoch: epoch.unsigned_abs(),

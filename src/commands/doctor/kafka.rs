@@ -7,9 +7,9 @@ use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::metadata::TopicInfo;
-use crate::kafka::reader;
 use crate::kafka::refusal::TopicProblem;
 use crate::kafka::rights::TopicAccess;
+use crate::kafka::sample::{self, SampleSize, TopicSample};
 use crate::units::counted;
 
 mod access;
@@ -99,7 +99,7 @@ pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option
 trait TopicInspector {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
     /// Empty if the topic cannot be read.
-    fn recent_keys(&self, config: &Config, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)>;
+    fn sample(&self, config: &Config, topic: &str) -> TopicSample;
     fn access(&self, topic: &str) -> TopicAccess;
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
 }
@@ -109,8 +109,8 @@ impl TopicInspector for AdminClient {
         AdminClient::describe(self, topic)
     }
 
-    fn recent_keys(&self, config: &Config, topic: &str, partitions: u32) -> Vec<(u32, Vec<u8>)> {
-        reader::recent_keys(config, topic, partitions).unwrap_or_default()
+    fn sample(&self, config: &Config, topic: &str) -> TopicSample {
+        sample::read(config, topic, SampleSize::SMALL).unwrap_or_default()
     }
 
     fn access(&self, topic: &str) -> TopicAccess {
@@ -166,14 +166,12 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
         }];
     }
     let mut checks = Vec::new();
-    let own = config.route.partitioner;
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
         match brokers.describe(topic) {
             Ok(info) => {
                 checks.push(topic_check(topic, &info, &AdminCommands::new(config)));
                 if index < READ_MAX {
-                    let keys = brokers.recent_keys(config, topic, info.partitions);
-                    checks.extend(super::placement::check(topic, info.partitions, &keys, own));
+                    checks.extend(super::placement::check(config, topic, &brokers.sample(config, topic)));
                 }
             }
             Err(problem) => checks.push(Check::fail(
@@ -254,8 +252,8 @@ mod tests {
             Ok(self.info)
         }
 
-        fn recent_keys(&self, _: &Config, _: &str, _: u32) -> Vec<(u32, Vec<u8>)> {
-            Vec::new()
+        fn sample(&self, _: &Config, _: &str) -> TopicSample {
+            TopicSample::default()
         }
 
         fn access(&self, _: &str) -> TopicAccess {

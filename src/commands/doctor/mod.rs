@@ -39,7 +39,12 @@ pub async fn run(
     kafka: impl Future<Output = Findings>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
-    let (postgres, kafka) = tokio::join!(all_shards_and_tables(config), kafka);
+    let (postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
+    if kafka.kafka_cluster_id.is_some() {
+        let mut existing = placement::of_rows(config).await;
+        existing.retain(|check| !kafka.checks.contains(check));
+        kafka.checks.extend(existing);
+    }
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
     let checks = [postgres.checks, cluster.into_iter().collect(), kafka.checks, certificates::checks(config)].concat();
     let report = Report { checks };

@@ -7,6 +7,7 @@ use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse_if;
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
+use crate::relay::continuity;
 use crate::store::backlog::{self, PreSlotRows};
 use crate::store::{checkpoint, definition, first_rows, shard_layout};
 use crate::table::days;
@@ -57,6 +58,20 @@ impl Setup<'_> {
             writeln!(out, "note: clean-up of {} will depend on receipts alone: {}", table.sql(), error.text())?;
         }
         Ok(())
+    }
+
+    /// Before the first run, compares the existing topics with what walpost would write for the existing rows.
+    pub(super) async fn warn_about_topics(&mut self, config: &Config) -> CommandResult {
+        let checkpoint = checkpoint::read(self.client, &config.postgres.slot).await;
+        if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {
+            return Ok(());
+        }
+        let (config, mut warnings) = (&definition::apply(self.client, config).await?, Vec::new());
+        let findings = continuity::check_tables(self.client, config).await;
+        let refusal = continuity::decide(config, findings, |difference| warnings.push(difference.to_string()));
+        warnings
+            .extend(refusal.map(|why| format!("`walpost run` and `walpost backfill` will wait for a decision: {why}")));
+        warnings.iter().try_for_each(|warning| Ok(writeln!(self.out, "warning: {warning}")?))
     }
 
     /// Saves and prints which rows of one table the slot will never send.

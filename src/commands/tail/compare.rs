@@ -17,7 +17,7 @@ use crate::table::marks::PollerMarks;
 use crate::units::{Lsn, counted, human_count};
 
 /// A polling relay polls at intervals, and marks a batch when all of it is published.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Ids that are remembered.
 const SEEN_MAX: usize = 1_000_000;
 const IDS_PER_QUERY: usize = 10_000;
@@ -55,14 +55,29 @@ pub(super) struct ComparisonReport {
 }
 
 impl Comparison {
-    /// Begins after the slot was made: what is inserted from now on is in the log behind it.
-    pub async fn begin(client: &Client, config: &Config, table: &TableFacts) -> CommandResult<Comparison> {
+    /// Begins after the slot was made: what is inserted from now on is in the log behind it. Returns None if the table has no
+    /// mark and the comparison `is_optional`.
+    pub async fn begin(
+        client: &Client,
+        config: &Config,
+        table: &TableFacts,
+        is_optional: bool,
+    ) -> CommandResult<Option<Comparison>> {
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
         let reason = format!("there is nothing to compare with: table {} lacks the column published_at", table.sql());
-        let no_mark = CommandError::new(exit::CONFIGURATION, reason, "the polling relay must mark what it publishes");
-        let marks = PollerMarks::of(table, &mapping).ok_or(no_mark)?;
+        let no_mark =
+            CommandError::new(exit::CONFIGURATION, reason, "add --records to compare with the records in Kafka");
+        let Some(marks) = PollerMarks::of(table, &mapping) else {
+            return if is_optional { Ok(None) } else { Err(no_mark) };
+        };
         let last_id = marks.last_id(client).await?;
-        Ok(Comparison { marks, last_id, seen: HashMap::new(), marked: Vec::new(), report: ComparisonReport::default() })
+        Ok(Some(Comparison {
+            marks,
+            last_id,
+            seen: HashMap::new(),
+            marked: Vec::new(),
+            report: ComparisonReport::default(),
+        }))
     }
 
     pub fn add(&mut self, view: &RowPreview) {
@@ -116,10 +131,6 @@ impl ComparisonReport {
     pub fn is_equal(&self) -> bool {
         let compared = self.marked > 0 || self.too_recent == 0;
         compared && self.unmarked == 0 && self.unsendable == 0 && self.marked_and_not_in_the_log.unwrap_or(0) == 0
-    }
-
-    pub fn json(&self) -> String {
-        format!("{}\n", serde_json::json!(self))
     }
 
     pub fn text(&self) -> String {

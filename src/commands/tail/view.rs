@@ -1,5 +1,6 @@
 //! What would become of a row, and how that is shown: one line for people, or one JSON object.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -30,6 +31,8 @@ pub(super) struct RowPreview {
     outcome: RoutingOutcome,
     /// None where the row's fields cannot be read.
     pub message_id: Option<Bytes>,
+    /// None unless the brokers have told how many partitions the topic has.
+    partition: Option<u32>,
 }
 
 enum RoutingOutcome {
@@ -50,12 +53,14 @@ pub(super) struct Previewer {
     config: Config,
     router: Router,
     table: Option<(Arc<Relation>, Mapping)>,
+    /// The number of partitions of each existing topic.
+    partitions: HashMap<String, u32>,
 }
 
 impl Previewer {
-    pub fn new(config: &Config) -> Result<Previewer, TemplateError> {
+    pub fn new(config: &Config, partitions: HashMap<String, u32>) -> Result<Previewer, TemplateError> {
         let router = Router::new(config)?;
-        Ok(Previewer { config: config.clone(), router, table: None })
+        Ok(Previewer { config: config.clone(), router, table: None, partitions })
     }
 
     /// Fails where the table's columns do not make an outbox.
@@ -70,7 +75,9 @@ impl Previewer {
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
         let message = match mapping.message(row) {
             Ok(message) => message,
-            Err(poison) => return Ok(RowPreview { place, outcome: poisoned(poison), message_id: None }),
+            Err(poison) => {
+                return Ok(RowPreview { place, outcome: poisoned(poison), message_id: None, partition: None });
+            }
         };
         let token = Token { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
         let outcome = match self.router.route(&message, row, token) {
@@ -78,11 +85,18 @@ impl Previewer {
             Ok(RouteResult::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
             Err(poison) => poisoned(poison),
         };
-        Ok(RowPreview { place, outcome, message_id: Some(message.message_id) })
+        let mut preview = RowPreview { place, outcome, message_id: Some(message.message_id), partition: None };
+        preview.partition =
+            preview.record().and_then(|it| it.partition_hash.checked_rem(*self.partitions.get(&*it.topic)?));
+        Ok(preview)
     }
 }
 
 impl RowPreview {
+    pub fn record(&self) -> Option<&Record> {
+        if let RoutingOutcome::Publish(record) = &self.outcome { Some(record) } else { None }
+    }
+
     /// Why it cannot be sent as it is.
     pub fn poison(&self) -> Option<&Poison> {
         match &self.outcome {
@@ -91,7 +105,7 @@ impl RowPreview {
         }
     }
 
-    /// For people: topic, key, headers, payload.
+    /// For people: topic, partition, key, headers, payload.
     pub fn line(&self) -> String {
         match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
@@ -100,7 +114,8 @@ impl RowPreview {
                     .map(|header| format!("{}={}", Printable(&header.name), plain(header.value.as_ref(), VALUE_CHARS)))
                     .collect();
                 let (key, value) = (plain(key.as_ref(), VALUE_CHARS), plain(value.as_ref(), VALUE_CHARS));
-                format!("{topic}  {key}  {}  {value}\n", headers.join(" "))
+                let partition = self.partition.map(|partition| format!(" [{partition}]")).unwrap_or_default();
+                format!("{topic}{partition}  {key}  {}  {value}\n", headers.join(" "))
             }
             RoutingOutcome::Skip { reason, row } => format!("(left out: {reason})  {row}\n"),
             RoutingOutcome::Poison { poison, row } => format!("(cannot be sent: {poison})  {row}\n"),
@@ -122,6 +137,12 @@ impl RowPreview {
             }
         };
         let committed_at = self.place.committed_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        if let Some(partition) = self.partition {
+            object["partition"] = partition.into();
+        }
+        if let Some(timestamp) = self.record().and_then(|record| record.timestamp) {
+            object["timestamp"] = timestamp.get().into();
+        }
         object["commit_lsn"] = self.place.commit_lsn.to_string().into();
         object["committed_at"] = committed_at.as_secs_f64().into();
         format!("{object}\n")

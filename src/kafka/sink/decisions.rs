@@ -61,6 +61,7 @@ impl KafkaSink {
         let topic = self.topics.id(&record.topic);
         if let Some(entry) = self.pending.get_mut(ticket.0) {
             (entry.topic, entry.bytes, entry.partition_hash) = (topic, wire_size(&record), record.partition_hash);
+            entry.timestamp = record.timestamp;
         }
         self.pending.held.push_main(ticket.0, topic, record);
     }

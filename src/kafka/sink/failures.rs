@@ -26,7 +26,11 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duratio
 impl KafkaSink {
     pub(super) fn on_failed(&mut self, mut report: FailedReport, now: Instant, deliveries: &mut Vec<Delivery>) {
         let Some(entry) = self.pending.on_report(report.ticket, report.generation) else { return };
-        report.record.partition_hash = entry.partition_hash;
+        (report.record.partition_hash, report.record.timestamp) = (entry.partition_hash, entry.timestamp);
+        if report.code == Code::InvalidTimestamp && entry.timestamp.is_some() {
+            // The timestamp comes from the row, so every retry would be refused too.
+            report.code = Code::InvalidRecord;
+        }
         if self.producers.on_oversize_report(report.ticket, report.generation)
             && matches!(self.mode, SinkMode::Producing { .. })
             && let Refusal::Poison(reason) = classify(report.code, true, report.detail.as_deref())

@@ -130,6 +130,7 @@ mod tests {
             topic: "t".into(),
             key: text(format!("k{number}")),
             partition_hash: 0,
+            timestamp: None,
             value: text(number.to_string()),
             headers: Vec::new(),
         }

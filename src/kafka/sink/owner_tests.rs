@@ -61,7 +61,7 @@ fn record(lsn: u64) -> Record {
     let token = Token { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
     let header = |name: &str, value: String| Header { name: name.into(), value: Some(value.into()) };
     let headers = vec![header("id", "m".to_owned()), header("token", token)];
-    Record { topic: "t".into(), key: None, value: None, headers, partition_hash: 0 }
+    Record { topic: "t".into(), key: None, value: None, headers, partition_hash: 0, timestamp: None }
 }
 
 fn info(partitions: u32) -> TopicInfo {

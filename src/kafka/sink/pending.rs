@@ -1,6 +1,7 @@
 //! The records that the sink has accepted and not yet settled, by ticket. Pure.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroI64;
 
 use tokio::time::Instant;
 
@@ -34,6 +35,7 @@ pub struct PendingRecord {
     pub topic: TopicId,
     pub partition: u32,
     pub partition_hash: u32,
+    pub timestamp: Option<NonZeroI64>,
     pub bytes: usize,
     pub sent_at: Instant,
     state: RecordState,
@@ -50,7 +52,12 @@ enum RecordState {
 
 impl PendingRecord {
     pub fn new(topic: TopicId, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
-        PendingRecord { topic, partition: 0, partition_hash, bytes, sent_at: now, state: RecordState::Unsent }
+        let state = RecordState::Unsent;
+        PendingRecord { topic, partition: 0, partition_hash, timestamp: None, bytes, sent_at: now, state }
+    }
+
+    pub fn with_timestamp(self, timestamp: Option<NonZeroI64>) -> PendingRecord {
+        PendingRecord { timestamp, ..self }
     }
 
     pub fn delivery(&self, ticket: usize, at: Instant) -> Delivery {

@@ -30,7 +30,10 @@ impl KafkaSink {
             self.batching.suspend();
             return Err(SinkBusy(record));
         }
-        self.pending.push(ticket.0, PendingRecord::new(topic, record.partition_hash, bytes, now));
+        self.pending.push(
+            ticket.0,
+            PendingRecord::new(topic, record.partition_hash, bytes, now).with_timestamp(record.timestamp),
+        );
         let record = if result == SendResult::TopicNotReady { detached(record) } else { record };
         self.apply(result, ticket.0, topic, record, now);
         Ok(())

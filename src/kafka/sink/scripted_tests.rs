@@ -86,6 +86,7 @@ fn record(number: usize) -> Record {
         value: Some(number.to_string().into()),
         headers: Vec::new(),
         partition_hash: 2,
+        timestamp: None,
     }
 }
 

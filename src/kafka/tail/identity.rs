@@ -1,4 +1,4 @@
-//! Recognises walpost's streamed records: exactly one valid token, exactly one message id, and no origin header, because
+//! Recognises walpost's streamed records: exactly one valid token, a message id, and no origin header, because
 //! republished rows are not in commit order. Pure.
 
 use crate::config::Headers;
@@ -39,13 +39,10 @@ impl IdentityHeaders {
             if name == self.origin.as_bytes() && !self.origin.is_empty() {
                 return None;
             }
-            let place = match name {
-                _ if name == self.id.as_bytes() => &mut id,
-                _ if name == self.token.as_bytes() => &mut token,
-                _ => continue,
-            };
-            // walpost writes each once, and never null.
-            if place.replace(value?).is_some() {
+            // walpost writes the id first, and neither of them as null. `headers.columns` may repeat the name of the id.
+            if name == self.id.as_bytes() && id.is_none() {
+                id = Some(value?);
+            } else if name == self.token.as_bytes() && token.replace(value?).is_some() {
                 return None;
             }
         }
@@ -73,6 +70,7 @@ mod tests {
         let ours = Some(("m1".to_owned(), Lsn(0x16_B374_D848)));
         assert_eq!(own(&[("id", Some("m1")), ("eventType", Some("x")), ("token", Some(TOKEN)), ("a", None)]), ours);
         assert_eq!(own(&[("token", Some(TOKEN)), ("id", Some("m1"))]), ours);
+        assert_eq!(own(&[("id", Some("m1")), ("token", Some(TOKEN)), ("id", Some("7"))]), ours);
     }
 
     #[test]
@@ -86,8 +84,6 @@ mod tests {
             &[("id", None), token],
             &[id, token, ("origin", Some("recover"))],
             &[("origin", None), id, token],
-            // Two of one name: nobody knows which counts.
-            &[id, id, token],
             &[id, token, token],
             &[id, ("token", Some("1750000000-00000016b374d848-000000FF"))],
             &[id, ("token", Some("eyJhbGciOiJIUzI1NiJ9.e30.x"))],

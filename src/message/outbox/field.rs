@@ -80,13 +80,13 @@ impl Field {
         let names: &[&str] = match (preset, self) {
             // Framed values are for those who ask for them.
             (_, Field::SchemaId | Field::Partition) => &[],
-            (Preset::Debezium, Field::Id) => &[],
-            (Preset::Debezium, Field::MessageId) => &["id"],
-            (Preset::Debezium, Field::AggregateType) => &["aggregatetype"],
-            (Preset::Debezium, Field::AggregateId) => &["aggregateid"],
-            (Preset::Debezium, Field::EventType) => &["type"],
-            (Preset::Debezium, Field::CreatedAt) => &["created_at", "timestamp"],
-            (Preset::Laravel, Field::Topic | Field::Headers | Field::AvailableAt) => &[],
+            (Preset::Debezium | Preset::EventRouter, Field::Id) => &[],
+            (Preset::Debezium | Preset::EventRouter, Field::MessageId) => &["id"],
+            (Preset::Debezium | Preset::EventRouter, Field::AggregateType) => &["aggregatetype"],
+            (Preset::Debezium | Preset::EventRouter, Field::AggregateId) => &["aggregateid"],
+            (Preset::Debezium | Preset::EventRouter, Field::EventType) => &["type"],
+            (Preset::Debezium | Preset::EventRouter, Field::CreatedAt) => &["created_at", "timestamp"],
+            (Preset::Laravel | Preset::EventRouter, Field::Topic | Field::Headers | Field::AvailableAt) => &[],
             (Preset::LaravelTopic, Field::EventType | Field::Headers) => &[],
             _ => return vec![self.name()],
         };

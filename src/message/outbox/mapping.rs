@@ -8,10 +8,10 @@ use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, Poison, PoisonReason, PublishedMark, REPLACE_ROW};
-use crate::config::{Columns, Config, Preset};
+use crate::config::{ColumnDescription, Columns, Config, Preset};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
-use crate::pgoutput::{Relation, Row};
+use crate::pgoutput::{Column, Relation, Row};
 
 mod inference;
 
@@ -35,6 +35,7 @@ pub struct Mapping {
     mark: Option<PublishedMark>,
     /// Each header value is base64, not the JSON as a whole.
     headers_are_base64: bool,
+    described: Vec<ColumnDescription>,
 }
 
 /// Where a relation's description comes from.
@@ -73,6 +74,7 @@ impl Mapping {
             preset_is_set: preset.is_some(),
             mark: None,
             headers_are_base64: false,
+            described: columns.described.clone(),
         };
         for field in Field::ALL {
             let names = field.preset_names(mapping.preset);
@@ -219,6 +221,12 @@ impl Mapping {
             return Ok(Some(filtered));
         }
         FieldReader::named(relation, text)
+    }
+
+    /// What the catalog says about a column. Returns None if the column had another type when these rows were written.
+    pub(crate) fn description(&self, column: &Column) -> Option<&ColumnDescription> {
+        let fits = |it: &&ColumnDescription| [it.type_oid, it.base_type_oid].contains(&column.type_oid);
+        self.described.iter().find(|it| it.name == column.name).filter(fits)
     }
 
     /// Whether the rows may be older than the settings.

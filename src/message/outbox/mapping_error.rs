@@ -40,6 +40,8 @@ pub enum MappingError {
         hint(.nearest), existing.join(", ")
     )]
     Header { header: String, table: String, column: String, nearest: Option<String>, existing: Vec<String> },
+    #[error("{setting} does not fit table {table}: {problem}")]
+    Conversion { setting: &'static str, table: String, problem: String },
 }
 
 /// A field for which the table has no column, or several.

@@ -56,7 +56,7 @@ impl FieldReader {
     }
 
     /// Returns a reader of `first` that falls back on `second`.
-    pub(super) fn or(first: Option<FieldReader>, second: Option<FieldReader>) -> Option<FieldReader> {
+    pub(crate) fn or(first: Option<FieldReader>, second: Option<FieldReader>) -> Option<FieldReader> {
         let Some(mut first) = first else { return second };
         first.fallback = FieldReader::or(first.fallback.map(|fallback| *fallback), second).map(Box::new);
         Some(first)

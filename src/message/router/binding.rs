@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::connect::ConnectBinding;
 use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
@@ -28,6 +29,8 @@ pub(super) struct RelationRouting {
     pub(super) headers_are_base64: bool,
     /// `json` or `jsonb`.
     pub(super) payload_is_json: bool,
+    /// None unless the settings convert a part of the record.
+    pub(super) connect: Option<Box<ConnectBinding>>,
 }
 
 /// Where a part of the topic's name comes from.

@@ -62,7 +62,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             (OnPoison::Park, _) => {
                 // A row that is not a valid message still holds its key.
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
-                let queue = (self.router.topic(&message, row).ok(), message.aggregate_id);
+                let queue = (self.router.topic(&message, row).ok(), self.router.key(&message, row));
                 let state = ParkedState::because(reason, &poison.sentence);
                 self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }
@@ -108,7 +108,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if self.on_retry_refused(ticket, reason, error) {
             return;
         }
-        let (description, message_id) = (record.describe(), record.header(&self.config.headers.id).cloned());
+        let (description, message_id) = (record.describe(), self.router.message_id(&record));
         match self.policy() {
             OnPoison::Park => {
                 if !self.park_refused(ticket, reason, error) {
@@ -199,7 +199,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         ));
     }
 
-    fn restart(&self) -> &'static str {
+    pub(super) fn restart(&self) -> &'static str {
         match self.source {
             RowSource::Stream { .. } => "restart walpost",
             RowSource::Table(_) => "run this again",

@@ -44,8 +44,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkedState) {
         let position = self.tracker.position(ticket).unwrap_or_default();
-        let message_id = record.header(&self.config.headers.id).map(|id| String::from_utf8_lossy(id).into_owned());
-        let Record { topic, key, value, headers, partition_hash } = record;
+        let message_id = self.router.message_id(&record).map(|id| String::from_utf8_lossy(&id).into_owned());
+        let Record { topic, key, value, headers, partition_hash, timestamp } = record;
         let by_key = self.router.partition_hash(key.as_ref(), message_id.as_deref().unwrap_or_default().as_bytes());
         // Without an id, the table makes one up, which would give a message without a key another hash.
         let follows_key =
@@ -65,7 +65,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             None => {}
         }
-        self.park(ticket, if follows_key { message } else { message.with_partition_hash(partition_hash) });
+        if !follows_key || timestamp.is_some() {
+            message = message.with_placement(partition_hash, timestamp);
+        }
+        self.park(ticket, message);
     }
 
     /// A ticket for a row that bypasses the sink. None if there is no room to park it.

@@ -16,7 +16,7 @@ use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use crate::store::parking::{OrderingScope, reroute, stored_partition_hash};
+use crate::store::parking::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The value of the header `origin`.
@@ -206,7 +206,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
                         header.value = Some(Token { epoch: parked.epoch, ..token }.to_bytes());
                     }
                 }
-                Record { topic: topic.into(), key: parked.key, value, headers, partition_hash }
+                Record {
+                    topic: topic.into(),
+                    key: parked.key,
+                    value,
+                    headers,
+                    partition_hash,
+                    timestamp: stored_timestamp(parked.row.as_deref()),
+                }
             }
             (_, None, _) => return Err(Poison::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };

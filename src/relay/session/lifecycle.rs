@@ -11,6 +11,7 @@ use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
+use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
@@ -51,6 +52,8 @@ pub struct SessionStart<S = Socket> {
     /// Retry parked messages before reading anything: the previous session ran out of room.
     pub parked_first: bool,
     pub receipts: ReceiptIssuer,
+    /// None if the slot has been streamed from before this run.
+    pub topic_gate: Option<TopicGate>,
 }
 
 /// Why a session ended.

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use super::{SessionStarter, StartBlocked, Warning};
+use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, columns};
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError};
+use crate::relay::continuity::TopicGate;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::store::backlog::{self, PreSlotRows};
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
@@ -69,6 +71,22 @@ impl SessionStarter {
             if let Some(rows) = PreSlotRows::of_existing_slot(client, slot).await? {
                 backlog::note(client, slot, table.oid, &rows).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Has the topics checked if no relay has streamed from the slot, or if such a check has stopped the last one.
+    pub(super) async fn prepare_topic_gate(
+        &mut self,
+        client: &Client,
+        inspection: &Inspection,
+        table: &TableFacts,
+    ) -> Result<(), QueryError> {
+        if self.topic_gate.is_none() {
+            let was_refused = definition::keys_would_move(client, &self.config, table).await?;
+            let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
+            self.topic_gate =
+                is_first.then(|| TopicGate::new(self.config.clone(), Some(self.connector.clone()), was_refused));
         }
         Ok(())
     }

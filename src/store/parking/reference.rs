@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::Config;
 use crate::message::outbox::{Field, Mapping};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
@@ -70,13 +71,15 @@ pub enum LargeRow {
 impl LargeRow {
     /// Returns None if the row is small enough to be copied, or cannot be found again.
     #[inline]
-    pub fn of(row: &Row, mapping: &Mapping) -> Option<LargeRow> {
+    pub fn of(row: &Row, mapping: &Mapping, config: &Config) -> Option<LargeRow> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
         let locator = ValueLocator::of(row, mapping)?;
-        // A framed value is not what stands in the column.
-        let payload = mapping.column(Field::Payload).filter(|_| mapping.found(Field::SchemaId).is_none());
+        // A framed or converted value is not what stands in the column.
+        let converter = config.of_table(&row.relation.schema, &row.relation.name).connect.value;
+        let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
+        let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {
             Some((index, bytes)) => locator.column(&row.relation, index, bytes).map(LargeRow::Payload),
             None => Some(LargeRow::Computed(row.clone(), locator)),
@@ -135,7 +138,9 @@ mod tests {
         let reference = from_json(&columns[3][2]).unwrap();
         assert_eq!((&*reference.column, &*reference.id_column, &*reference.id), ("payload", "message_id", "m"));
         assert_eq!(reference.bytes, KEPT_BYTES_MAX + 1);
-        assert!(matches!(LargeRow::of(&row, &mapping), Some(LargeRow::Payload(payload)) if payload == reference));
+        assert!(
+            matches!(LargeRow::of(&row, &mapping, &Config::default()), Some(LargeRow::Payload(payload)) if payload == reference)
+        );
         assert!(Row::from_json(&json).is_none(), "it cannot be made again before the value is read");
     }
 
@@ -143,7 +148,9 @@ mod tests {
     fn a_computed_value_is_found_through_its_row_and_a_null_message_id_through_the_id() {
         for payload in ["*", "payload->>'v'"] {
             let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, None, payload);
-            let Some(LargeRow::Computed(_, locator)) = LargeRow::of(&row, &mapping) else { panic!("{payload}") };
+            let Some(LargeRow::Computed(_, locator)) = LargeRow::of(&row, &mapping, &Config::default()) else {
+                panic!("{payload}")
+            };
             assert_eq!((locator.id_column, &*locator.id), (0, "7"));
         }
     }

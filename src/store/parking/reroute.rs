@@ -52,5 +52,5 @@ pub fn unit(
     let (row, mapping) = read(columns, config, router, called).ok()?;
     let message = mapping.readable(&row);
     let topic = router.topic(&message, &row).ok()?;
-    OrderingScope::of(&topic, message.aggregate_id.as_ref())
+    OrderingScope::of(&topic, router.key(&message, &row).as_ref())
 }

@@ -1,90 +1,8 @@
 //! walpost replaces Debezium's outbox event router: the same rows become the same records, and each takes over from the
-//! other while the application writes. Debezium runs in Kafka Connect, which `benches/debezium/fetch` downloads once
-//! (150 MB).
+//! other while the application writes.
 
-use std::fs;
-use std::path::PathBuf;
-use std::process::Stdio;
-
+use super::connect::{BYTES, Connect, STRINGS, connector};
 use crate::kit::*;
-
-/// Kafka Connect with connectors of Debezium. Its offsets begin empty each time.
-struct Connect {
-    process: Process,
-    log: PathBuf,
-}
-
-impl Connect {
-    fn start(kafka: &Kafka, connectors: &[String]) -> Connect {
-        let dir = new_dir("debezium");
-        let worker = format!(
-            "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
-             key.converter={STRINGS}\nvalue.converter={STRINGS}\n",
-            kafka.bootstrap(),
-            dir.join("offsets").display()
-        );
-        let file = |name: String, text: &str| {
-            fs::write(dir.join(&name), text).expect("a file of properties");
-            dir.join(name)
-        };
-        // Of two class paths the last one counts.
-        let mut command = java("1g");
-        command.args(["-cp", &classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
-        command.arg(file("worker.properties".into(), &worker));
-        command.args(connectors.iter().enumerate().map(|(at, text)| file(format!("{at}.properties"), text)));
-        let log = dir.join("log");
-        let output = fs::File::create(&log).expect("a file for its output");
-        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
-        Connect { process: Process::spawn("Kafka Connect", &mut command), log }
-    }
-
-    /// Until this slot is read: what commits from then on is published.
-    #[track_caller]
-    fn wait_reads(&self, postgres: &Postgres, slot: &str) {
-        wait_for(seconds(120), "Debezium to read its slot", || {
-            assert!(self.process.is_running(), "Kafka Connect ended");
-            postgres.walsender(slot).is_some()
-        });
-    }
-
-    /// In order: it publishes what it has read, and confirms its position.
-    #[track_caller]
-    fn stop(self) {
-        self.process.signal(libc::SIGTERM);
-        self.process.wait_exit(seconds(60));
-    }
-}
-
-impl Drop for Connect {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", log_tail("Kafka Connect", &self.log, 40));
-        }
-    }
-}
-
-fn classpath() -> String {
-    let fetch = repository().join("benches/debezium/fetch");
-    let output = std::process::Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash");
-    assert!(output.status.success(), "{} failed; it says why above", fetch.display());
-    String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
-}
-
-const STRINGS: &str = "org.apache.kafka.connect.storage.StringConverter";
-const BYTES: &str = "org.apache.kafka.connect.converters.ByteArrayConverter";
-
-/// The router with its defaults, and the event's type as a header. Of two lines for one property the last one counts.
-fn connector(postgres: &Postgres, fixture: &OutboxFixture, slot: &str, more: &str) -> String {
-    format!(
-        "name={slot}\nconnector.class=io.debezium.connector.postgresql.PostgresConnector\ntopic.prefix={slot}\n\
-         database.hostname=127.0.0.1\ndatabase.port={}\ndatabase.user=postgres\ndatabase.password=unused\n\
-         database.dbname={}\nplugin.name=pgoutput\nslot.name={slot}\ntable.include.list=public.outbox_messages\n\
-         snapshot.mode=no_data\ntransforms=outbox\n\
-         transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\
-         transforms.outbox.table.fields.additional.placement=type:header:eventType\n{more}\n",
-        postgres.port, fixture.name
-    )
-}
 
 /// Aggregate type, aggregate id, type, payload.
 type Row<'a> = (&'a str, Option<&'a str>, Option<&'a str>, Option<&'a str>);
@@ -229,15 +147,25 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     connect.wait_reads(&postgres, &debezium);
     let load = workload.start();
     wait_more(300);
-    sql.execute("create publication walpost for table outbox_messages with (publish = 'insert')");
+    // An interrupted takeover changes nothing that the next one depends on.
+    let early = fixture.walpost("take-over --timeout 0s").arg(&debezium).output(seconds(60));
+    assert!(early.code == 75 && early.stderr.contains("keep the connector running"), "{early:?}");
+    let compared = fixture.walpost("tail --compare --records --json --seconds 3");
+    let compared = compared.env("WALPOST_HEADERS_ORIGIN", "").env("WALPOST_HEADERS_FIXED", format!("origin={POLLER}"));
+    let compared = compared.succeeds(seconds(60)).json();
+    assert_eq!(compared["records"]["different"], 0, "{compared}");
+    let take_over = fixture.walpost("take-over").arg(&debezium).spawn();
+    take_over.wait_log("stop the connector now", seconds(60));
     wait_more(300);
     connect.stop();
+    assert_eq!(take_over.wait_exit(seconds(60)), 0, "{}", take_over.log());
+    let positions = format!("from pg_replication_slots where slot_name in ('{slot}', '{debezium}')");
+    assert_eq!(sql.number(&format!("select count(distinct confirmed_flush_lsn) {positions}")), 1);
 
-    sql.execute(&format!("select pg_copy_logical_replication_slot('{debezium}', '{slot}')"));
-    fixture.walpost("setup").succeeds(seconds(30));
     let relay = fixture.walpost("run").spawn();
     relay.wait_published(500, seconds(60));
     relay.stop();
+    assert_eq!(fixture.walpost("take-over").arg(&debezium).output(seconds(60)).code, 78, "it has streamed");
 
     sql.execute(&format!("select pg_drop_replication_slot('{debezium}')"));
     sql.execute(&format!("select pg_copy_logical_replication_slot('{slot}', '{debezium}')"));

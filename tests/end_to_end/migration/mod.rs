@@ -1,6 +1,9 @@
 //! Switching to walpost from another relay, and back.
 
+mod connect;
 mod debezium;
+mod existing_topics;
+mod formats;
 mod earlier_release;
 mod existing_slot;
 mod polling_relay;

@@ -181,6 +181,15 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
     assert_eq!(kafka.partition_count("reads.made-by-the-broker"), 3);
     relay.stop();
     check("writes.", "--operation Write", &["warn Read", "warn DescribeConfigs", "warn Create"]);
+
+    // A new relay that may not read an existing topic says so, and publishes.
+    for is_written in [false, true] {
+        let new = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+        new.sql().execute("insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', '1', 'E', '1')");
+        let run = new.walpost("run --until-caught-up --topic writes.order").scram_user(&kafka, &authority);
+        let log = run.succeeds(seconds(60)).stderr;
+        assert_eq!(log.contains("could not check") && log.contains("lacks the Read privilege"), is_written, "{log}");
+    }
 }
 
 #[test]

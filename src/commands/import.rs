@@ -1,0 +1,61 @@
+//! `walpost config import`: prints the settings with which walpost writes the same records as a Debezium connector.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use super::cli::Cli;
+use super::{CommandError, CommandResult, config, connect, exit};
+use crate::catalog;
+use crate::config::import::{CatalogTable, ConnectorFiles, ImportError, TableSource};
+use crate::config::{Environment, environment};
+use crate::names::TableName;
+
+/// Shows up in `pg_stat_activity`.
+const APPLICATION_NAME: &str = "walpost config import";
+/// A file with more refused options than this is not worth reading further.
+const REFUSALS_SHOWN: usize = 20;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImportArgs {
+    /// The connector's configuration, or - for standard input
+    #[arg(value_name = "FILE")]
+    pub connector: PathBuf,
+    /// The configuration of the Kafka Connect worker, for the converters and brokers that the connector does not name
+    #[arg(long, value_name = "FILE")]
+    pub worker: Option<PathBuf>,
+}
+
+impl ImportArgs {
+    pub async fn run(&self, cli: &Cli, environment: &Environment, out: &mut dyn Write) -> CommandResult {
+        let files = ConnectorFiles::read(&self.connector, self.worker.as_deref())
+            .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
+        let table =
+            cli.settings.values.get("postgres.table").map(|table| TableName::parse(table.expose())).transpose()?;
+        let mut result = files.translate(table.as_ref().map_or(TableSource::Unknown, TableSource::Named), environment);
+        if result == Err(ImportError::NeedsCatalog)
+            && let Some(tables) = read_catalog(cli, environment).await?
+        {
+            result = files.translate(TableSource::Catalog(&tables), environment);
+        }
+        let (reason, remedy) = match result {
+            Ok(text) => return Ok(out.write_all(text.as_bytes())?),
+            Err(ImportError::NeedsCatalog) => (
+                "table.include.list is a pattern or is not set, so the file does not say which tables are outboxes"
+                    .to_owned(),
+                "name the outbox with --table, or give --database-url so that walpost can look the tables up",
+            ),
+            Err(ImportError::Refused(refusals)) => (refusals[..refusals.len().min(REFUSALS_SHOWN)].join("\n  "), ""),
+        };
+        Err(CommandError::new(exit::CONFIGURATION, format!("cannot import the connector: {reason}"), remedy))
+    }
+}
+
+/// Returns None unless walpost's own settings name a database. The address in the connector's file is never used.
+async fn read_catalog(cli: &Cli, environment: &Environment) -> CommandResult<Option<Vec<CatalogTable>>> {
+    let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut std::io::stderr()))?;
+    if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {
+        return Ok(None);
+    }
+    let (_, session) = connect::postgres(&loaded.config, APPLICATION_NAME).await?;
+    Ok(Some(catalog::all_tables(&session).await?))
+}

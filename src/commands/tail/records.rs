@@ -1,0 +1,164 @@
+//! `tail --compare --records`: matches each row with the record that the old relay has written for it, and finds the first
+//! difference from the record that walpost would write.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::compare::GRACE_PERIOD;
+use super::view::RowPreview;
+use crate::commands::{CommandError, CommandResult, exit};
+use crate::config::Config;
+use crate::kafka::sample::{self, SampleError, SampleSize};
+use crate::message::outbox::QuotedBytes;
+use crate::message::router::Record;
+use crate::relay::continuity::compare::is_own;
+use crate::units::{counted, human_count};
+
+mod difference;
+mod matching;
+
+use difference::RecordDifference;
+
+/// Only the most recent rows are compared, up to this number and size.
+const ROWS_MAX: usize = 10_000;
+const BYTES_MAX: usize = 64 << 20;
+/// How many records of other rows may lie among and after those that are looked for, in each partition.
+const OTHER_RECORDS: usize = 5_000;
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct RecordComparison {
+    config: Config,
+    rows: VecDeque<ExpectedRecord>,
+    bytes: usize,
+    report: RecordReport,
+}
+
+/// What walpost would write for a row.
+struct ExpectedRecord {
+    message_id: Bytes,
+    record: Record,
+    seen_at: Instant,
+}
+
+/// The result of the comparison.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct RecordReport {
+    same: u64,
+    different: u64,
+    /// Rows for which the old relay has written nothing within the grace period.
+    without_record: u64,
+    too_recent: u64,
+    not_looked_at: u64,
+    unsendable: u64,
+    first_difference: Option<RecordDifference>,
+    /// The message id and the topic.
+    first_without_record: Option<String>,
+    first_unsendable: Option<String>,
+}
+
+fn size(record: &Record) -> usize {
+    record.value.as_ref().map_or(0, Bytes::len)
+}
+
+impl RecordComparison {
+    pub fn new(config: &Config) -> RecordComparison {
+        RecordComparison { config: config.clone(), rows: VecDeque::new(), bytes: 0, report: RecordReport::default() }
+    }
+
+    pub fn add(&mut self, preview: &RowPreview) {
+        if let Some(poison) = preview.poison() {
+            self.report.unsendable += 1;
+            self.report.first_unsendable.get_or_insert_with(|| poison.to_string());
+        }
+        let (Some(record), Some(message_id)) = (preview.record().cloned(), preview.message_id.clone()) else { return };
+        self.bytes += size(&record);
+        self.rows.push_back(ExpectedRecord { message_id, record, seen_at: Instant::now() });
+        while self.rows.len() > ROWS_MAX || self.bytes > BYTES_MAX {
+            self.bytes -= self.rows.pop_front().map_or(0, |row| size(&row.record));
+            self.report.not_looked_at += 1;
+        }
+    }
+
+    /// Reads the ends of the rows' topics, and compares.
+    pub async fn report(self) -> CommandResult<RecordReport> {
+        tokio::task::spawn_blocking(move || self.compare()).await.expect("a panic ends the process")
+    }
+
+    fn compare(mut self) -> CommandResult<RecordReport> {
+        let (began, mut topics) = (Instant::now(), BTreeMap::<Arc<str>, Vec<(usize, &ExpectedRecord)>>::new());
+        for (position, row) in self.rows.iter().enumerate() {
+            topics.entry(row.record.topic.clone()).or_default().push((position, row));
+        }
+        let mut differences = Vec::new();
+        for (topic, rows) in topics {
+            let records_per_partition = i64::try_from(rows.len() + OTHER_RECORDS).unwrap_or(i64::MAX);
+            let (partitions, value_bytes, total_bytes) = (u32::MAX, usize::MAX, 8 * BYTES_MAX);
+            let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
+            let mut sample = sample::read(&self.config, &topic, size).map_err(|error| {
+                let code = if matches!(error, SampleError::Denied) { exit::NOT_PERMITTED } else { exit::UNREACHABLE };
+                CommandError::caused_by(code, error).context(format!("cannot compare with the topic {topic}"))
+            })?;
+            sample.records.retain(|record| !is_own(&self.config, record));
+            let expected = Vec::from_iter(rows.iter().map(|(_, row)| *row));
+            for ((position, row), theirs) in rows.iter().zip(matching::pairs(&expected, &sample.records)) {
+                match theirs.map(|theirs| difference::first(row, theirs, sample.partitions)) {
+                    Some(None) => self.report.same += 1,
+                    Some(Some(difference)) => differences.push((*position, difference)),
+                    None if row.seen_at + GRACE_PERIOD > began => self.report.too_recent += 1,
+                    None => {
+                        let missing = if sample.partitions == 0 { ", which does not exist" } else { "" };
+                        let first = format!("{} in the topic {topic}{missing}", QuotedBytes(&row.message_id));
+                        self.report.first_without_record.get_or_insert(first);
+                        self.report.without_record += 1;
+                    }
+                }
+            }
+        }
+        self.report.different = differences.len() as u64;
+        self.report.first_difference = differences.into_iter().min_by_key(|(position, _)| *position).map(|(_, it)| it);
+        Ok(self.report)
+    }
+}
+
+impl RecordReport {
+    /// A comparison of no record at all has not passed.
+    pub fn is_equal(&self) -> bool {
+        self.same > 0 && self.different + self.without_record + self.unsendable == 0
+    }
+
+    pub fn text(&self) -> String {
+        let rows = self.same + self.different + self.without_record + self.too_recent;
+        let mut lines = vec![
+            format!("{} compared with the records of the old relay", counted(rows, "message")),
+            format!("  {} with the same record", human_count(self.same)),
+            format!("  {} with a different record", human_count(self.different)),
+            format!("  {} without a record after {} s", human_count(self.without_record), GRACE_PERIOD.as_secs()),
+            format!("  {} too recent to tell", human_count(self.too_recent)),
+        ];
+        if self.not_looked_at > 0 {
+            lines.push(format!(
+                "{} earlier ones were not compared, because they were too many",
+                human_count(self.not_looked_at)
+            ));
+        }
+        lines.extend(self.first_difference.iter().map(ToString::to_string));
+        if let Some(first) = &self.first_without_record {
+            lines.push(format!(
+                "No record was found for message {first}. Check route.topic, and that the old relay is running."
+            ));
+        }
+        if let Some(first) = &self.first_unsendable {
+            lines.push(format!("walpost cannot send {}. The first: {first}", counted(self.unsendable, "message")));
+        }
+        if rows == self.too_recent {
+            lines.push(
+                "Nothing could be compared. Run this for longer (--seconds), while the application writes.".to_owned(),
+            );
+        }
+        lines.join("\n") + "\n"
+    }
+}

@@ -1,0 +1,105 @@
+//! Describes the first difference between another relay's record and walpost's.
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::ExpectedRecord;
+use crate::kafka::reader::ConsumedRecord;
+use crate::message::outbox::{Printable, QuotedBytes};
+use crate::relay::continuity::compare::is_of_debezium;
+
+/// How many bytes before the first different one are shown.
+const CONTEXT_BYTES: usize = 20;
+const SAME_JSON: &str = "Both are the same JSON, with other whitespace or another order of members. A consumer that parses it sees no difference.";
+
+/// One part of a record that differs.
+#[derive(Debug, Serialize)]
+pub(super) struct RecordDifference {
+    message_id: String,
+    topic: String,
+    partition: i32,
+    offset: i64,
+    /// `key`, `partition`, `value`, `timestamp`, or `header` and its name.
+    part: String,
+    old_relay: String,
+    walpost: String,
+    remedy: &'static str,
+}
+
+impl fmt::Display for RecordDifference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RecordDifference { message_id, topic, partition, offset, part, old_relay, walpost, remedy } = self;
+        let (message_id, part) = (Printable(message_id), Printable(part));
+        writeln!(
+            f,
+            "The first difference is in the {part} of message {message_id} ({topic}, partition {partition}, offset {offset}):"
+        )?;
+        write!(f, "  old relay: {old_relay}\n  walpost:   {walpost}\n{remedy}")
+    }
+}
+
+/// Headers that only walpost writes, and the order of headers, do not count.
+pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u32) -> Option<RecordDifference> {
+    let ours = &row.record;
+    let numbers = |theirs: i64, ours: i64| (theirs != ours).then(|| (theirs.to_string(), ours.to_string()));
+    let key = bytes(theirs.key.as_deref(), ours.key.as_deref())
+        .map(|it| ("key".to_owned(), it, "Check columns.aggregate_id and connect.key."));
+    // A record without a key has no partition of its own.
+    let partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into())
+        .filter(|_| ours.key.is_some());
+    let partition = partition
+        .map(|it| ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` names the one that fits."));
+    let json = |value: Option<&[u8]>| serde_json::from_slice::<Value>(value?).ok();
+    let value = bytes(theirs.value.as_deref(), ours.value.as_deref());
+    let is_same_json =
+        || json(theirs.value.as_deref()).is_some_and(|theirs| Some(theirs) == json(ours.value.as_deref()));
+    // A difference in spelling comes last, so that it does not hide one that matters.
+    let (value, spelling) = if value.is_some() && is_same_json() { (None, value) } else { (value, None) };
+    let value =
+        value.map(|it| ("value".to_owned(), it, "Check columns.payload, connect.value and connect.expand_json."));
+    let spelling = spelling.map(|it| ("value".to_owned(), it, SAME_JSON));
+    let header = theirs.headers.iter().filter(|(name, _)| !is_of_debezium(name)).find_map(|(name, value)| {
+        let mut same_name = ours.headers.iter().filter(|header| *header.name == **name);
+        let difference =
+            match same_name.clone().find(|header| header.value.as_deref() == value.as_deref()).or(same_name.next()) {
+                Some(own) => bytes(value.as_deref(), own.value.as_deref())?,
+                None => (shown(value.as_deref(), 0), "no such header".to_owned()),
+            };
+        Some((
+            format!("header {name}"),
+            difference,
+            "Check headers.id, headers.event_type, headers.columns and connect.headers.",
+        ))
+    });
+    let timestamp = theirs.timestamp.zip(ours.timestamp).and_then(|(theirs, ours)| numbers(theirs, ours.get()));
+    let timestamp = timestamp.map(|it| ("timestamp".to_owned(), it, "Check connect.timestamp."));
+    let (part, (old_relay, walpost), remedy) = key.or(partition).or(value).or(header).or(timestamp).or(spelling)?;
+    let (message_id, topic) = (String::from_utf8_lossy(&row.message_id).into_owned(), theirs.topic.clone());
+    Some(RecordDifference {
+        message_id,
+        topic,
+        partition: theirs.partition,
+        offset: theirs.offset,
+        part,
+        old_relay,
+        walpost,
+        remedy,
+    })
+}
+
+/// Shows both from shortly before their first different byte. Returns None if they are equal.
+fn bytes(theirs: Option<&[u8]>, ours: Option<&[u8]>) -> Option<(String, String)> {
+    let equal = theirs.unwrap_or_default().iter().zip(ours.unwrap_or_default()).take_while(|(a, b)| a == b).count();
+    let from = equal.saturating_sub(CONTEXT_BYTES);
+    (theirs != ours).then(|| (shown(theirs, from), shown(ours, from)))
+}
+
+fn shown(bytes: Option<&[u8]>, from: usize) -> String {
+    match bytes {
+        None => "null".to_owned(),
+        Some(bytes) if from == 0 => QuotedBytes(bytes).to_string(),
+        Some(bytes) => format!("from byte {from}, {}", QuotedBytes(&bytes[from..])),
+    }
+}

@@ -1,0 +1,108 @@
+//! Finds the record that another relay has written for a row, although its encoding may differ from walpost's.
+
+use std::collections::HashMap;
+
+use serde_json::Value;
+
+use super::ExpectedRecord;
+use crate::kafka::reader::ConsumedRecord;
+use crate::message::router::plain_key;
+
+/// An id of this length identifies a message wherever it appears. A shorter one may be any number.
+const UNIQUE_ID_BYTES: usize = 16;
+
+/// Something that a row and its record have in common, in the order of its strength.
+#[derive(PartialEq, Eq, Hash)]
+enum Clue {
+    /// A long message id, in any header or anywhere in the value.
+    UniqueId(Vec<u8>),
+    /// A short message id in any header, with the key or the value.
+    IdWith(Vec<u8>, Vec<u8>),
+    KeyAndValue(Vec<u8>, Vec<u8>),
+    Value(Vec<u8>),
+}
+
+/// Returns the record of each row. A record is given to one row only.
+pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord]) -> Vec<Option<&'a ConsumedRecord>> {
+    let mut by_clue: HashMap<Clue, Vec<usize>> = HashMap::new();
+    for (index, record) in records.iter().enumerate() {
+        let (key, mut texts) = (plain(record.key.as_deref()), Vec::new());
+        let value = canonical(record.value.as_deref(), &mut texts);
+        let mut clues = Vec::from_iter(texts.into_iter().map(Clue::UniqueId));
+        for id in record.headers.iter().map(|(_, value)| plain(value.as_deref())) {
+            match id.len() >= UNIQUE_ID_BYTES {
+                true => clues.push(Clue::UniqueId(id)),
+                false => clues.extend([&key, &value].map(|with| Clue::IdWith(id.clone(), with.clone()))),
+            }
+        }
+        clues.extend([Clue::KeyAndValue(key, value.clone()), Clue::Value(value)]);
+        clues.into_iter().for_each(|clue| by_clue.entry(clue).or_default().push(index));
+    }
+    let clues_of = |ExpectedRecord { message_id, record, .. }: &&ExpectedRecord| {
+        let (id, key) = (message_id.to_vec(), plain(record.key.as_deref()));
+        let value = canonical(record.value.as_deref(), &mut Vec::new());
+        let [with_value, with_key] = [&value, &key].map(|with| Clue::IdWith(id.clone(), with.clone()));
+        [Clue::UniqueId(id), with_value, with_key, Clue::KeyAndValue(key, value.clone()), Clue::Value(value)]
+    };
+    let clues = Vec::from_iter(rows.iter().copied().map(|row| clues_of(&row)));
+    let (mut found, mut is_taken) = (vec![None; rows.len()], vec![false; records.len()]);
+    for strength in 0..5 {
+        // If the old relay writes the ids, a row without its id has no record, however much another record resembles it.
+        if strength == 3 && found.iter().any(Option::is_some) {
+            break;
+        }
+        // The last rows belong to the last records, whatever equal records lie before them.
+        for (row, found) in found.iter_mut().enumerate().rev().filter(|(_, found)| found.is_none()) {
+            let Some(candidates) = by_clue.get_mut(&clues[row][strength]) else { continue };
+            let has_id_header = |index: &usize| {
+                records[*index].headers.iter().any(|(name, value)| {
+                    rows[row].record.header(name).is_some() && plain(value.as_deref()) == rows[row].message_id
+                })
+            };
+            // Later events may name an id too, as their cause.
+            let index = match strength {
+                0 => {
+                    let mut free = candidates.iter().copied().filter(|index| !is_taken[*index]);
+                    free.clone().find(has_id_header).or_else(|| free.next())
+                }
+                _ => std::iter::from_fn(|| candidates.pop()).find(|index| !is_taken[*index]),
+            };
+            if let Some(index) = index {
+                (*found, is_taken[index]) = (Some(&records[index]), true);
+            }
+        }
+    }
+    found
+}
+
+/// A key or a header without the quotes and the schema of a JSON converter.
+fn plain(bytes: Option<&[u8]>) -> Vec<u8> {
+    let bytes = bytes.unwrap_or_default();
+    plain_key(bytes).map_or_else(|| bytes.to_vec(), |(_, text)| text.into_bytes())
+}
+
+/// A digest that is equal for all encodings of one payload. Adds the long strings of the payload to `texts`.
+fn canonical(value: Option<&[u8]>, texts: &mut Vec<Vec<u8>>) -> Vec<u8> {
+    let value = plain(value);
+    let Ok(mut json) = serde_json::from_slice::<Value>(&value) else { return openssl::sha::sha256(&value).to_vec() };
+    if json.get("schema").is_some_and(Value::is_object) {
+        json = json["payload"].take();
+    }
+    normalize(&mut json, texts);
+    openssl::sha::sha256(json.to_string().as_bytes()).to_vec()
+}
+
+/// Removes what Debezium's expansion changes: the order of members, members without a type, and the spelling of numbers.
+fn normalize(json: &mut Value, texts: &mut Vec<Vec<u8>>) {
+    match json {
+        Value::Object(members) => {
+            members.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|elements| !elements.is_empty()));
+            members.sort_keys();
+            members.values_mut().for_each(|value| normalize(value, texts));
+        }
+        Value::Array(elements) => elements.iter_mut().for_each(|value| normalize(value, texts)),
+        Value::String(text) if (UNIQUE_ID_BYTES..=64).contains(&text.len()) => texts.push(text.clone().into_bytes()),
+        Value::Number(number) => *json = number.as_f64().into(),
+        _ => {}
+    }
+}

@@ -1,0 +1,148 @@
+//! Translates the configuration of a Debezium outbox connector into walpost's settings. Every option is translated, reported as
+//! unnecessary or as a difference, or refused. No secret and no reference to one is copied into the result.
+//!
+//! ```text
+//!  file        JSON, YAML or properties become named options    references   ${...} and other placeholders
+//!  options     the options that remain to be translated         output       the resulting file, and the refusals
+//!  tables      which tables are outboxes                        chain        the transformations that a table's rows pass
+//!  router      the event router's options                       converters   the formats of key, value and headers
+//!  servers     how Postgres and Kafka are reached               remaining    all other options
+//! ```
+
+use std::path::Path;
+
+use super::Environment;
+
+mod chain;
+mod converters;
+mod file;
+mod options;
+mod output;
+mod references;
+mod remaining;
+mod router;
+mod servers;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+use options::Options;
+use output::Output;
+
+pub use file::FileError;
+pub use tables::{CatalogTable, TableSource};
+
+/// The configuration of a connector, and that of its worker if it is known.
+pub struct ConnectorFiles {
+    connector: Options,
+    worker: Option<Options>,
+}
+
+/// Why a connector cannot be imported.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ImportError {
+    /// The connector selects its tables with a pattern, so the tables of the database must be known.
+    NeedsCatalog,
+    /// Each entry names an option and says why walpost cannot do the same.
+    Refused(Vec<String>),
+}
+
+impl ConnectorFiles {
+    /// Reads the files, whose formats are recognised by their contents.
+    pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorFiles, FileError> {
+        let worker = worker.map(|path| file::read(path, file::worker).map(Options::of_worker)).transpose()?;
+        Ok(ConnectorFiles { connector: Options::of_connector(file::read(connector, file::connector)?), worker })
+    }
+
+    /// Returns the text of a `walpost.toml`.
+    pub fn translate(&self, tables: TableSource<'_>, environment: &Environment) -> Result<String, ImportError> {
+        let (options, worker) = (self.connector.clone(), self.worker.clone());
+        let mut import = Import { options, worker, environment, out: Output::default() };
+        import.check_class();
+        import.connect_to_postgres();
+        let routing = import.outbox_tables(tables)?;
+        let formats = import.converters(routing.as_ref().is_some_and(|routing| !routing.envelope.is_empty()));
+        if let Some(routing) = routing {
+            import.write_routing(routing, &formats);
+        }
+        import.connect_to_kafka();
+        import.topic_creation();
+        import.remaining_options();
+        import.out.finish().map_err(ImportError::Refused)
+    }
+}
+
+/// A translation in progress. Its steps are methods in the modules above.
+struct Import<'a> {
+    options: Options,
+    worker: Option<Options>,
+    environment: &'a Environment,
+    out: Output,
+}
+
+impl Import<'_> {
+    /// Returns an option that decides what the records are. A variable in it is replaced with its current value, because the
+    /// translation depends on it.
+    fn value(&mut self, key: &str) -> Option<String> {
+        let text = self.options.take(key)?;
+        let name = self.options.name(key);
+        self.resolve(&name, &text)
+    }
+
+    fn resolve(&mut self, name: &str, text: &str) -> Option<String> {
+        match references::resolve(text, self.environment) {
+            Ok(value) if value == text => Some(value),
+            Ok(value) => {
+                self.out.assume(format!("{name} refers to a variable, whose current value was used."));
+                Some(value)
+            }
+            Err(reference) => {
+                let remedy = if reference.variable.is_some() { "set it" } else { "write the value into the file" };
+                self.out.refuse(name, format!("the translation depends on {reference}; {remedy}, and import again"));
+                None
+            }
+        }
+    }
+
+    /// Returns a boolean option, which is false by default.
+    fn flag(&mut self, key: &str) -> bool {
+        self.choice(key, &["false", "true"]) == "true"
+    }
+
+    /// Returns which of `names` an option has. The first is the default.
+    fn choice(&mut self, key: &str, names: &[&'static str]) -> &'static str {
+        let Some(value) = self.value(key) else { return names[0] };
+        names.iter().copied().find(|name| name.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {
+            self.refuse(key, format!("its value is not one of {}", names.join(", ")));
+            names[0]
+        })
+    }
+
+    fn refuse(&mut self, key: &str, why: impl Into<String>) {
+        self.options.take(key);
+        self.out.refuse(&self.options.name(key), why.into());
+    }
+
+    /// Reports an option as unnecessary, if it is set.
+    fn not_needed(&mut self, key: &str, why: &'static str) {
+        if self.options.take(key).is_some() {
+            self.out.not_needed(self.options.name(key), why);
+        }
+    }
+
+    /// Writes a setting, with those of `keys` that are set as its origin.
+    fn set(&mut self, setting: &str, value: impl Into<toml::Value>, keys: &[&str]) {
+        let keys = keys.iter().filter(|key| self.options.has(key));
+        self.out.set(setting, value.into(), keys.map(|key| self.options.name(key)).collect());
+    }
+
+    fn check_class(&mut self) {
+        let key = "connector.class";
+        match self.value(key) {
+            Some(class) if !class.contains("Postgres") => {
+                self.refuse(key, format!("{} is not Debezium's connector for Postgres", output::word(&class)));
+            }
+            _ => self.not_needed(key, remaining::OF_THE_PLATFORM),
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Parses a Java properties file.
+
+use serde_json::{Map, Value};
+
+/// Of two lines for one name, the last counts.
+pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
+    let (mut options, mut lines) = (Map::new(), text.lines().map(str::trim_start).zip(1..));
+    while let Some((first, number)) = lines.next() {
+        if first.is_empty() || first.starts_with(['#', '!']) {
+            continue;
+        }
+        let (mut line, mut part) = (String::new(), first);
+        while part.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1 {
+            line.push_str(&part[..part.len() - 1]);
+            part = lines.next().map_or("", |(next, _)| next);
+        }
+        line.push_str(part);
+        let (name, value) = split(&line);
+        let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
+        options.insert(unescaped(name)?, unescaped(value)?.into());
+    }
+    Ok(options)
+}
+
+/// The name ends at the first `=`, `:` or blank that is not escaped.
+fn split(line: &str) -> (&str, &str) {
+    let mut is_escaped = false;
+    let ends_name = |character: char| {
+        let ends = !is_escaped && matches!(character, '=' | ':' | ' ' | '\t');
+        is_escaped = !is_escaped && character == '\\';
+        ends
+    };
+    let (name, rest) = line.split_at(line.find(ends_name).unwrap_or(line.len()));
+    let rest = rest.trim_start();
+    (name, rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start())
+}
+
+fn unescape(text: &str) -> Option<String> {
+    let (mut units, mut characters) = (Vec::new(), text.chars());
+    while let Some(mut character) = characters.next() {
+        if character == '\\' {
+            character = match characters.next().unwrap_or('\\') {
+                'u' => {
+                    units.push(u16::from_str_radix(&characters.by_ref().take(4).collect::<String>(), 16).ok()?);
+                    continue;
+                }
+                't' => '\t',
+                'n' => '\n',
+                'r' => '\r',
+                'f' => '\u{c}',
+                other => other,
+            };
+        }
+        units.extend_from_slice(character.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16(&units).ok()
+}

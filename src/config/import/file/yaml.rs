@@ -1,0 +1,99 @@
+//! Parses YAML with limits on its depth and on the expansion of aliases. Every scalar stays a text, as Kafka Connect gets it.
+
+use std::collections::HashMap;
+
+use serde_json::{Map, Value};
+use yaml_rust2::parser::{Event, Parser};
+use yaml_rust2::scanner::TScalarStyle;
+
+const DEPTH_MAX: usize = 64;
+/// The bytes of all that anchors and aliases copy.
+const COPIED_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the documents of `text`.
+pub(super) fn parse(text: &str) -> Result<Vec<Value>, String> {
+    let mut reader = YamlReader { parser: Parser::new_from_str(text), anchors: HashMap::new(), copied_bytes: 0 };
+    let mut documents = Vec::new();
+    loop {
+        match reader.event()? {
+            Event::StreamEnd => return Ok(documents),
+            Event::StreamStart | Event::DocumentStart | Event::DocumentEnd => {}
+            event => documents.push(reader.node(event, 0)?),
+        }
+    }
+}
+
+struct YamlReader<'a> {
+    parser: Parser<std::str::Chars<'a>>,
+    /// Each anchor's value, as JSON.
+    anchors: HashMap<usize, String>,
+    copied_bytes: usize,
+}
+
+impl YamlReader<'_> {
+    fn event(&mut self) -> Result<Event, String> {
+        self.parser.next_token().map(|(event, _)| event).map_err(|error| {
+            let problem = error.info().split(['`', '\'']).next().unwrap_or_default();
+            format!("it is not valid YAML: line {}: {problem}", error.marker().line())
+        })
+    }
+
+    fn node(&mut self, event: Event, depth: usize) -> Result<Value, String> {
+        let too_deep = || format!("it is nested more than {DEPTH_MAX} levels deep");
+        if depth > DEPTH_MAX {
+            return Err(too_deep());
+        }
+        let (value, anchor) = match event {
+            Event::Scalar(text, TScalarStyle::Plain, anchor, _) if ["", "~", "null"].contains(&&*text) => {
+                (Value::Null, anchor)
+            }
+            Event::Scalar(text, _, anchor, _) => (text.into(), anchor),
+            Event::Alias(anchor) => {
+                let json = self.anchors.get(&anchor).cloned().ok_or("it has an alias that refers to itself")?;
+                self.count(&json)?;
+                (serde_json::from_str(&json).map_err(|_| too_deep())?, 0)
+            }
+            Event::SequenceStart(anchor, _) => {
+                let mut elements = Vec::new();
+                while let Some(event) = Some(self.event()?).filter(|event| *event != Event::SequenceEnd) {
+                    elements.push(self.node(event, depth + 1)?);
+                }
+                (elements.into(), anchor)
+            }
+            Event::MappingStart(anchor, _) => (self.mapping(depth + 1)?.into(), anchor),
+            _ => return Err("it is not valid YAML".to_owned()),
+        };
+        if anchor != 0 {
+            let json = value.to_string();
+            self.count(&json)?;
+            self.anchors.insert(anchor, json);
+        }
+        Ok(value)
+    }
+
+    fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, String> {
+        let mut members = Map::new();
+        while let Some(event) = Some(self.event()?).filter(|event| *event != Event::MappingEnd) {
+            let Value::String(name) = self.node(event, depth)? else {
+                return Err("it has a key that is not a text; if it is a Helm template, render it first".to_owned());
+            };
+            let event = self.event()?;
+            match self.node(event, depth)? {
+                Value::Object(merged) if name == "<<" => {
+                    merged.into_iter().for_each(|(name, value)| _ = members.entry(name).or_insert(value));
+                }
+                value => _ = members.insert(name, value),
+            }
+        }
+        Ok(members)
+    }
+
+    fn count(&mut self, copy: &str) -> Result<(), String> {
+        self.copied_bytes += copy.len();
+        if self.copied_bytes > COPIED_BYTES_MAX {
+            Err("its aliases expand to more than 1 MiB".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+}

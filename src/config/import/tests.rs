@@ -1,0 +1,228 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::config::{CommandLineSettings, Config, Converter, RequiredServers, load};
+
+const OPTIONS: [(&str, &str); 9] = [
+    ("connector.class", "io.debezium.connector.postgresql.PostgresConnector"),
+    ("database.hostname", "db"),
+    ("database.user", "shop"),
+    ("database.password", "hunter2"),
+    ("topic.prefix", "shop"),
+    ("table.include.list", "public.outbox"),
+    ("transforms", "o"),
+    ("transforms.o.type", "io.debezium.transforms.outbox.EventRouter"),
+    ("transforms.o.route.topic.replacement", "shop.${routedByValue}"),
+];
+
+fn lines(line: impl Fn(&str, &str) -> String) -> String {
+    OPTIONS.iter().map(|(name, value)| line(name, value)).collect()
+}
+
+fn properties(more: &str) -> String {
+    lines(|name, value| format!("{name}={value}\n")) + more
+}
+
+fn import_bytes(connector: &[u8], worker: Option<&str>) -> Result<String, String> {
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name: &str, bytes: &[u8]| {
+        std::fs::write(directory.path().join(name), bytes).unwrap();
+        directory.path().join(name)
+    };
+    let worker = worker.map(|text| file("worker", text.as_bytes()));
+    let files =
+        ConnectorFiles::read(&file("connector", connector), worker.as_deref()).map_err(|error| error.to_string())?;
+    let environment = [("DB_PASSWORD", "hunter2"), ("TABLE", "app.events")].into_iter().collect();
+    files.translate(TableSource::Unknown, &environment).map_err(|error| format!("{error:?}"))
+}
+
+fn import(connector: &str) -> Result<String, String> {
+    import_bytes(connector.as_bytes(), None)
+}
+
+/// The result of an import, as the loader reads it.
+fn settings(toml: &str) -> Config {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), toml).unwrap();
+    let given = CommandLineSettings { file: Some(file.path().to_owned()), ..CommandLineSettings::default() };
+    let loaded = load(&given, &[("STAGE", "dev")].into_iter().collect(), RequiredServers::default());
+    loaded.unwrap_or_else(|errors| panic!("{errors}\n{toml}")).config
+}
+
+#[test]
+fn every_form_of_one_connector_gives_the_same_file() {
+    let expected = import(&properties("")).unwrap();
+    let members = lines(|name, value| format!("  \"{name}\": \"{value}\", // a comment with \" and }}\n"));
+    let indented = lines(|name, value| format!("    {name}: '{value}' # a comment\n")).replacen(
+        "    connector.class",
+        "  class",
+        1,
+    );
+    let strimzi =
+        format!("kind: Secret\n---\nkind: KafkaConnector\nspec:\n{}", indented.replacen('\n', "\n  config:\n", 1));
+    let continued = lines(|name, value| format!("! a comment\n{name} : \\\n    {value}\n"));
+    for text in [
+        format!("{{{members}}}"),
+        format!("/* a comment */\n{{\"name\": \"c\", \"config\": {{{members}}}}}"),
+        format!("# a comment\n{{\"c\": {{\"info\": {{\"config\": {{{members}}}}}}}}}"),
+        strimzi,
+        continued,
+    ] {
+        let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.clone().into(), format!("\u{feff}{}", text.replace('\n', "\r\n")).into(), utf16] {
+            assert_eq!(import_bytes(&bytes, None).as_ref(), Ok(&expected), "{text}");
+        }
+    }
+    assert_eq!(settings(&expected).route.topic, "shop.{aggregate_type}");
+}
+
+#[test]
+fn every_option_is_named_and_no_secret_is_copied() {
+    let more = "database.sslpassword=hunter2\nproducer.override.sasl.jaas.config=Module required password=\"hunter2\";\n\
+                producer.override.ssl.keystore.password=hunter2\nschema.history.internal.producer.sasl.jaas.config=hunter2\n\
+                unknown.option=hunter2\ntransforms.unused.secret=hunter2\nslot.name=mine\nheartbeat.action.query=select 'hunter2'\n\
+                key.converter.schemas.enable=false\nerrors.tolerance=all\ntopic.creation.default.partitions=3\n\
+                topic.creation.default.replication.factor=2\ntopic.creation.default.cleanup.policy=compact,delete\n";
+    for password in
+        ["hunter2", "${env:DB_PASSWORD}", "${DB_PASSWORD:hunter2}", "${file:/hunter2:x}", "hun${ter2}", "$HUNTER2"]
+    {
+        let text = properties(&format!("{more}database.password={password}\nhunter2+abc/def==\n"));
+        let toml = import(&text).unwrap();
+        assert!(!toml.to_lowercase().contains("ter2") && !toml.contains("${"), "{toml}");
+        for name in properties(more).lines().filter_map(|line| line.split('=').next()) {
+            assert!(toml.contains(name), "{name} is not mentioned:\n{toml}");
+        }
+        assert_eq!(settings(&toml).topics.config["cleanup.policy"], "compact,delete");
+    }
+    assert!(
+        import(&properties("database.password=${dir:/run/secrets:db}"))
+            .unwrap()
+            .contains("password_file = \"/run/secrets/db\"")
+    );
+}
+
+#[test]
+fn a_converter_takes_its_options_from_the_file_that_names_it() {
+    let converters = |more: &str, worker| {
+        let config = settings(&import_bytes(properties(more).as_bytes(), worker).unwrap());
+        (config.connect.key.unwrap(), config.connect.value.unwrap(), config.kafka.brokers)
+    };
+    let json = "org.apache.kafka.connect.json.JsonConverter";
+    let own = format!("key.converter={json}\nvalue.converter.schemas.enable=false");
+    assert_eq!(converters(&own, None), (Converter::JsonWithSchema, Converter::JsonWithSchema, None));
+    assert!(import(&properties("")).unwrap().contains("--worker"));
+    for worker in [
+        format!(
+            "bootstrap.servers=k:1\nkey.converter.schemas.enable=false\nvalue.converter={json}\nvalue.converter.schemas.enable=false"
+        ),
+        format!(
+            "CONNECT_BOOTSTRAP_SERVERS=k:1\nCONNECT_VALUE_CONVERTER={json}\nCONNECT_VALUE_CONVERTER_SCHEMAS_ENABLE=false"
+        ),
+        format!(
+            "kind: KafkaConnect\nspec:\n  bootstrapServers: k:1\n  config:\n    value.converter: {json}\n    value.converter.schemas.enable: false"
+        ),
+    ] {
+        let config =
+            settings(&import_bytes(properties(&format!("key.converter={json}")).as_bytes(), Some(&worker)).unwrap());
+        let found = (config.connect.key, config.connect.value, config.kafka.brokers.as_deref());
+        assert_eq!(found, (Some(Converter::JsonWithSchema), Some(Converter::Json), Some("k:1")), "{worker}");
+    }
+}
+
+#[test]
+fn debezium_server_has_its_own_names_and_defaults() {
+    let server = lines(|name, value| {
+        let prefix = if name.starts_with("transforms") { "debezium" } else { "debezium.source" };
+        format!("{prefix}.{name}={}\n", value.replace('$', "$$"))
+    });
+    let more = "debezium.sink.type=kafka\ndebezium.format.key=simplestring\ndebezium.format.schemas.enable=false\n\
+                debezium.sink.kafka.producer.bootstrap.servers=k:1\n%prod.debezium.source.table.include.list=${TABLE}";
+    let config = settings(&import(&format!("{server}{more}")).unwrap());
+    let formats = [config.connect.key, config.connect.value, config.connect.headers].map(Option::unwrap);
+    assert_eq!(formats, [Converter::String, Converter::Json, Converter::Json]);
+    assert_eq!([&config.route.topic, &config.postgres.table], ["shop.{aggregate_type}", "app.events"]);
+    assert!(import(&format!("{server}debezium.sink.type=pubsub")).unwrap_err().contains("only to Kafka"));
+}
+
+#[test]
+fn further_transformations_shape_the_topic_and_the_headers() {
+    let config = settings(
+        &import(&properties(
+            "table.include.list=a.outbox,b\\\\.Outbox,a.noise\ntransforms=drop,o,rename,add\ntransforms.drop.type=x.Filter\n\
+             transforms.drop.predicate=noise\npredicates.noise.type=x.TopicNameMatches\npredicates.noise.pattern=shop.a.no.*\n\
+             transforms.rename.type=x.RegexRouter\ntransforms.rename.regex=shop\\\\.(.*)\ntransforms.rename.replacement=${STAGE}-$1\n\
+             transforms.add.type=x.InsertHeader\ntransforms.add.header=origin\ntransforms.add.value.literal=cdc\n\
+             transforms.o.table.fields.additional.placement=type:header:kind, at:envelope",
+        ))
+        .unwrap(),
+    );
+    assert_eq!(Vec::from_iter(config.tables().map(|it| &it.postgres.table)), ["a.outbox", "b.\"Outbox\""]);
+    assert_eq!(config.route.topic, "dev-{aggregate_type}");
+    assert_eq!(
+        [&config.headers.fixed["origin"], &config.headers.origin, &config.headers.columns["kind"]],
+        ["cdc", "walpost_origin", "type"]
+    );
+    assert_eq!(config.connect.envelope, [("at".to_owned(), "at".to_owned())]);
+}
+
+#[test]
+fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
+    for (option, reason) in [
+        ("value.converter=io.confluent.connect.avro.AvroConverter", "Avro through a schema registry"),
+        ("key.converter=com.example.JsonConverter", "cannot write what"),
+        ("connector.class=io.debezium.connector.mysql.MySqlConnector", "not Debezium's connector for Postgres"),
+        ("transforms=unwrap", "no EventRouter"),
+        ("transforms.m.type=x.MaskField$Value\ntransforms=o,m", "MaskField"),
+        ("transforms.o.route.topic.regex=(?<routedByValue>[a-z]+)-.*", "whole columns"),
+        ("transforms.o.route.topic.replacement=${routedBy}", "no group routedBy"),
+        ("transforms.o.table.fields.additional.placement=a:header:x,b:header:x", "written twice"),
+        ("transforms.o.table.fields.additional.placement=a", "an entry is not"),
+        ("transforms.o.table.expand.json.payload=perhaps", "not one of"),
+        ("transforms.o.table.field.event.key=${env:UNSET}", "the variable UNSET"),
+        ("column.mask.with.5.chars=public.outbox.payload", "does not mask"),
+        ("producer.override.partitioner.class=com.example.Own", "Java partitioner"),
+        ("skipped.operations=c,u", "skips inserts"),
+    ] {
+        let error = import(&properties(option)).unwrap_err();
+        assert!(error.contains(reason) && error.contains(option.split('=').next().unwrap()), "{option}: {error}");
+    }
+    assert_eq!(import(&properties("table.include.list=.*\\\\.outbox")).unwrap_err(), "NeedsCatalog");
+}
+
+#[test]
+fn a_file_that_is_no_connector_gets_an_error_without_its_text() {
+    let bomb = (1..40).fold("spec:\n  a0: &a0 [hunter2]\n".to_owned(), |text, n| {
+        format!("{text}  a{n}: &a{n} [*a{0}, *a{0}]\n", n - 1)
+    });
+    for (text, reason) in [
+        (String::new(), "it is empty"),
+        ("password=hunter2".to_owned(), "no option connector.class"),
+        ("{\"password\": hunter2}".to_owned(), "not valid JSON: expected value at line 1"),
+        ("spec:\n  a: 'hunter2".to_owned(), "not valid YAML"),
+        ("a\0b".to_owned(), "not a text file"),
+        ("[".repeat(500_000), "recursion limit"),
+        (format!("spec:\n  {}x", "- ".repeat(200_000)), "levels deep"),
+        (bomb, "aliases expand"),
+        ("#".repeat(2 << 20), "larger than 1 MiB"),
+    ] {
+        let error = import(&text).unwrap_err();
+        assert!(error.contains(reason) && !error.contains("hunter2"), "{reason}: {error}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn any_option_is_refused_or_gives_valid_toml(
+        name in proptest::sample::select(vec![
+            "database.user", "slot.name", "table.include.list", "transforms", "transforms.o.route.topic.regex",
+            "transforms.o.route.topic.replacement", "transforms.o.table.fields.additional.placement", "key.converter", "",
+        ]),
+        text in "[a.:,$\\{\\}()*\"\\\\\n\u{1b}é ]{0,12}|a:header:\\PC{1,4}",
+    ) {
+        let mut options = serde_json::Map::from_iter(OPTIONS.map(|(name, value)| (name.to_owned(), value.into())));
+        options.insert(if name.is_empty() { text.clone() } else { name.to_owned() }, text.into());
+        if let Ok(toml) = import(&serde_json::Value::from(options).to_string()) {
+            prop_assert!(toml.parse::<toml::Table>().is_ok() && !toml.contains('\u{1b}'), "{}", toml);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Reads the most recent records of a topic, to compare them with what walpost would write. Every function blocks.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use rdkafka::Offset;
+use rdkafka::consumer::Consumer as _;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+
+use crate::config::Config;
+use crate::kafka::context::QuietContext;
+use crate::kafka::properties;
+use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
+use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_EVERY: Duration = Duration::from_millis(100);
+
+/// How much of a topic is read.
+#[derive(Clone, Copy)]
+pub struct SampleSize {
+    pub partitions: u32,
+    pub records_per_partition: i64,
+    /// Each value is cut to this length.
+    pub value_bytes: usize,
+    pub total_bytes: usize,
+    pub time: Duration,
+}
+
+impl SampleSize {
+    /// Enough to recognise how another producer writes keys and chooses partitions.
+    pub const SMALL: SampleSize = SampleSize {
+        partitions: 32,
+        records_per_partition: 20,
+        value_bytes: 64,
+        total_bytes: 8 << 20,
+        time: REQUEST_TIMEOUT,
+    };
+}
+
+/// The last records of a topic.
+#[derive(Debug, Default)]
+pub struct TopicSample {
+    /// Zero if the topic does not exist.
+    pub partitions: u32,
+    /// The records of each partition are in order.
+    pub records: Vec<ConsumedRecord>,
+}
+
+/// Why a topic could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SampleError {
+    #[error("walpost's principal lacks the Read privilege on it")]
+    Denied,
+    #[error("{0}")]
+    Failed(Code),
+}
+
+impl From<KafkaError> for SampleError {
+    fn from(error: KafkaError) -> SampleError {
+        let code = code_of(&error);
+        if is_denied(code) { SampleError::Denied } else { SampleError::Failed(code) }
+    }
+}
+
+/// A consumer without a group, which makes a broker neither create its topic for offsets nor check a group's privileges.
+fn metadata_client(config: &Config) -> KafkaResult<Consumer> {
+    properties::tail(config).remove("group.id").create_with_context(QuietContext::default())
+}
+
+/// The number of partitions of each topic that the principal can see.
+pub fn partition_counts(config: &Config, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
+    let metadata = metadata_client(config)?.fetch_metadata(None, timeout)?;
+    let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
+    Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
+}
+
+pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+    let client = metadata_client(config)?;
+    let metadata = client.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+    let Some(found) = metadata.topics().first() else { return Ok(TopicSample::default()) };
+    match found.error().map(Code::from) {
+        // A topic without a leader is being created. One that cannot be described cannot be written to either.
+        Some(code)
+            if is_missing(code) || is_denied(code) || matches!(code, Code::LeaderNotAvailable | Code::InvalidTopic) =>
+        {
+            return Ok(TopicSample::default());
+        }
+        Some(code) => return Err(SampleError::Failed(code)),
+        None => {}
+    }
+    let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
+    let (mut sample, until) = (TopicSample { partitions, records: Vec::new() }, Instant::now() + size.time);
+    let mut open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
+    // A partition whose leader does not answer is passed over.
+    let has_records = |partition: &i32| {
+        let timeout = until.saturating_duration_since(Instant::now()).min(Duration::from_secs(1));
+        client.fetch_watermarks(topic, *partition, timeout).is_ok_and(|(first, end)| first < end)
+    };
+    if !open.iter().any(has_records) {
+        return Ok(sample);
+    }
+    let consumer: Consumer = properties::tail(config).create_with_context(QuietContext::default())?;
+    let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
+    consumer.assign(&positions(tails)?)?;
+    let (mut bytes, until) = (0, Instant::now() + size.time);
+    while !open.is_empty() && bytes < size.total_bytes && Instant::now() < until {
+        match consumer.poll(POLL_EVERY) {
+            None => {}
+            Some(Err(KafkaError::PartitionEOF(partition))) => _ = open.remove(&partition),
+            Some(Err(error))
+                if is_unreachable(code_of(&error)) || code_of(&error) == Code::GroupAuthorizationFailed => {}
+            Some(message) => {
+                let mut record = ConsumedRecord::of(&message?);
+                if let Some(value) = &mut record.value {
+                    value.truncate(size.value_bytes);
+                    value.shrink_to_fit();
+                }
+                let headers = record.headers.iter().map(|(_, value)| value);
+                bytes += [&record.key, &record.value].into_iter().chain(headers).flatten().map(Vec::len).sum::<usize>();
+                bytes += size_of::<ConsumedRecord>();
+                sample.records.push(record);
+            }
+        }
+    }
+    if sample.records.is_empty() && !open.is_empty() {
+        return Err(SampleError::Failed(Code::OperationTimedOut));
+    }
+    Ok(sample)
+}

@@ -1,0 +1,53 @@
+//! The record that is sent to Kafka.
+
+use std::num::NonZeroI64;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::message::outbox::{Printable, QuotedBytes};
+
+/// What goes to Kafka.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub topic: Arc<str>,
+    pub key: Option<Bytes>,
+    pub value: Option<Bytes>,
+    /// In the order in which they are written; a name may repeat.
+    pub headers: Vec<Header>,
+    /// The partition is `partition_hash % partitions`, once the topic's count is known.
+    pub partition_hash: u32,
+    /// Milliseconds since 1970. If it is None, the record gets the time at which it is sent.
+    pub timestamp: Option<NonZeroI64>,
+}
+
+impl Record {
+    /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
+    pub fn describe(&self) -> String {
+        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
+        let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
+        let headers: Vec<String> =
+            headers.take(3).map(|(name, value)| format!("{} {}", Printable(name), QuotedBytes(value))).collect();
+        let bytes = self.value.as_ref().map_or(0, Bytes::len);
+        format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
+    }
+
+    /// The first header of this name that has a value.
+    pub fn header(&self, name: &str) -> Option<&Bytes> {
+        self.headers.iter().find(|header| &*header.name == name)?.value.as_ref()
+    }
+
+    /// The whole record as a JSON object on one line, as [`crate::message::outbox::row_json`].
+    pub fn to_json(&self) -> String {
+        let headers = self.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
+        let fixed =
+            [("topic", Some(self.topic.as_bytes())), ("key", self.key.as_deref()), ("value", self.value.as_deref())];
+        crate::message::outbox::object_json(fixed.into_iter().chain(headers))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Header {
+    pub name: Arc<str>,
+    pub value: Option<Bytes>,
+}

@@ -1,0 +1,150 @@
+//! Checks that walpost continues a topic as another producer has written it. If a key gets other bytes or another partition, its
+//! new records may be consumed before its earlier ones.
+//!
+//! ```text
+//!  compare   what a sample of the topic says about a record of walpost's
+//!  gate      holds back the first records of a new relay until their topics are checked
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::catalog;
+use crate::config::{Config, OnMovedKeys};
+use crate::diagnosis::Diagnosis;
+use crate::kafka::sample::{self, SampleError, SampleSize};
+use crate::message::outbox::Mapping;
+use crate::message::router::{Origin, Record, RouteResult, Router};
+use crate::names::{TableName, quote_ident};
+use crate::pgoutput::Relation;
+use crate::postgres::{Client, Connector};
+use crate::table::reader::TableReader;
+
+pub mod compare;
+mod gate;
+
+pub(super) use gate::Admission;
+pub use gate::TopicGate;
+
+/// One producer usually writes to all topics of an outbox, so a few of them show how it does that.
+const TOPICS_MAX: usize = 20;
+/// The rows that are read to learn the topics of a table.
+const ROWS_MAX: usize = 1_000;
+const ROWS_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLICATION_NAME: &str = "walpost topic check";
+
+/// The result of one comparison with a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The name of the check in `walpost doctor`.
+    pub check: &'static str,
+    pub severity: Severity,
+    /// The remedy of a match is empty.
+    pub diagnosis: Diagnosis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    Match,
+    /// The topic could not be read.
+    Unchecked,
+    Differs,
+    /// The records prove that keys would move to other partitions.
+    KeysMove,
+}
+
+/// Compares `record` with the last records of its topic.
+pub async fn check_topic(config: &Arc<Config>, record: Record) -> Vec<Finding> {
+    let config = config.clone();
+    let check = move || match sample::read(&config, &record.topic, SampleSize::SMALL) {
+        Ok(sample) => compare::findings(&config, &sample, &record),
+        Err(error) => {
+            let reason =
+                format!("could not check that walpost continues the topic {} as it was written: {error}", record.topic);
+            let remedy = match error {
+                SampleError::Denied => {
+                    "grant the privilege and run `walpost doctor`, or compare a key and its partition yourself"
+                }
+                SampleError::Failed(_) => "run `walpost doctor` when the brokers answer",
+            };
+            vec![Finding {
+                check: "kafka.existing",
+                severity: Severity::Unchecked,
+                diagnosis: Diagnosis::new(reason, remedy),
+            }]
+        }
+    };
+    tokio::task::spawn_blocking(check).await.unwrap_or_default()
+}
+
+/// Checks the topics that some rows of the tables go to. It finds nothing if the tables are empty or may not be read.
+pub async fn check_tables(client: &Client, config: &Config) -> Vec<Finding> {
+    let mut records = BTreeMap::new();
+    for table in config.tables().filter(|_| config.kafka.brokers.is_some()) {
+        let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
+    }
+    let (config, mut findings) = (Arc::new(config.clone()), Vec::new());
+    for record in records.into_values() {
+        findings.extend(check_topic(&config, record).await);
+        if findings.last().is_some_and(|finding| finding.severity == Severity::Unchecked) {
+            break;
+        }
+    }
+    findings
+}
+
+async fn first_record_of_each_topic(
+    client: &Client,
+    config: &Config,
+    records: &mut BTreeMap<Arc<str>, Record>,
+) -> Option<()> {
+    let lookup = catalog::table(client, &TableName::parse(&config.postgres.table).ok()?).await.ok()?;
+    let table = lookup.found()?;
+    let (mapped, mut relation) = (catalog::columns::mapped_columns(config, table).ok()?, table.relation());
+    relation.columns.retain(|column| mapped.contains(&column.name));
+    let relation: Arc<Relation> = Arc::new(relation);
+    let (mapping, mut router) = (Mapping::of_stream(&relation, config).ok()?, Router::new(config).ok()?);
+    router.bind(&relation, &mapping).ok()?;
+    let columns = Vec::from_iter(mapped.iter().map(|name| quote_ident(name))).join(", ");
+    let filter = if config.route.row_filter.is_empty() { "true" } else { &config.route.row_filter };
+    let mut reader = TableReader::connect(&Connector::new(&config.postgres).ok()?, APPLICATION_NAME).await.ok()?;
+    reader.begin().await.ok()?;
+    reader
+        .open(&format!("SELECT {columns} FROM {} WHERE ({filter}) LIMIT {ROWS_MAX}", table.sql()), relation)
+        .await
+        .ok()?;
+    reader.fetch().await.ok()?;
+    while let Some(read) = reader.row().await.ok()? {
+        let routed = mapping
+            .message(&read.row)
+            .and_then(|message| router.route_from_table(&message, &read.row, Origin::Backfill));
+        if let Ok(RouteResult::Publish(record)) = routed
+            && records.len() < TOPICS_MAX
+        {
+            records.entry(record.topic.clone()).or_insert(record);
+        }
+    }
+    Some(())
+}
+
+/// Returns the finding for which the user must decide, and reports the other differences through `warn`.
+pub fn decide(config: &Config, findings: Vec<Finding>, mut warn: impl FnMut(Diagnosis)) -> Option<Diagnosis> {
+    let mut decision = None;
+    for Finding { severity, diagnosis, .. } in findings {
+        match severity {
+            Severity::Match => {}
+            Severity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+                let remedy = format!(
+                    "{}. To publish anyway, let the consumers catch up and set route.on_moved_keys = \"continue\"",
+                    diagnosis.remedy
+                );
+                decision.get_or_insert(Diagnosis { remedy, ..diagnosis });
+            }
+            Severity::Unchecked | Severity::Differs | Severity::KeysMove => warn(diagnosis),
+        }
+    }
+    decision
+}

@@ -1,0 +1,275 @@
+//! Compares a record of walpost's with the records that another producer has left in its topic. It does no I/O.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::{Finding, Severity};
+use crate::config::{Config, Converter, Partitioner};
+use crate::diagnosis::Diagnosis;
+use crate::kafka::reader::ConsumedRecord;
+use crate::kafka::sample::TopicSample;
+use crate::message::outbox::{Printable, QuotedBytes};
+use crate::message::router::partition::hash;
+use crate::message::router::{Record, Token, plain_key};
+use crate::units::counted;
+
+/// Fewer keys could be test messages, or match a partitioner by chance.
+const KEYS_MIN: usize = 5;
+const PARTITIONERS: [(Partitioner, &str); 3] =
+    [(Partitioner::Murmur2, "murmur2"), (Partitioner::Crc32, "crc32"), (Partitioner::Fnv1a, "fnv1a")];
+const SCHEMA: &[u8] = br#"{"schema":"#;
+const OVERTAKES: &str =
+    "a key's new records would go to another partition, and could be consumed before its earlier ones";
+
+/// Whether walpost has written the record, as far as its headers tell.
+pub fn is_own(config: &Config, record: &ConsumedRecord) -> bool {
+    record.header(&config.headers.token).is_some_and(|token| token.parse::<Token>().is_ok())
+        || record
+            .header(&config.headers.origin)
+            .is_some_and(|it| ["recover", "backfill", "replay", "parked"].contains(&it))
+}
+
+/// Whether a header only describes the connector that wrote it.
+pub fn is_of_debezium(header: &str) -> bool {
+    header.starts_with("__debezium.")
+}
+
+/// The distinct keys that other producers have written, each with its partition.
+fn placed_keys(config: &Config, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
+    let foreign = sample.records.iter().filter(|record| !is_own(config, record));
+    let keys =
+        foreign.filter_map(|it| Some((it.partition.cast_unsigned(), it.key.clone().filter(|key| !key.is_empty())?)));
+    keys.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> Vec<Finding> {
+    let theirs = Vec::from_iter(sample.records.iter().filter(|record| !is_own(config, record)));
+    let (topic, keys) = (&*own.topic, placed_keys(config, sample));
+    let key = own.key.as_deref().filter(|key| !key.is_empty());
+    let follows_key = key.is_some_and(|key| hash(config.route.partitioner, key) == own.partition_hash);
+    let mut findings = Vec::new();
+    if !theirs.is_empty() {
+        findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(config, sample))));
+        findings.extend(placement(config, topic, sample).filter(|_| follows_key));
+        findings.extend(value_encoding(topic, &theirs, own));
+        findings.extend(header_names(topic, &theirs, own));
+    }
+    findings
+}
+
+/// The severity of a proof that keys differ. No key can move within one partition, and in a topic that walpost has written to,
+/// the keys have moved already.
+fn proof(config: &Config, sample: &TopicSample) -> Severity {
+    let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
+    if can_move { Severity::KeysMove } else { Severity::Differs }
+}
+
+/// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
+pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<Finding> {
+    let (keys, partitions, own) = (placed_keys(config, sample), sample.partitions, config.route.partitioner);
+    let finding = |severity, reason, remedy: &str| {
+        Some(Finding { check: "kafka.partitioner", severity, diagnosis: Diagnosis::new(reason, remedy) })
+    };
+    let fitting =
+        |partitioner| keys.iter().filter(|(at, key)| hash(partitioner, key) % partitions.max(1) == *at).count();
+    let name = PARTITIONERS.iter().find(|(known, _)| *known == own).map_or("", |(_, name)| name);
+    let (right, all) = (fitting(own), counted(keys.len() as u64, "key"));
+    if partitions < 2 || right == keys.len() && right < KEYS_MIN {
+        return None;
+    }
+    if right == keys.len() {
+        return finding(Severity::Match, format!("{topic}: {all} are where {name} puts them"), "");
+    }
+    let seen = format!("{topic}: only {right} of {all} are where {name} puts them");
+    let proven = if keys.len() < KEYS_MIN { Severity::Differs } else { proof(config, sample) };
+    if let Some((_, other)) = PARTITIONERS.iter().find(|(partitioner, _)| fitting(*partitioner) == keys.len()) {
+        let remedy = format!("set route.partitioner = \"{other}\"");
+        return finding(proven, format!("{seen}, and all are where {other} does, so {OVERTAKES}"), &remedy);
+    }
+    let fits_with =
+        |count: u32| keys.iter().all(|(at, key)| [count, partitions].map(|it| hash(own, key) % it).contains(at));
+    if let Some(count) = (1..partitions).rev().find(|count| fits_with(*count)) {
+        let reason = format!(
+            "{seen}; the others are where it put them when the topic had {}",
+            counted(count.into(), "partition")
+        );
+        return finding(Severity::Differs, reason, "nothing, if the consumers have read those records");
+    }
+    // A producer that spreads one key over several partitions has kept no order that could be lost.
+    let is_stable = keys.iter().map(|(_, key)| key).collect::<HashSet<_>>().len() == keys.len();
+    let remedy = "walpost knows murmur2, crc32 and fnv1a, and none of them fits; let the application write the partition into a \
+                  column, and name that with columns.partition";
+    finding(
+        if is_stable && right * 4 < keys.len() * 3 { proven } else { Severity::Differs },
+        format!("{seen}, so {OVERTAKES}"),
+        remedy,
+    )
+}
+
+/// The form of a key, as far as it can be told from the bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyForm<'a> {
+    Text,
+    Binary,
+    Json,
+    /// With the text of the schema.
+    JsonWithSchema(&'a [u8]),
+}
+
+impl KeyForm<'_> {
+    fn of(key: &[u8]) -> KeyForm<'_> {
+        match plain_key(key) {
+            Some((Converter::JsonWithSchema, _)) => {
+                let end = key.windows(10).rposition(|window| window == br#""payload":"#);
+                KeyForm::JsonWithSchema(&key[..end.unwrap_or_default()])
+            }
+            Some(_) => KeyForm::Json,
+            None if str::from_utf8(key).is_ok_and(|text| !text.contains(char::is_control)) => KeyForm::Text,
+            None => KeyForm::Binary,
+        }
+    }
+}
+
+fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severity) -> Option<Finding> {
+    let finding = |severity, reason, remedy: &str| {
+        Some(Finding { check: "kafka.key", severity, diagnosis: Diagnosis::new(reason, remedy) })
+    };
+    let Some((_, example)) = keys.first() else {
+        let reason =
+            format!("{topic}: the existing records have no key, and walpost's have one, such as {}", QuotedBytes(own));
+        return finding(Severity::Differs, reason, "nothing, unless a consumer depends on that");
+    };
+    let seen = format!(
+        "{topic}: the existing keys look like {}, and walpost's like {}",
+        QuotedBytes(example),
+        QuotedBytes(own)
+    );
+    let (theirs, ours) = (KeyForm::of(example), KeyForm::of(own));
+    if keys.iter().any(|(_, key)| KeyForm::of(key) == ours) {
+        let is_uuid = |key: &[u8]| key.split(|byte| *byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12]);
+        let shape = |key: &[u8]| is_uuid(plain_key(key).as_ref().map_or(key, |(_, text)| text.as_bytes()));
+        let remedy = "check that columns.aggregate_id names the column that the earlier producer used";
+        return if keys.iter().all(|(_, key)| shape(key) != shape(own)) {
+            finding(Severity::Differs, seen, remedy)
+        } else {
+            None
+        };
+    }
+    let remedy = match (theirs, ours) {
+        (KeyForm::JsonWithSchema(_), KeyForm::JsonWithSchema(_)) => {
+            "the schemas differ; check that columns.aggregate_id names the same column, with the same type, NOT NULL and default"
+        }
+        (KeyForm::JsonWithSchema(_), _) => "set connect.key = \"json_with_schema\"",
+        (KeyForm::Json, _) => "set connect.key = \"json\"",
+        (KeyForm::Text, KeyForm::Json | KeyForm::JsonWithSchema(_)) => "set connect.key = \"string\"",
+        (KeyForm::Text, _) => "set columns.aggregate_id to a column that has the key as text",
+        (KeyForm::Binary, _) => {
+            "let the application write the key's bytes into a bytea column, and name that with columns.aggregate_id"
+        }
+    };
+    // A few plain keys may be test messages, but nobody writes JSON with a schema by hand.
+    let is_proof = keys.len() >= KEYS_MIN || matches!(theirs, KeyForm::Json | KeyForm::JsonWithSchema(_));
+    finding(if is_proof { proven } else { Severity::Differs }, format!("{seen}, so {OVERTAKES}"), remedy)
+}
+
+fn value_encoding(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option<Finding> {
+    let form = |value: &[u8]| match value {
+        _ if value.starts_with(SCHEMA) => ("JSON with a schema", "set connect.value = \"json_with_schema\""),
+        [b'"', b'{', ..] => ("JSON inside a string", "set connect.value = \"json\" and connect.expand_json = false"),
+        [b'{', ..] => ("JSON objects", "set connect.value = \"string\", and check columns.payload"),
+        _ => ("of another form", "check columns.payload and connect.value"),
+    };
+    let ours = form(own.value.as_deref()?);
+    let mut forms = theirs.iter().filter_map(|record| record.value.as_deref().map(form));
+    let (name, remedy) = forms.next().filter(|first| *first != ours && forms.all(|other| other == *first))?;
+    let reason = format!("{topic}: the existing values are {name}, and walpost's are {}", ours.0);
+    Some(Finding { check: "kafka.value", severity: Severity::Differs, diagnosis: Diagnosis::new(reason, remedy) })
+}
+
+/// Finds the headers that every existing record has and walpost's lacks.
+fn header_names(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option<Finding> {
+    let is_common = |name: &&str| theirs.iter().all(|record| record.headers.iter().any(|(other, _)| other == name));
+    let names = theirs.first()?.headers.iter().map(|(name, _)| name.as_str()).filter(is_common);
+    let missing =
+        names.filter(|name| !is_of_debezium(name) && !own.headers.iter().any(|header| *header.name == **name));
+    let missing = Vec::from_iter(missing.take(10).map(|name| Printable(name).to_string())).join(", ");
+    let reason = format!("{topic}: every existing record has headers that walpost does not write: {missing}");
+    let remedy = "rename walpost's own with headers.id and headers.event_type, and add others with headers.columns or headers.fixed";
+    let diagnosis = Diagnosis::new(reason, remedy);
+    (!missing.is_empty()).then_some(Finding { check: "kafka.headers", severity: Severity::Differs, diagnosis })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    const SCHEMA_KEY: &str = r#"{"schema":{"type":"string","optional":false},"payload":"KEY"}"#;
+
+    fn written(keys: u32, form: &str, partition_of: impl Fn(&[u8], u32) -> u32) -> TopicSample {
+        let record = |number| {
+            let key = form.replace("KEY", &format!("key-{number}")).into_bytes();
+            let (partition, value) = (partition_of(&key, number).cast_signed(), Some(b"{}".to_vec()));
+            let (topic, headers) = ("t".to_owned(), Vec::new());
+            ConsumedRecord {
+                topic,
+                partition,
+                offset: 0,
+                key: Some(key),
+                value,
+                headers,
+                timestamp: None,
+                at: Instant::now(),
+            }
+        };
+        TopicSample { partitions: 6, records: (0..keys).map(record).collect() }
+    }
+
+    fn by(partitioner: Partitioner, partitions: u32) -> impl Fn(&[u8], u32) -> u32 {
+        move |key, _| hash(partitioner, key) % partitions
+    }
+
+    /// The severity and the remedy of each difference from a record with this key.
+    fn differences(sample: &TopicSample, key: &'static str) -> Vec<(Severity, String)> {
+        let partition_hash = hash(Partitioner::Murmur2, key.as_bytes());
+        let (key, value) = (Some(key.into()), Some("{}".into()));
+        let own = Record { topic: "t".into(), key, value, headers: Vec::new(), partition_hash, timestamp: None };
+        let found = findings(&Config::default(), sample, &own).into_iter().filter(|it| it.severity != Severity::Match);
+        found.map(|finding| (finding.severity, finding.diagnosis.remedy)).collect()
+    }
+
+    #[track_caller]
+    fn assert_one(sample: &TopicSample, key: &'static str, severity: Severity, remedy: &str) {
+        let found = differences(sample, key);
+        assert!(found.len() == 1 && found[0].0 == severity && found[0].1.contains(remedy), "{found:?}");
+    }
+
+    #[test]
+    fn only_enough_stable_keys_in_other_partitions_prove_a_move() {
+        assert_eq!(differences(&written(40, "KEY", by(Partitioner::Murmur2, 6)), "a"), []);
+        assert_one(&written(40, "KEY", by(Partitioner::Crc32, 6)), "a", Severity::KeysMove, "\"crc32\"");
+        assert_one(&written(4, "KEY", by(Partitioner::Crc32, 6)), "a", Severity::Differs, "\"crc32\"");
+        assert_one(&written(40, "KEY", |_, number| number % 6), "a", Severity::KeysMove, "columns.partition");
+        assert_one(&written(40, "same", |_, number| number % 6), "a", Severity::Differs, "columns.partition");
+        assert_one(&written(40, "KEY", by(Partitioner::Murmur2, 4)), "a", Severity::Differs, "nothing");
+    }
+
+    #[test]
+    fn another_encoding_of_the_key_names_its_converter() {
+        let of = |form| written(40, form, by(Partitioner::Murmur2, 6));
+        assert_one(&of("\"KEY\""), "a", Severity::KeysMove, "connect.key = \"json\"");
+        assert_one(&of(SCHEMA_KEY), "a", Severity::KeysMove, "connect.key = \"json_with_schema\"");
+        assert_one(&of("KEY"), "\"a\"", Severity::KeysMove, "connect.key = \"string\"");
+        assert_one(&of("\0KEY"), "a", Severity::KeysMove, "bytea");
+        assert_one(&of(&SCHEMA_KEY.replace("false", "true")), SCHEMA_KEY, Severity::KeysMove, "schemas differ");
+        assert_eq!(differences(&of(SCHEMA_KEY), SCHEMA_KEY), []);
+        assert_one(&TopicSample { partitions: 1, ..of("\"KEY\"") }, "a", Severity::Differs, "\"json\"");
+    }
+
+    #[test]
+    fn a_topic_that_walpost_has_written_to_gives_only_a_warning() {
+        let mut sample = written(40, "KEY", by(Partitioner::Crc32, 6));
+        sample.records[0].headers.push(("origin".to_owned(), Some(b"backfill".to_vec())));
+        assert_one(&sample, "a", Severity::Differs, "\"crc32\"");
+    }
+}

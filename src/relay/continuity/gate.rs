@@ -1,0 +1,105 @@
+//! Holds back a new relay's first record for each topic until that topic is checked.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::{Instant, timeout};
+
+use super::{APPLICATION_NAME, TOPICS_MAX, check_topic, decide};
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::message::router::Record;
+use crate::postgres::Connector;
+use crate::store::definition;
+
+/// After this time from its first record, a relay counts as one that has published, and is never stopped.
+const FIRST_RECORDS: Duration = Duration::from_secs(60);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The checks of one run. Clones share their state, so that a new session continues them.
+#[derive(Clone)]
+pub struct TopicGate(Arc<Mutex<GateState>>);
+
+struct GateState {
+    config: Arc<Config>,
+    /// Where a refusal is stored, so that a restart does not bypass it.
+    database: Option<Connector>,
+    /// An earlier run has stored a refusal.
+    was_refused: bool,
+    admitted: Vec<Arc<str>>,
+    first_admitted_at: Option<Instant>,
+    checking: Option<(Arc<str>, oneshot::Receiver<Option<Diagnosis>>)>,
+    refusal: Option<Diagnosis>,
+}
+
+/// Whether a record may be sent.
+pub enum Admission {
+    Admitted,
+    /// This record and all later ones may be sent.
+    Open,
+    /// The check is in progress, so the record must be offered again.
+    Wait,
+    Refused(Diagnosis),
+}
+
+impl TopicGate {
+    pub fn new(config: Arc<Config>, database: Option<Connector>, was_refused: bool) -> TopicGate {
+        let (admitted, first_admitted_at, checking, refusal) = Default::default();
+        let state = GateState { config, database, was_refused, admitted, first_admitted_at, checking, refusal };
+        TopicGate(Arc::new(Mutex::new(state)))
+    }
+
+    pub fn admit(&self, record: &Record, now: Instant) -> Admission {
+        let state = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((topic, mut result)) = state.checking.take() {
+            match result.try_recv() {
+                Err(TryRecvError::Empty) => {
+                    state.checking = Some((topic, result));
+                    return Admission::Wait;
+                }
+                Ok(Some(refusal)) => state.refusal = Some(refusal),
+                Ok(None) | Err(TryRecvError::Closed) => {
+                    state.admitted.push(topic);
+                    state.first_admitted_at.get_or_insert(now);
+                }
+            }
+        }
+        if let Some(refusal) = &state.refusal {
+            return Admission::Refused(refusal.clone());
+        }
+        if state.admitted.len() >= TOPICS_MAX || state.first_admitted_at.is_some_and(|at| now >= at + FIRST_RECORDS) {
+            return Admission::Open;
+        }
+        if state.admitted.contains(&record.topic) {
+            return Admission::Admitted;
+        }
+        state.checking = Some((record.topic.clone(), state.start_check(record.clone())));
+        Admission::Wait
+    }
+}
+
+impl GateState {
+    fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
+        let (config, database, was_refused) =
+            (self.config.clone(), self.database.clone(), std::mem::take(&mut self.was_refused));
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(async move {
+            let refusal =
+                decide(&config, check_topic(&config, record).await, |difference| tracing::warn!("{difference}"));
+            if let Some(database) = database.filter(|_| refusal.is_some() != was_refused) {
+                let store = async {
+                    let session = database.sql(APPLICATION_NAME).await.ok()?;
+                    definition::set_keys_would_move(&session, &config, refusal.is_some()).await.ok()
+                };
+                if !matches!(timeout(STORE_TIMEOUT, store).await, Ok(Some(()))) && refusal.is_some() {
+                    tracing::warn!(
+                        "the result of the topic check could not be stored, so a restart will publish without a check"
+                    );
+                }
+            }
+            let _ = sender.send(refusal);
+        });
+        receiver
+    }
+}

@@ -1,0 +1,88 @@
+//! Debezium in Kafka Connect, which `benches/debezium/fetch` downloads once (150 MB).
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use crate::kit::*;
+
+/// Kafka Connect with connectors of Debezium. Its offsets begin empty each time.
+pub struct Connect {
+    process: Process,
+    log: PathBuf,
+    /// Has `worker.properties`, and the file of each connector under its number.
+    pub dir: PathBuf,
+}
+
+impl Connect {
+    pub fn start(kafka: &Kafka, connectors: &[String]) -> Connect {
+        let dir = new_dir("debezium");
+        let worker = format!(
+            "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
+             offset.flush.interval.ms=1000\nplugin.discovery=service_load\n\
+             key.converter={STRINGS}\nvalue.converter={STRINGS}\n",
+            kafka.bootstrap(),
+            dir.join("offsets").display()
+        );
+        let file = |name: String, text: &str| {
+            fs::write(dir.join(&name), text).expect("a file of properties");
+            dir.join(name)
+        };
+        // Of two class paths the last one counts.
+        let mut command = java("1g");
+        command.args(["-cp", &classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
+        command.arg(file("worker.properties".into(), &worker));
+        command.args(connectors.iter().enumerate().map(|(at, text)| file(format!("{at}.properties"), text)));
+        let log = dir.join("log");
+        let output = fs::File::create(&log).expect("a file for its output");
+        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
+        Connect { process: Process::spawn("Kafka Connect", &mut command), log, dir }
+    }
+
+    /// Until this slot is read: what commits from then on is published.
+    #[track_caller]
+    pub fn wait_reads(&self, postgres: &Postgres, slot: &str) {
+        wait_for(seconds(120), "Debezium to read its slot", || {
+            assert!(self.process.is_running(), "Kafka Connect ended");
+            postgres.walsender(slot).is_some()
+        });
+    }
+
+    /// In order: it publishes what it has read, and confirms its position.
+    #[track_caller]
+    pub fn stop(self) {
+        self.process.signal(libc::SIGTERM);
+        self.process.wait_exit(seconds(60));
+    }
+}
+
+impl Drop for Connect {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", log_tail("Kafka Connect", &self.log, 40));
+        }
+    }
+}
+
+fn classpath() -> String {
+    let fetch = repository().join("benches/debezium/fetch");
+    let output = std::process::Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash");
+    assert!(output.status.success(), "{} failed; it says why above", fetch.display());
+    String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
+}
+
+pub const STRINGS: &str = "org.apache.kafka.connect.storage.StringConverter";
+pub const BYTES: &str = "org.apache.kafka.connect.converters.ByteArrayConverter";
+
+/// The router with its defaults, and the event's type as a header. Of two lines for one property the last one counts.
+pub fn connector(postgres: &Postgres, fixture: &OutboxFixture, slot: &str, more: &str) -> String {
+    format!(
+        "name={slot}\nconnector.class=io.debezium.connector.postgresql.PostgresConnector\ntopic.prefix={slot}\n\
+         database.hostname=127.0.0.1\ndatabase.port={}\ndatabase.user=postgres\ndatabase.password=unused\n\
+         database.dbname={}\nplugin.name=pgoutput\nslot.name={slot}\ntable.include.list=public.outbox_messages\n\
+         snapshot.mode=no_data\ntransforms=outbox\n\
+         transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\
+         transforms.outbox.table.fields.additional.placement=type:header:eventType\n{more}\n",
+        postgres.port, fixture.name
+    )
+}

@@ -1,0 +1,128 @@
+//! Before its first record goes to a topic that another producer has written, walpost checks that the keys stay in their partitions.
+
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+
+use crate::kit::*;
+
+/// Writes a record for each of twenty keys, as a polling relay on librdkafka does. `KEY` in `key_form` stands for the key.
+fn write_records(kafka: &Kafka, topic: &str, partitioner: &str, key_form: &str) {
+    let producer: BaseProducer = kafka.client_config().set("partitioner", partitioner).create().expect("a producer");
+    for number in 1..=20 {
+        let (key, id) = (key_form.replace("KEY", &format!("key-{number}")), number.to_string());
+        let headers = OwnedHeaders::new().insert(Header { key: "message-id", value: Some(&id) });
+        let payload = format!("payload-{number}");
+        producer.send(BaseRecord::to(topic).key(&key).payload(&payload).headers(headers)).expect("free space");
+    }
+    producer.flush(seconds(60)).expect("acknowledgements");
+}
+
+const ROWS: &str = "insert into outbox_messages (aggregate_id, payload) select 'key-' || n, 'payload-' || n from generate_series(1, 20) n";
+
+/// An outbox whose topic has six partitions.
+fn outbox(postgres: &Postgres) -> TextOutbox {
+    let outbox = TextOutbox::new(postgres, "published_at timestamptz");
+    Kafka::shared().add_partitions(&outbox.name, 6);
+    outbox
+}
+
+fn moved_keys(outbox: &TextOutbox) -> usize {
+    let records = outbox.records();
+    let has_moved =
+        |record: &&ConsumedRecord| records.iter().any(|it| it.key == record.key && it.partition != record.partition);
+    records.iter().filter(has_moved).count() / 2
+}
+
+#[test]
+fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox(&postgres);
+    write_records(Kafka::shared(), &outbox.name, "consistent_random", "KEY");
+    outbox.sql.execute(ROWS);
+    let remedy = "route.partitioner = \"crc32\"";
+    let setup = outbox.run("setup").stdout;
+    assert!(setup.contains(remedy) && setup.contains("does not write: message-id"), "{setup}");
+    assert!(outbox.run("backfill --where-unpublished --dry-run").stderr.contains("crc32"));
+    assert!(outbox.refuses("backfill --where-unpublished --yes", 100).contains(remedy));
+    assert_eq!(outbox.sql.value("select state from walpost.checkpoint"), "signed_off");
+    let doctor = outbox.walpost("doctor --json").output(seconds(60));
+    assert_eq!([doctor.check("kafka.partitioner").outcome, doctor.check("kafka.headers").outcome], ["fail", "warn"]);
+
+    outbox.set("ROUTE_PARTITIONER", "crc32").run("backfill --where-unpublished --yes");
+    assert_eq!((outbox.records().len(), moved_keys(&outbox)), (40, 0));
+}
+
+/// The table is empty at the start, as with an application that deletes its rows at once.
+#[test]
+fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_stopped() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox(&postgres);
+    write_records(Kafka::shared(), &outbox.name, "murmur2_random", "\"KEY\"");
+    let relay = outbox.walpost("run --setup").spawn();
+    relay.wait_streaming();
+    outbox.sql.execute(&format!("{ROWS}; delete from outbox_messages"));
+    relay.wait_state("stopped", seconds(60));
+    assert!(
+        relay.status()["remedy"].as_str().is_some_and(|it| it.contains("connect.key = \"json\"")),
+        "{}",
+        relay.status()
+    );
+    relay.kill9();
+    assert!(outbox.refuses("run --until-caught-up", 100).contains("connect.key"));
+    assert_eq!(outbox.records().len(), 20);
+
+    outbox.set("CONNECT_KEY", "json").catch_up();
+    assert_eq!((outbox.records().len(), moved_keys(&outbox)), (40, 0));
+
+    let other = format!("{}-other", outbox.name);
+    Kafka::shared().create_topic(&other, 6, &[]);
+    write_records(Kafka::shared(), &other, "consistent_random", "KEY");
+    outbox.sql.execute(ROWS);
+    outbox.set("TOPIC", &other).catch_up();
+    assert_eq!(Kafka::shared().count(&[&other]), 40);
+}
+
+#[test]
+fn the_user_can_let_keys_move() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox(&postgres);
+    write_records(Kafka::shared(), &outbox.name, "consistent_random", "KEY");
+    outbox.set("ROUTE_ON_MOVED_KEYS", "continue").run("setup");
+    outbox.sql.execute(ROWS);
+    assert!(outbox.catch_up().stderr.contains("crc32"));
+    assert!(moved_keys(&outbox) > 10);
+}
+
+#[test]
+fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let mut outbox = TextOutbox::new(&postgres, "");
+    kafka.add_partitions(&outbox.name, 6);
+    write_records(kafka, &outbox.name, "consistent_random", "KEY");
+    outbox.run("setup");
+    let tail = |outbox: &TextOutbox, arguments: &str| {
+        let tail = outbox.walpost(arguments).spawn();
+        let is_reading = "select exists (select from pg_stat_replication where application_name = 'walpost tail' and state <> 'startup')";
+        wait_for(seconds(60), "tail to read", || outbox.sql.is_true(is_reading));
+        outbox.sql.execute(&format!("truncate outbox_messages restart identity; {ROWS}"));
+        let inserted = outbox.sql.value("select pg_current_wal_lsn()");
+        let has_read = format!(
+            "select not exists (select from pg_replication_slots where temporary and confirmed_flush_lsn < '{inserted}')"
+        );
+        wait_for(seconds(60), "tail to have the rows", || outbox.sql.is_true(&has_read));
+        tail.sigterm();
+        (tail.wait_exit(seconds(60)), tail.log())
+    };
+    let (code, report) = tail(&outbox, "tail --compare --records");
+    assert!(
+        code == 1 && report.contains("20 with a different record") && report.contains("in the partition of"),
+        "{report}"
+    );
+    let (code, report) = tail(outbox.set("ROUTE_PARTITIONER", "crc32"), "tail --compare --records");
+    assert!(code == 1 && report.contains("in the header message-id of message 1 "), "{report}");
+    let (code, report) = tail(outbox.set("HEADERS_ID", "message-id"), "tail --compare --records");
+    assert!(code == 0 && report.contains("20 with the same record"), "{report}");
+    let first = outbox.records().into_iter().find(|record| record.key.as_deref() == Some(b"key-1")).expect("a record");
+    let (_, lines) = tail(&outbox, "tail");
+    assert!(lines.contains(&format!("{} [{}]  key-1  ", outbox.name, first.partition)), "{lines}");
+}
