@@ -211,7 +211,8 @@ pub enum TopicsCreate {
     /// the environment, `{ partitions = 6, replication = 3 }` in the file.
     Create {
         partitions: u16,
-        replication: u16,
+        /// -1 stands for the default of the brokers, as in Kafka's own request.
+        replication: i16,
     },
 }
 

@@ -31,6 +31,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Postgres", &["postgres."]),
     ("Kafka and its topics", &["kafka.", "topics.", "route."]),
     ("From a row to a record", &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "messages."]),
+    ("Debezium's formats", &["connect."]),
     ("What cannot be sent", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
     ("Published rows", &["after_publish", "prune."]),
     ("The relay", &["name", "shard", "read_back", "window.", "feedback.", "shutdown."]),

@@ -200,7 +200,7 @@ pub static SETTINGS: &[Setting] = &[
             c.topics.create = values::topics_create(text)?;
             Ok(c.topics.create.to_string())
         }),
-        "Missing topics: broker (its own setting decides), never, or a shape, partitions=6,replication=3",
+        "Missing topics: broker (its own setting decides), never, or a shape, partitions=6,replication=3; replication=-1 is the broker's default",
     )
     .flag("topics-create")
     .default("broker"),

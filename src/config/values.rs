@@ -68,16 +68,18 @@ pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     }
     let (mut partitions, mut replication) = (None, None);
     for (name, value) in written::members(text)? {
-        let (slot, max) = match fold(&name).as_str() {
-            "partitions" => (&mut partitions, u16::MAX),
-            "replication" | "replicationfactor" => (&mut replication, i16::MAX as u16),
+        let number = |max: u16| amounts::integer(&value, 1, max.into()).map_err(|wrong| format!("{name}: {wrong}"));
+        let is_repeated = match fold(&name).as_str() {
+            "partitions" => partitions.replace(u16::try_from(number(u16::MAX)?).unwrap_or(u16::MAX)).is_some(),
+            "replication" | "replicationfactor" if value == "-1" => replication.replace(-1).is_some(),
+            "replication" | "replicationfactor" => {
+                replication.replace(i16::try_from(number(i16::MAX.unsigned_abs())?).unwrap_or(i16::MAX)).is_some()
+            }
             _ => return Err(none_of(&name, "partitions or replication", ["partitions", "replication"].into_iter())),
         };
-        if slot.is_some() {
+        if is_repeated {
             return Err(format!("{name} is given twice"));
         }
-        let number = amounts::integer(&value, 1, max.into()).map_err(|wrong| format!("{name}: {wrong}"))?;
-        *slot = u16::try_from(number).ok();
     }
     match (partitions, replication) {
         (Some(partitions), Some(replication)) => Ok(TopicsCreate::Create { partitions, replication }),

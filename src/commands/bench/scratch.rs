@@ -55,10 +55,11 @@ impl ScratchOutbox {
         config.columns = Config::default().columns;
         // Of the user's own table.
         config.headers.columns.clear();
+        config.connect = Config::default().connect;
         config.http.listen = None;
         config.on_poison = OnPoison::Stop;
         if !matches!(config.topics.create, TopicsCreate::Create { .. }) {
-            let replication = u16::try_from(brokers.clamp(1, REPLICATION)).unwrap_or(1);
+            let replication = i16::try_from(brokers.clamp(1, REPLICATION)).unwrap_or(1);
             config.topics.create = TopicsCreate::Create { partitions: partitions.max(1), replication };
         }
         Ok(ScratchOutbox { config, schema_existed })

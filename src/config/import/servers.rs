@@ -179,13 +179,15 @@ impl Import<'_> {
         if !self.options.has(&keys[0]) {
             return;
         }
-        let shape =
-            keys.each_ref().map(|key| self.value(key).and_then(|it| it.parse::<u16>().ok()).filter(|it| *it > 0));
-        let ([Some(partitions), Some(replication)], false) = (shape, self.options.has("topic.creation.groups")) else {
+        let shape = keys.each_ref().map(|key| self.value(key).and_then(|it| it.parse::<i16>().ok()));
+        let ([Some(partitions @ 1..), Some(replication @ (-1 | 1..))], false) =
+            (shape, self.options.has("topic.creation.groups"))
+        else {
             let options = self.options.remaining("topic.creation.");
             options.iter().for_each(|key| _ = self.options.take(key));
             self.set("topics.create", "never", &Vec::from_iter(keys.iter().chain(&options).map(String::as_str)));
-            let text = "Create new topics yourself. walpost creates them only with one stated number of partitions and replicas.";
+            let text =
+                "Create new topics yourself. walpost creates them only with one stated number of partitions for all.";
             return self.out.step(text.to_owned());
         };
         let shape = [("partitions", partitions), ("replication", replication)];

@@ -87,12 +87,14 @@ pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<F
     }
     let fits_with =
         |count: u32| keys.iter().all(|(at, key)| [count, partitions].map(|it| hash(own, key) % it).contains(at));
-    if let Some(count) = (1..partitions).rev().find(|count| fits_with(*count)) {
+    // If all keys are in the first partition, the producer may always choose that one.
+    let is_spread = keys.iter().any(|(at, _)| *at > 0);
+    if let Some(count) = (1..partitions).rev().find(|count| is_spread && fits_with(*count)) {
         let reason = format!(
             "{seen}; the others are where it put them when the topic had {}",
             counted(count.into(), "partition")
         );
-        return finding(Severity::Differs, reason, "nothing, if the consumers have read those records");
+        return finding(Severity::Differs, reason, "no action is needed if the consumers have read those records");
     }
     // A producer that spreads one key over several partitions has kept no order that could be lost.
     let is_stable = keys.iter().map(|(_, key)| key).collect::<HashSet<_>>().len() == keys.len();
@@ -136,7 +138,7 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
     let Some((_, example)) = keys.first() else {
         let reason =
             format!("{topic}: the existing records have no key, and walpost's have one, such as {}", QuotedBytes(own));
-        return finding(Severity::Differs, reason, "nothing, unless a consumer depends on that");
+        return finding(Severity::Differs, reason, "no action is needed unless a consumer depends on that");
     };
     let seen = format!(
         "{topic}: the existing keys look like {}, and walpost's like {}",
@@ -251,12 +253,13 @@ mod tests {
         assert_one(&written(4, "KEY", by(Partitioner::Crc32, 6)), "a", Severity::Differs, "\"crc32\"");
         assert_one(&written(40, "KEY", |_, number| number % 6), "a", Severity::KeysMove, "columns.partition");
         assert_one(&written(40, "same", |_, number| number % 6), "a", Severity::Differs, "columns.partition");
-        assert_one(&written(40, "KEY", by(Partitioner::Murmur2, 4)), "a", Severity::Differs, "nothing");
+        assert_one(&written(40, "KEY", by(Partitioner::Murmur2, 4)), "a", Severity::Differs, "no action");
+        assert_one(&written(40, "KEY", |_, _| 0), "a", Severity::KeysMove, "columns.partition");
     }
 
     #[test]
     fn another_encoding_of_the_key_names_its_converter() {
-        let of = |form| written(40, form, by(Partitioner::Murmur2, 6));
+        let of = |form: &str| written(40, form, by(Partitioner::Murmur2, 6));
         assert_one(&of("\"KEY\""), "a", Severity::KeysMove, "connect.key = \"json\"");
         assert_one(&of(SCHEMA_KEY), "a", Severity::KeysMove, "connect.key = \"json_with_schema\"");
         assert_one(&of("KEY"), "\"a\"", Severity::KeysMove, "connect.key = \"string\"");

@@ -262,6 +262,10 @@ impl Walpost {
         fs::read_to_string(self.dir.join("stderr")).unwrap_or_default()
     }
 
+    pub fn stdout(&self) -> String {
+        fs::read_to_string(self.dir.join("stdout")).unwrap_or_default()
+    }
+
     pub fn log_tail(&self) -> String {
         run::log_tail(&self.name, &self.dir.join("stderr"), 30)
     }

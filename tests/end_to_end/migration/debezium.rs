@@ -155,7 +155,7 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     let compared = compared.succeeds(seconds(60)).json();
     assert_eq!(compared["records"]["different"], 0, "{compared}");
     let take_over = fixture.walpost("take-over").arg(&debezium).spawn();
-    take_over.wait_log("stop the connector now", seconds(60));
+    wait_for(seconds(60), "the request to stop", || take_over.stdout().contains("stop the connector now"));
     wait_more(300);
     connect.stop();
     assert_eq!(take_over.wait_exit(seconds(60)), 0, "{}", take_over.log());

@@ -20,9 +20,10 @@ fn write_records(kafka: &Kafka, topic: &str, partitioner: &str, key_form: &str) 
 const ROWS: &str = "insert into outbox_messages (aggregate_id, payload) select 'key-' || n, 'payload-' || n from generate_series(1, 20) n";
 
 /// An outbox whose topic has six partitions.
-fn outbox(postgres: &Postgres) -> TextOutbox {
-    let outbox = TextOutbox::new(postgres, "published_at timestamptz");
-    Kafka::shared().add_partitions(&outbox.name, 6);
+fn outbox(postgres: &Postgres, columns: &str) -> TextOutbox {
+    let mut outbox = TextOutbox::new(postgres, columns);
+    outbox.name.push_str("_six");
+    Kafka::shared().create_topic(&outbox.name, 6, &[]);
     outbox
 }
 
@@ -36,7 +37,7 @@ fn moved_keys(outbox: &TextOutbox) -> usize {
 #[test]
 fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = outbox(&postgres);
+    let mut outbox = outbox(&postgres, "published_at timestamptz");
     write_records(Kafka::shared(), &outbox.name, "consistent_random", "KEY");
     outbox.sql.execute(ROWS);
     let remedy = "route.partitioner = \"crc32\"";
@@ -56,7 +57,7 @@ fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
 #[test]
 fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_stopped() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = outbox(&postgres);
+    let mut outbox = outbox(&postgres, "published_at timestamptz");
     write_records(Kafka::shared(), &outbox.name, "murmur2_random", "\"KEY\"");
     let relay = outbox.walpost("run --setup").spawn();
     relay.wait_streaming();
@@ -85,7 +86,7 @@ fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_sto
 #[test]
 fn the_user_can_let_keys_move() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = outbox(&postgres);
+    let mut outbox = outbox(&postgres, "published_at timestamptz");
     write_records(Kafka::shared(), &outbox.name, "consistent_random", "KEY");
     outbox.set("ROUTE_ON_MOVED_KEYS", "continue").run("setup");
     outbox.sql.execute(ROWS);
@@ -96,8 +97,7 @@ fn the_user_can_let_keys_move() {
 #[test]
 fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let mut outbox = TextOutbox::new(&postgres, "");
-    kafka.add_partitions(&outbox.name, 6);
+    let mut outbox = outbox(&postgres, "");
     write_records(kafka, &outbox.name, "consistent_random", "KEY");
     outbox.run("setup");
     let tail = |outbox: &TextOutbox, arguments: &str| {
@@ -111,7 +111,7 @@ fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
         );
         wait_for(seconds(60), "tail to have the rows", || outbox.sql.is_true(&has_read));
         tail.sigterm();
-        (tail.wait_exit(seconds(60)), tail.log())
+        (tail.wait_exit(seconds(60)), tail.stdout())
     };
     let (code, report) = tail(&outbox, "tail --compare --records");
     assert!(

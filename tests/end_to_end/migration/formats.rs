@@ -36,7 +36,7 @@ const TYPED_ROWS: &str = r#"
 /// Payloads that Debezium can expand, or leaves as strings.
 const PAYLOADS: [&str; 14] = [
     r#"{"text": "Żółć 😀 \u001f\n\t\"q\" \\ / \u007f", "none": null, "empty": [], "object": {}, "yes": true}"#,
-    r#"{"a": 1, "b": 3000000000, "c": 49.90, "d": 1e30, "e": 0.00012, "f": 12345678.9, "g": -0.0, "h": 100.0, "i": -7}"#,
+    r#"{"a": 1, "b": 3000000000, "c": 49.90, "d": 1.5e10, "e": 0.00012, "f": 12345678.9, "g": -0.0, "h": 100.0, "i": -7}"#,
     r#"{"nested": {"list": [{"id": 1, "tags": ["a", null]}, {"id": 2, "tags": ["b"]}], "none": null}}"#,
     r#"{"unequal": [{"a": 1}, {"a": 2, "b": "x"}, {"a": 3, "b": null}]}"#,
     r#"{"matrix": [[1, 2], [], [3]], "deep": [[{"a": {"b": 1}}]]}"#,
@@ -209,7 +209,7 @@ fn streamed_retried_recovered_and_replayed_rows_give_the_same_record() {
     };
     insert(r#"'{"n": 1.50, "none": null}'"#, "2024-02-29 12:00:00.5+00");
     insert(
-        "json_build_object('large', string_agg(md5(n::text), '')) from generate_series(1, 500) n",
+        "(select json_build_object('large', string_agg(md5(n::text), '')) from generate_series(1, 500) n)",
         "2024-03-01 00:00+00",
     );
     insert(r#"'{"n": 3}'"#, "2024-03-02 00:00+00");
@@ -220,7 +220,9 @@ fn streamed_retried_recovered_and_replayed_rows_give_the_same_record() {
     kafka.alter_topic(&outbox.name, &[("max.message.bytes", "100000"), ("retention.ms", "-1")]);
     outbox.sql.execute("alter table outbox_messages alter aggregate_id set not null");
     outbox.run("parked retry --all");
-    outbox.catch_up();
+    let relay = outbox.walpost("run").spawn();
+    wait_for(seconds(60), "the retries", || outbox.sql.number("select count(*) from walpost.parked_messages") == 0);
+    relay.stop();
     outbox.run("replay --all --yes");
     outbox.lose_slots();
     outbox.run("recover --all-rows --yes");
@@ -259,7 +261,7 @@ fn a_pattern_of_tables_is_resolved_in_the_database_and_new_topics_get_their_conf
     sql.execute("create table outbox_more (like outbox_messages including all); create table outbox_notes (note text)");
     let options = format!(
         "table.include.list=public\\\\.outbox_.*\n{ROUTER}.route.topic.replacement=${{env:STAGE}}.$1\n\
-         topic.creation.default.partitions=2\ntopic.creation.default.replication.factor=1\n\
+         topic.creation.default.partitions=2\ntopic.creation.default.replication.factor=-1\n\
          topic.creation.default.max.message.bytes=1000"
     );
     let [file, settings] =

@@ -38,41 +38,53 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
         clues.extend([Clue::KeyAndValue(key, value.clone()), Clue::Value(value)]);
         clues.into_iter().for_each(|clue| by_clue.entry(clue).or_default().push(index));
     }
-    let clues_of = |ExpectedRecord { message_id, record, .. }: &&ExpectedRecord| {
-        let (id, key) = (message_id.to_vec(), plain(record.key.as_deref()));
-        let value = canonical(record.value.as_deref(), &mut Vec::new());
-        let [with_value, with_key] = [&value, &key].map(|with| Clue::IdWith(id.clone(), with.clone()));
-        [Clue::UniqueId(id), with_value, with_key, Clue::KeyAndValue(key, value.clone()), Clue::Value(value)]
-    };
-    let clues = Vec::from_iter(rows.iter().copied().map(|row| clues_of(&row)));
-    let (mut found, mut is_taken) = (vec![None; rows.len()], vec![false; records.len()]);
-    for strength in 0..5 {
-        // If the old relay writes the ids, a row without its id has no record, however much another record resembles it.
-        if strength == 3 && found.iter().any(Option::is_some) {
-            break;
-        }
-        // The last rows belong to the last records, whatever equal records lie before them.
+    let mut matcher = Matcher { records, by_clue, is_taken: vec![false; records.len()] };
+    let keys_and_values = rows.iter().map(|ExpectedRecord { record, .. }| {
+        (plain(record.key.as_deref()), canonical(record.value.as_deref(), &mut Vec::new()))
+    });
+    let (keys, values): (Vec<_>, Vec<_>) = keys_and_values.unzip();
+    let mut found = Vec::from_iter(rows.iter().map(|row| matcher.take_by_unique_id(row)));
+    for with in [&values, &keys] {
+        matcher.take_last(&mut found, |row| Clue::IdWith(rows[row].message_id.to_vec(), with[row].clone()));
+    }
+    // If the old relay writes the ids, a row without its id has no record, however much another record resembles it.
+    if found.iter().all(Option::is_none) {
+        matcher.take_last(&mut found, |row| Clue::KeyAndValue(keys[row].clone(), values[row].clone()));
+        matcher.take_last(&mut found, |row| Clue::Value(values[row].clone()));
+    }
+    found
+}
+
+/// The records that no row has yet.
+struct Matcher<'a> {
+    records: &'a [ConsumedRecord],
+    by_clue: HashMap<Clue, Vec<usize>>,
+    is_taken: Vec<bool>,
+}
+
+impl<'a> Matcher<'a> {
+    /// Later events may name the id too, as their cause, so a record that has it in walpost's own header comes first.
+    fn take_by_unique_id(&mut self, row: &ExpectedRecord) -> Option<&'a ConsumedRecord> {
+        let is_id = |(name, value): &(String, Option<Vec<u8>>)| {
+            row.record.header(name).is_some() && plain(value.as_deref()) == row.message_id
+        };
+        let candidates = self.by_clue.get(&Clue::UniqueId(row.message_id.to_vec()))?.iter().copied();
+        let mut free = candidates.filter(|index| !self.is_taken[*index]);
+        let index =
+            free.clone().find(|index| self.records[*index].headers.iter().any(is_id)).or_else(|| free.next())?;
+        self.is_taken[index] = true;
+        Some(&self.records[index])
+    }
+
+    /// Gives a record to each row that has none. The last rows get the last records, whatever equal records lie before them.
+    fn take_last(&mut self, found: &mut [Option<&'a ConsumedRecord>], clue_of: impl Fn(usize) -> Clue) {
         for (row, found) in found.iter_mut().enumerate().rev().filter(|(_, found)| found.is_none()) {
-            let Some(candidates) = by_clue.get_mut(&clues[row][strength]) else { continue };
-            let has_id_header = |index: &usize| {
-                records[*index].headers.iter().any(|(name, value)| {
-                    rows[row].record.header(name).is_some() && plain(value.as_deref()) == rows[row].message_id
-                })
-            };
-            // Later events may name an id too, as their cause.
-            let index = match strength {
-                0 => {
-                    let mut free = candidates.iter().copied().filter(|index| !is_taken[*index]);
-                    free.clone().find(has_id_header).or_else(|| free.next())
-                }
-                _ => std::iter::from_fn(|| candidates.pop()).find(|index| !is_taken[*index]),
-            };
-            if let Some(index) = index {
-                (*found, is_taken[index]) = (Some(&records[index]), true);
+            let Some(candidates) = self.by_clue.get_mut(&clue_of(row)) else { continue };
+            if let Some(index) = std::iter::from_fn(|| candidates.pop()).find(|index| !self.is_taken[*index]) {
+                (*found, self.is_taken[index]) = (Some(&self.records[index]), true);
             }
         }
     }
-    found
 }
 
 /// A key or a header without the quotes and the schema of a JSON converter.

@@ -57,10 +57,11 @@ impl ColumnType {
             700 => ColumnType::Float,
             701 => ColumnType::Double,
             1700 => match format.decimals {
-                DecimalMode::Precise => {
-                    let modifier = modifier.map(|modifier| modifier - NUMERIC_MODIFIER_BASE);
-                    ColumnType::Decimal(modifier.map(|modifier| (modifier >> 16, modifier & 0x7ff)))
-                }
+                DecimalMode::Precise => match description.and_then(precision_and_scale) {
+                    // A negative scale.
+                    Some((_, 1024..)) => return None,
+                    size => ColumnType::Decimal(size),
+                },
                 DecimalMode::Double => ColumnType::Double,
                 DecimalMode::String => ColumnType::Text,
             },
@@ -160,13 +161,11 @@ impl ColumnType {
             ColumnType::Encoded(_) => Value::Text(base64(&bytes()?).into()),
             ColumnType::Decimal(size) => {
                 let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-                // A default may have fewer fractional digits than the column.
-                let scale = size.map_or(0, |(_, scale)| scale.unsigned_abs() as usize).max(fraction.len());
-                let unscaled = twos_complement(&format!("{whole}{fraction:0<scale$}"))?;
+                let unscaled = twos_complement(&format!("{whole}{fraction}"))?;
                 match size {
                     Some(_) => Value::Decimal(text.into(), unscaled),
                     None => Value::Struct(vec![
-                        ("scale".into(), Value::Integer(i64::try_from(scale).ok()?)),
+                        ("scale".into(), Value::Integer(i64::try_from(fraction.len()).ok()?)),
                         ("value".into(), Value::Bytes(unscaled)),
                     ]),
                 }
@@ -234,6 +233,7 @@ impl TypedColumn {
     pub fn new(reader: Option<FieldReader>, column_type: ColumnType, description: Option<&ColumnDescription>) -> Self {
         let mut schema = Schema { optional: !description.is_some_and(|it| it.not_null), ..column_type.schema() };
         let default = description.and_then(|it| column_type.default_text(&it.base_type, it.default.as_ref()?));
+        let default = default.map(|text| with_scale(text, description.and_then(precision_and_scale)));
         // A structure cannot be a default.
         let value =
             default.as_ref().and_then(|text| column_type.value(text)).filter(|it| !matches!(it, Value::Struct(_)));
@@ -256,6 +256,19 @@ impl TypedColumn {
         let value = str::from_utf8(text).ok().and_then(|text| self.column_type.value(text));
         value.ok_or_else(|| format!("column \"{}\" has the value {}", self.name(), QuotedBytes(text)))
     }
+}
+
+/// Returns None unless the column is a `numeric` that declares them.
+fn precision_and_scale(column: &ColumnDescription) -> Option<(i32, i32)> {
+    let modifier = column.type_modifier - NUMERIC_MODIFIER_BASE;
+    (column.base_type == "numeric" && modifier >= 0).then_some((modifier >> 16, modifier & 0x7ff))
+}
+
+/// A default may have fewer fractional digits than its column.
+fn with_scale(number: String, size: Option<(i32, i32)>) -> String {
+    let Some(scale @ 1..) = size.map(|(_, scale)| scale.unsigned_abs() as usize) else { return number };
+    let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
+    format!("{whole}.{fraction:0<scale$}")
 }
 
 /// Reads a date or a time as Postgres prints it. One without a time zone counts as UTC.
