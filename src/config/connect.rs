@@ -30,10 +30,9 @@ impl ConnectFormat {
         self.key.or(self.value).or(self.headers).is_some() || self.timestamp.is_some()
     }
 
-    /// Returns a setting that has no effect because `connect.value` is not set.
-    pub(super) fn lacks_value(&self) -> Option<&'static str> {
-        let used = [("connect.expand_json", self.expand_json), ("connect.envelope", !self.envelope.is_empty())];
-        used.into_iter().find(|(_, is_set)| *is_set && self.value.is_none()).map(|(key, _)| key)
+    /// An expanded payload and an envelope are written as JSON unless `connect.value` names another converter.
+    pub(super) fn complete(&mut self) {
+        self.value = self.value.or((self.expand_json || !self.envelope.is_empty()).then_some(Converter::Json));
     }
 }
 

@@ -7,17 +7,12 @@ const VARIABLE: &str = "{env:";
 
 pub(super) fn complete(config: &mut Config, environment: &Environment, problems: &mut Vec<Problem>) {
     let mut complete = |config: &mut Config| {
-        let mut report = |key: &str, text: String| {
-            if !problems.iter().any(|problem| problem.text == text) {
-                problems.push(Problem { source: None, key: Some(key.to_owned()), text });
-            }
-        };
+        config.connect.complete();
         match with_variables(&config.route.topic, environment) {
             Ok(topic) => config.route.topic = topic,
-            Err(text) => report("route.topic", text),
-        }
-        if let Some(key) = config.connect.lacks_value() {
-            report(key, "has no effect without connect.value; set that to json, for example".to_owned());
+            // The tables may share one template.
+            Err(text) if problems.iter().any(|problem| problem.text == text) => {}
+            Err(text) => problems.push(Problem { source: None, key: Some("route.topic".to_owned()), text }),
         }
     };
     complete(config);

@@ -21,20 +21,14 @@ fn other_value(setting: &Setting) -> (&'static str, &'static str) {
         (Kind::Integer { .. }, _) => ("77", "77"),
         (Kind::Size { .. }, _) => ("77MB", "\"77MB\""),
         (Kind::Duration { .. }, _) => ("7s", "\"7s\""),
+        (Kind::Switch(_), _) if setting.default == Some("false") => ("true", "true"),
         (Kind::Switch(_), _) => ("false", "false"),
         (Kind::List(_), _) => ("other, second", "[\"other\", \"second\"]"),
         (Kind::Map(_), _) => ("a=b,c=d", "{ a = \"b\", c = \"d\" }"),
-        (Kind::Choice(choices), _) => match choices.last().unwrap().0 {
-            "allow" => ("allow", "\"allow\""),
-            "skip" => ("skip", "\"skip\""),
-            "park" => ("park", "\"park\""),
-            "debezium" => ("debezium", "\"debezium\""),
-            "cloudevents" => ("cloudevents", "\"cloudevents\""),
-            "delete" => ("delete", "\"delete\""),
-            "fnv1a" => ("fnv1a", "\"fnv1a\""),
-            "json" => ("json", "\"json\""),
-            other => panic!("no test value for the choice {other}"),
-        },
+        (Kind::Choice(choices), _) => {
+            let name = choices.last().unwrap().0;
+            (name, format!("{name:?}").leak())
+        }
         (Kind::Path(_), _) => ("/other/file.pem", "\"/other/file.pem\""),
         (Kind::Joined(_), key) => panic!("no test value for {key}"),
     }

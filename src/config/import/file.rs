@@ -88,6 +88,8 @@ pub(super) fn worker(text: &str) -> Result<Properties, String> {
 /// Recognises the format by the first line that is not a comment.
 fn documents(text: &str) -> Result<Vec<Value>, String> {
     let text = written::trim(text).replace("\r\n", "\n").replace('\r', "\n");
+    // The fences of a block that was copied from a Markdown page.
+    let text = Vec::from_iter(text.lines().map(|line| if line.starts_with("```") { "" } else { line })).join("\n");
     if text.contains('\0') {
         return Err("it is not a text file".to_owned());
     }

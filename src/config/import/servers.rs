@@ -27,7 +27,11 @@ impl Import<'_> {
             ("database.sslcert", "sslcert=", ""),
             ("database.sslkey", "sslkey=", ""),
         ] {
-            let Some(value) = self.options.take(key) else { continue };
+            let Some(mut value) = self.options.take(key) else { continue };
+            if key == "database.sslmode" && references::first(&value).is_none() {
+                value =
+                    self.choice(key, &["prefer", "disable", "allow", "require", "verify-ca", "verify-full"]).to_owned();
+            }
             if before.ends_with('=') {
                 url.push(if url.contains('?') { '&' } else { '?' });
             }

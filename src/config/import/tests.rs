@@ -67,6 +67,7 @@ fn every_form_of_one_connector_gives_the_same_file() {
         format!("# a comment\n{{\"c\": {{\"info\": {{\"config\": {{{members}}}}}}}}}"),
         strimzi,
         continued,
+        format!("```properties\n{}```", lines(|name, value| format!("{name}=\"{value}\"\n"))),
     ] {
         let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.clone().into(), format!("\u{feff}{}", text.replace('\n', "\r\n")).into(), utf16] {
@@ -199,7 +200,7 @@ fn a_file_that_is_no_connector_gets_an_error_without_its_text() {
         ("password=hunter2".to_owned(), "no option connector.class"),
         ("{\"password\": hunter2}".to_owned(), "not valid JSON: expected value at line 1"),
         ("spec:\n  a: 'hunter2".to_owned(), "not valid YAML"),
-        ("a\0b".to_owned(), "not a text file"),
+        ("ab\0c".to_owned(), "not a text file"),
         ("[".repeat(500_000), "recursion limit"),
         (format!("spec:\n  {}x", "- ".repeat(200_000)), "levels deep"),
         (bomb, "aliases expand"),

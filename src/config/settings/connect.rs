@@ -15,7 +15,7 @@ pub(super) const VALUE: Setting = Setting::new(
     choice!(c => c.connect.value, Converter { "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema }),
     "Writes the value as this converter of Kafka Connect does: string, bytes, json or json_with_schema",
 )
-.unset("the value is the column's text", "\"json\"");
+.unset("json with connect.expand_json or connect.envelope, and otherwise the column's text", "\"json\"");
 
 pub(super) const HEADERS: Setting = Setting::new(
     "connect.headers",

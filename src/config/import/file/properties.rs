@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::config::written;
+
 /// Of two lines for one name, the last counts.
 pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
     let (mut options, mut lines) = (Map::new(), text.lines().map(str::trim_start).zip(1..));
@@ -17,7 +19,8 @@ pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
         line.push_str(part);
         let (name, value) = split(&line);
         let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
-        options.insert(unescaped(name)?, unescaped(value)?.into());
+        // A file of variables has quotes around its values.
+        options.insert(unescaped(name)?, written::clean(&unescaped(value)?).into());
     }
     Ok(options)
 }
