@@ -96,7 +96,16 @@ pub enum BinaryMode {
     Hex,
 }
 
-/// What a converter needs to know about a column and the WAL does not tell. It comes from the catalog, not from the settings.
+/// What a converter needs to know about a table, and neither the WAL nor a parked row tells. It comes from the catalog, not from
+/// the settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TableDescription {
+    /// The schema and the name, joined by a dot and without quotes.
+    pub name: String,
+    pub columns: Vec<ColumnDescription>,
+}
+
+/// The same for one column.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ColumnDescription {
     pub name: String,

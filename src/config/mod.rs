@@ -48,7 +48,7 @@ mod tests;
 mod values;
 mod written;
 
-pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TimeMode};
+pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TableDescription, TimeMode};
 pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
@@ -286,8 +286,8 @@ pub struct Columns {
     pub key_may_lack: bool,
     /// What walpost chose earlier for the fields that no setting names. It comes from the database, not from the settings.
     pub inferred: Option<InferredMapping>,
-    /// The table's columns according to the catalog, if `connect.*` needs them.
-    pub described: Vec<ColumnDescription>,
+    /// Empty unless `connect.*` needs it.
+    pub described: TableDescription,
 }
 
 /// `headers.*`: names of the headers that walpost writes; an empty name switches that header off.

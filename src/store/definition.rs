@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
 use crate::catalog::{self, Inspection, TableFacts, checkpoint, fingerprint};
-use crate::config::{ColumnDescription, Columns, Config, Converter, InferredMapping};
+use crate::config::{ColumnDescription, Columns, Config, Converter, InferredMapping, TableDescription};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, FieldReader, Mapping};
 use crate::names::TableName;
@@ -71,8 +71,10 @@ async fn describe(
     client: &Client,
     table: Option<&TableFacts>,
     key_column: Option<ColumnDescription>,
-) -> Result<Vec<ColumnDescription>, QueryError> {
-    let Some(table) = table else { return Ok(Vec::from_iter(key_column)) };
+) -> Result<TableDescription, QueryError> {
+    let Some(table) = table else {
+        return Ok(TableDescription { name: String::new(), columns: Vec::from_iter(key_column) });
+    };
     let query = query::read(client, "the table's columns");
     let Json(mut columns): Json<Vec<ColumnDescription>> =
         query.one(statement!(definition, described_columns), &[&table.oid]).await?;
@@ -81,7 +83,7 @@ async fn describe(
     {
         (column.not_null, column.default, column.labels) = (key.not_null, key.default, key.labels);
     }
-    Ok(columns)
+    Ok(TableDescription { name: format!("{}.{}", table.schema, table.name), columns })
 }
 
 /// Returns the stored definition with the oid of its table. A role that may not read it can still use `tail` and `doctor`.
@@ -147,7 +149,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     let key = mapping.found(Field::AggregateId).map(|key| key.name().to_string());
     let key_converter = config.connect.key;
     let key_column =
-        config.columns.described.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
+        config.columns.described.columns.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
     let stored = read(client, config, Some(table)).await?;
     let definition = Definition {
         keys_would_move: stored.as_ref().is_some_and(|(_, stored)| stored.keys_would_move),

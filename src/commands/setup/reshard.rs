@@ -103,11 +103,20 @@ impl Setup<'_> {
             require_unused_names(client, config, shard).await?;
         }
         let switched = async {
+            let mut kafka_cluster = None;
+            for shard in &old {
+                kafka_cluster =
+                    kafka_cluster.or(checkpoint::read(client, &shard.slot).await?.and_then(|it| it.kafka_cluster_id));
+            }
             for (shard, filter) in filters.iter().skip(old.len()) {
                 shard_layout::prepare(client, outbox, shard).await?;
                 // Without old slots, nothing else would have the rows that commit before the switch.
                 let filter = if old.is_empty() { filter.clone() } else { Some(closed_filter(filter.as_deref())) };
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
+                // A shard of an outbox that has published makes no first run.
+                if let Some(id) = &kafka_cluster {
+                    checkpoint::set_kafka_cluster(client, &shard.slot, id).await?;
+                }
             }
             self.switch_with_retries(config, &table, &filters).await
         };

@@ -8,7 +8,7 @@ use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, Poison, PoisonReason, PublishedMark, REPLACE_ROW};
-use crate::config::{ColumnDescription, Columns, Config, Preset};
+use crate::config::{ColumnDescription, Columns, Config, Preset, TableDescription};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
 use crate::pgoutput::{Column, Relation, Row};
@@ -35,7 +35,7 @@ pub struct Mapping {
     mark: Option<PublishedMark>,
     /// Each header value is base64, not the JSON as a whole.
     headers_are_base64: bool,
-    described: Vec<ColumnDescription>,
+    described: TableDescription,
 }
 
 /// Where a relation's description comes from.
@@ -226,7 +226,12 @@ impl Mapping {
     /// What the catalog says about a column. Returns None if the column had another type when these rows were written.
     pub(crate) fn description(&self, column: &Column) -> Option<&ColumnDescription> {
         let fits = |it: &&ColumnDescription| [it.type_oid, it.base_type_oid].contains(&column.type_oid);
-        self.described.iter().find(|it| it.name == column.name).filter(fits)
+        self.described.columns.iter().find(|it| it.name == column.name).filter(fits)
+    }
+
+    /// The table's name according to the catalog. It is empty unless `connect.*` needs it.
+    pub(crate) fn described_table(&self) -> &str {
+        &self.described.name
     }
 
     /// Whether the rows may be older than the settings.

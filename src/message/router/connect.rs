@@ -86,7 +86,7 @@ impl ConnectBinding {
                 let reader = columns.named("connect.envelope", column)?;
                 Ok((name.clone(), columns.typed("connect.envelope", converter, reader)?))
             };
-            let name = [&format.schema_prefix, &relation.schema, &relation.name].into_iter();
+            let name = [&format.schema_prefix, mapping.described_table()].into_iter();
             binding.value = Some(ValueConversion {
                 converter,
                 payload: columns.typed("connect.value", converter, payload.cloned())?,

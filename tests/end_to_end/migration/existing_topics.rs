@@ -81,6 +81,16 @@ fn a_first_run_waits_for_a_decision_across_restarts_and_a_later_run_is_never_sto
     outbox.sql.execute(ROWS);
     outbox.set("TOPIC", &other).catch_up();
     assert_eq!(Kafka::shared().count(&[&other]), 40);
+
+    // New shards have new slots, but belong to a relay that has published.
+    let third = format!("{}-third", outbox.name);
+    Kafka::shared().create_topic(&third, 6, &[]);
+    write_records(Kafka::shared(), &third, "consistent_random", "KEY");
+    let relay = outbox.set("TOPIC", &third).walpost("run").spawn();
+    relay.wait_streaming();
+    outbox.run("setup --shards 2");
+    outbox.sql.execute(ROWS);
+    wait_count(seconds(60), "records", 40, || Kafka::shared().count(&[&third]));
 }
 
 #[test]

@@ -254,6 +254,24 @@ fn a_row_whose_timestamp_is_refused_is_parked_and_holds_its_key() {
 }
 
 #[test]
+fn a_row_that_is_parked_without_a_record_gets_the_schema_of_a_streamed_one() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::new(&postgres, "");
+    outbox.configure("[connect]\nvalue = \"json_with_schema\"\nenvelope = [\"created_at\"]").run("setup");
+    outbox.sql.execute("insert into outbox_messages (payload) values (null)");
+    outbox.catch_up();
+    outbox.set("ON_NULL_PAYLOAD", "convert").run("parked retry --all");
+    outbox
+        .sql
+        .execute("insert into outbox_messages (payload, created_at) select payload, created_at from outbox_messages");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_published(2, seconds(60));
+    let [retried, streamed] = &outbox.records()[..] else { panic!("two records") };
+    assert_eq!(retried.value, streamed.value);
+    assert!(comparable(retried, false).contains("public.outbox_messages."), "{}", comparable(retried, false));
+}
+
+#[test]
 fn a_pattern_of_tables_is_resolved_in_the_database_and_new_topics_get_their_configuration() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Debezium);
