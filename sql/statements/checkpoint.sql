@@ -145,3 +145,10 @@ LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
 UPDATE walpost.checkpoint
 SET confirmed_lsn = greatest(confirmed_lsn, $2::text::pg_lsn), updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'signed_off' AND kafka_cluster_id IS NULL AND pending_lsn IS NULL
+
+-- name: forget_use
+-- Removes the traces of a relay that has published nothing. Position and horizon stay. $1 slot.
+UPDATE walpost.checkpoint
+SET kafka_cluster_id = NULL, pending_horizon = NULL, pending_lsn = NULL, state = 'signed_off', holder = NULL,
+    updated_at = clock_timestamp()
+WHERE slot_name = $1::text AND state <> 'recovering'

@@ -66,6 +66,9 @@ CROSS JOIN LATERAL (
     SELECT * FROM types WHERE typbasetype = 0) base
 WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
--- name: set_keys_would_move
--- $1 outbox, $2 whether the check of a topic has stopped its relay.
-UPDATE walpost.definitions SET definition = definition || jsonb_build_object('keys_would_move', $2::bool) WHERE outbox = $1::text
+-- name: set_refusal
+-- $1 outbox, $2 slot, $3 as JSON, when the check of a topic has stopped its relay, or null.
+UPDATE walpost.definitions
+SET definition = definition || jsonb_build_object(
+    'refusals', jsonb_strip_nulls(coalesce(definition -> 'refusals', '{}') || jsonb_build_object($2::text, $3::text::jsonb)))
+WHERE outbox = $1::text

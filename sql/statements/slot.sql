@@ -45,6 +45,16 @@ SELECT pg_drop_replication_slot($1::text)
 -- $1 slot, $2 the LSN.
 SELECT FROM pg_replication_slot_advance($1::text, $2::text::pg_lsn)
 
+-- name: row_filters
+-- The row filters of a table. A walsender shows its START_REPLICATION command, which names its publications, to those who may see
+-- its query. The view has the column rowfilter since PostgreSQL 15. $1 slot, $2 schema and $3 name of the table.
+SELECT p.pubname::text, to_jsonb(p) ->> 'rowfilter',
+       EXISTS (SELECT FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid
+               WHERE s.slot_name = $1::text
+                 AND p.pubname = ANY (regexp_split_to_array(split_part(a.query, 'publication_names', 2), '[''", )]+')))
+FROM pg_publication_tables p
+WHERE p.schemaname = $2::text AND p.tablename = $3::text AND to_jsonb(p) ->> 'rowfilter' IS NOT NULL
+
 -- name: waiting_rows
 -- Rows that the slot has to send, counted without taking them from it. $1 slot, $2 publication, as an identifier.
 SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8

@@ -32,12 +32,16 @@ pub struct Checkpoint {
     pub age_seconds: f64,
     /// The process that set the state.
     pub holder: Option<String>,
+    /// The only run was stopped by the check of a topic before its first record. This is stored with the table's definition.
+    #[serde(skip)]
+    pub was_refused: bool,
 }
 
 impl Checkpoint {
     /// No relay has streamed from the slot yet. `setup --adopt` forgets the cluster, but not what a relay has recorded.
     pub fn is_unused(&self) -> bool {
-        self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != CheckpointState::Streaming
+        self.was_refused
+            || self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != CheckpointState::Streaming
     }
 }
 

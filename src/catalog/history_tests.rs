@@ -34,6 +34,7 @@ fn slot() -> SlotFacts {
 
 fn record() -> Checkpoint {
     Checkpoint {
+        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "orders".into(),
         system_identifier: HISTORY.into(),

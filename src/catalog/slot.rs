@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use super::TableFacts;
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::{Lsn, human_estimate};
@@ -287,6 +288,17 @@ pub async fn advance(client: &Client, name: &str, lsn: Lsn) -> Result<(), QueryE
         .execute(statement!(slot, advance), &[&name, &lsn.to_string()])
         .await
         .map(|_| ())
+}
+
+/// The publications that have a row filter for `table`: the name, the filter, and whether the slot's reader is seen to use it.
+pub async fn row_filters(
+    client: &Client,
+    name: &str,
+    table: &TableFacts,
+) -> Result<Vec<(String, String, bool)>, QueryError> {
+    query::read(client, "the row filters")
+        .all(statement!(slot, row_filters), &[&name, &table.schema, &table.name])
+        .await
 }
 
 /// How many rows the slot has to send; None: that could not be counted within a few seconds.

@@ -12,6 +12,7 @@ use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::Client;
 use crate::relay::continuity;
+use crate::store::definition::{self, TopicRefusal};
 use crate::table::recovery;
 
 /// How long a new slot may wait for open transactions.
@@ -43,7 +44,12 @@ pub fn refuse_if(problem: Option<Diagnosis>) -> CommandResult {
 }
 
 pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspection> {
-    Ok(Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?)
+    let mut database = Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?;
+    if let Some(checkpoint) = &mut database.checkpoint {
+        let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
+        checkpoint.was_refused = refusal == Some(TopicRefusal::BeforeAnyRecord);
+    }
+    Ok(database)
 }
 
 /// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other differences.

@@ -51,6 +51,12 @@ impl TakeOverArgs {
         let database = inspect(client, config).await?;
         self.check_slots(client, config, &database).await?;
         check_topics(client, config).await?;
+        for table in config.tables().filter(|table| table.route.row_filter.is_empty()) {
+            self.check_row_filters(client, table, out).await?;
+        }
+        if let Some(checkpoint) = &database.checkpoint {
+            definition::forget_refused_run(client, config, checkpoint).await?;
+        }
 
         writeln!(out, "Step 1 of 4: creating what walpost needs. Leave the connector running.")?;
         let args = SetupArgs { takes_over: true, grants: self.grants.clone(), ..SetupArgs::default() };
@@ -134,6 +140,26 @@ impl TakeOverArgs {
             return refuse(format!("walpost has already streamed from slot {own}"), remedy);
         }
         Ok(require_free(database.slot.as_ref())?)
+    }
+
+    /// A row filter of the connector's publication is in no file that `config import` reads.
+    async fn check_row_filters(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
+        let Some(table) = inspect(client, config).await?.table().cloned() else { return Ok(()) };
+        for (publication, filter, is_read) in slot::row_filters(client, &self.connector_slot, &table).await? {
+            let reason =
+                format!("the publication {publication} passes only the rows of {} for which {filter}", table.sql());
+            let remedy = format!("set route.row_filter = {filter:?}");
+            if is_read {
+                return refuse(
+                    format!("{reason}, so walpost would publish rows that the connector leaves out"),
+                    remedy,
+                );
+            }
+            if publication != config.postgres.publication {
+                writeln!(out, "warning: {reason}; if the connector reads it, interrupt this command, and {remedy}")?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the position at which the connector has stopped, which is not before `start`.

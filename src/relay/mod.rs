@@ -371,7 +371,7 @@ async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
 fn log_stop(drained: DrainResult) {
     match drained {
         DrainResult { stopped: true, .. } => tracing::warn!(
-            "stopped at a message that cannot be sent: it and the rows after it stay in the log for the next start"
+            "stopped at a message that was not sent: it and the rows after it stay in the WAL for the next start"
         ),
         DrainResult { confirmed: true, .. } => {
             tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");

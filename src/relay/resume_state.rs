@@ -197,6 +197,7 @@ mod tests {
 
     fn record(epoch: i64, confirmed: u64) -> Checkpoint {
         Checkpoint {
+            was_refused: false,
             slot_name: "walpost".into(),
             relay_name: "orders".into(),
             system_identifier: "7300000000000000001".into(),

@@ -1,11 +1,14 @@
 //! `walpost.definitions`: the columns that walpost has chosen for a table. Every command maps rows through the stored choice,
 //! so that neither a new column nor a new release changes a record.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
 use super::receipts::{self, ReceiptAccess};
 use super::shard_layout::{self, ShardState};
+use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, Inspection, TableFacts, checkpoint, fingerprint};
 use crate::config::{ColumnDescription, Columns, Config, Converter, InferredMapping, TableDescription};
 use crate::diagnosis::Diagnosis;
@@ -29,9 +32,18 @@ struct Definition {
     /// NOT NULL or a default would otherwise move every key to another partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_column: Option<ColumnDescription>,
-    /// The first run has stopped because a topic's keys would move, so the next run checks the topics again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    keys_would_move: bool,
+    /// The slots whose first run has stopped because a topic's keys would move. Their next run checks the topics again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    refusals: BTreeMap<String, TopicRefusal>,
+}
+
+/// When the check of a topic has stopped a first run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicRefusal {
+    /// The slot still counts as one that no relay has streamed from.
+    BeforeAnyRecord,
+    AfterOtherTopics,
 }
 
 /// Returns the settings, completed with the stored definition of each table.
@@ -152,7 +164,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
         config.columns.described.columns.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
     let stored = read(client, config, Some(table)).await?;
     let definition = Definition {
-        keys_would_move: stored.as_ref().is_some_and(|(_, stored)| stored.keys_would_move),
+        refusals: stored.as_ref().map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
         mapping: mapping.inferred(&relation, &config.columns),
         key_column: key_column.cloned(),
         key,
@@ -179,14 +191,34 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
 }
 
-/// Whether the check of a topic has stopped the last run.
-pub async fn keys_would_move(client: &Client, config: &Config, table: &TableFacts) -> Result<bool, QueryError> {
-    Ok(read(client, config, Some(table)).await?.is_some_and(|(_, stored)| stored.keys_would_move))
+/// Returns whether the check of a topic has stopped the slot's last run.
+pub async fn topic_refusal(
+    client: &Client,
+    config: &Config,
+    table: Option<&TableFacts>,
+) -> Result<Option<TopicRefusal>, QueryError> {
+    Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
 }
 
-pub async fn set_keys_would_move(client: &Client, config: &Config, would_move: bool) -> Result<(), QueryError> {
-    let params: Params<'_> = &[&config.postgres.outbox(), &would_move];
-    query::write(client, WHAT).execute(statement!(definition, set_keys_would_move), params).await.map(drop)
+pub async fn set_topic_refusal(
+    client: &Client,
+    config: &Config,
+    refusal: Option<TopicRefusal>,
+) -> Result<(), QueryError> {
+    let refusal = serde_json::json!(refusal).to_string();
+    let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.slot, &refusal];
+    query::write(client, WHAT).execute(statement!(definition, set_refusal), params).await.map(drop)
+}
+
+/// If a run was stopped before its first record, makes the checkpoint show that no relay has streamed from the slot. The slot must be free.
+pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &Checkpoint) -> Result<(), QueryError> {
+    if checkpoint.was_refused {
+        query::checkpoint(client, "write")
+            .execute(statement!(checkpoint, forget_use), &[&config.postgres.slot])
+            .await?;
+        set_topic_refusal(client, config, None).await?;
+    }
+    Ok(())
 }
 
 /// Returns the setting that gives rows another key than before, with its old and its new value.

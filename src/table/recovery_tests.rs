@@ -4,6 +4,7 @@ use crate::catalog::{PublishedTable, RelationName};
 
 fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
     let mut record = Checkpoint {
+        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "walpost".into(),
         system_identifier: "7".into(),

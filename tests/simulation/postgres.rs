@@ -166,6 +166,7 @@ impl State {
             pending: None,
             state: RecordState::Streaming,
             age_seconds: 0.0,
+            was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
         };
         self.note(|| format!("record: epoch {} begins at {}", record.epoch, record.confirmed_lsn));

@@ -41,8 +41,8 @@ pub async fn run(
 ) -> std::io::Result<bool> {
     let (postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
     if kafka.kafka_cluster_id.is_some() {
-        let mut existing = placement::of_rows(config).await;
-        existing.retain(|check| !kafka.checks.contains(check));
+        let existing = placement::of_rows(config).await;
+        kafka.checks.retain(|check| !placement::is_superseded(check, &existing));
         kafka.checks.extend(existing);
     }
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);

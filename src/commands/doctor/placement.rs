@@ -21,6 +21,13 @@ pub(super) async fn of_rows(config: &Config) -> Vec<Check> {
     continuity::check_tables(&session, &config).await.into_iter().map(Check::from).collect()
 }
 
+/// Whether `check` comes from a topic's name alone, and `of_rows` has a result for the same topic.
+pub(super) fn is_superseded(check: &Check, of_rows: &[Check]) -> bool {
+    let topic = |check: &Check| check.saw.split_once(": ").map(|(topic, _)| topic.to_owned());
+    let is_about_keys = |check: &&Check| ["kafka.partitioner", "kafka.key"].contains(&check.name);
+    is_about_keys(&check) && of_rows.iter().filter(is_about_keys).any(|other| topic(other) == topic(check))
+}
+
 impl From<Finding> for Check {
     fn from(Finding { check, severity, diagnosis }: Finding) -> Check {
         match severity {

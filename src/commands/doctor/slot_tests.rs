@@ -28,6 +28,7 @@ fn slot() -> SlotFacts {
 
 fn record() -> Checkpoint {
     Checkpoint {
+        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "walpost".into(),
         system_identifier: HISTORY.into(),

@@ -28,7 +28,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::table_publisher::TableSource;
 use crate::store::backlog;
 use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplacedCheckpoint};
-use crate::store::first_rows;
+use crate::store::{definition, first_rows};
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
 use crate::units::Lsn;
@@ -49,6 +49,7 @@ impl Recovery<'_> {
         self.save_inferred_checkpoint().await?;
         // Another recovery may have ended, or a relay started, before the lock was taken.
         let Some(plan) = &self.plan(console).await? else { return Ok(()) };
+        definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
         // Wrong settings and missing privileges must show before the slot is dropped.

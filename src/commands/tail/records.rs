@@ -1,7 +1,7 @@
 //! `tail --compare --records`: matches each row with the record that the old relay has written for it, and finds the first
 //! difference from the record that walpost would write.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use super::view::RowPreview;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::kafka::sample::{self, SampleError, SampleSize};
-use crate::message::outbox::QuotedBytes;
+use crate::message::outbox::{Printable, QuotedBytes};
 use crate::message::router::Record;
 use crate::relay::continuity::compare::is_own;
 use crate::units::{counted, human_count};
@@ -28,6 +28,8 @@ const ROWS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 64 << 20;
 /// How many records of other rows may lie among and after those that are looked for, in each partition.
 const OTHER_RECORDS: usize = 5_000;
+/// How many additional headers are named.
+const HEADERS_MAX: usize = 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct RecordComparison {
@@ -48,6 +50,8 @@ struct ExpectedRecord {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RecordReport {
     same: u64,
+    /// Only the value differs, and it is the same JSON.
+    same_json: u64,
     different: u64,
     /// Rows for which the old relay has written nothing within the grace period.
     without_record: u64,
@@ -58,6 +62,8 @@ pub(super) struct RecordReport {
     /// The message id and the topic.
     first_without_record: Option<String>,
     first_unsendable: Option<String>,
+    /// The headers that walpost writes and the old relay does not.
+    additional_headers: BTreeSet<String>,
 }
 
 fn size(record: &Record) -> usize {
@@ -105,6 +111,11 @@ impl RecordComparison {
             sample.records.retain(|record| !is_own(&self.config, record));
             let expected = Vec::from_iter(rows.iter().map(|(_, row)| *row));
             for ((position, row), theirs) in rows.iter().zip(matching::pairs(&expected, &sample.records)) {
+                let names = row.record.headers.iter().map(|header| &*header.name);
+                let additional =
+                    names.filter(|name| theirs.is_some_and(|it| it.headers.iter().all(|(other, _)| other != name)));
+                let free = HEADERS_MAX.saturating_sub(self.report.additional_headers.len());
+                self.report.additional_headers.extend(additional.take(free).map(|name| Printable(name).to_string()));
                 match theirs.map(|theirs| difference::first(row, theirs, sample.partitions)) {
                     Some(None) => self.report.same += 1,
                     Some(Some(difference)) => differences.push((*position, difference)),
@@ -118,8 +129,10 @@ impl RecordComparison {
                 }
             }
         }
-        self.report.different = differences.len() as u64;
-        self.report.first_difference = differences.into_iter().min_by_key(|(position, _)| *position).map(|(_, it)| it);
+        self.report.same_json = differences.iter().filter(|(_, difference)| difference.is_spelling()).count() as u64;
+        self.report.different = differences.len() as u64 - self.report.same_json;
+        let first = differences.into_iter().min_by_key(|(position, difference)| (difference.is_spelling(), *position));
+        self.report.first_difference = first.map(|(_, difference)| difference);
         Ok(self.report)
     }
 }
@@ -127,14 +140,15 @@ impl RecordComparison {
 impl RecordReport {
     /// A comparison of no record at all has not passed.
     pub fn is_equal(&self) -> bool {
-        self.same > 0 && self.different + self.without_record + self.unsendable == 0
+        self.same > 0 && self.same_json + self.different + self.without_record + self.unsendable == 0
     }
 
     pub fn text(&self) -> String {
-        let rows = self.same + self.different + self.without_record + self.too_recent;
+        let rows = self.same + self.same_json + self.different + self.without_record + self.too_recent;
         let mut lines = vec![
             format!("{} compared with the records of the old relay", counted(rows, "message")),
             format!("  {} with the same record", human_count(self.same)),
+            format!("  {} with the same JSON in other bytes", human_count(self.same_json)),
             format!("  {} with a different record", human_count(self.different)),
             format!("  {} without a record after {} s", human_count(self.without_record), GRACE_PERIOD.as_secs()),
             format!("  {} too recent to tell", human_count(self.too_recent)),
@@ -144,6 +158,10 @@ impl RecordReport {
                 "{} earlier ones were not compared, because they were too many",
                 human_count(self.not_looked_at)
             ));
+        }
+        if !self.additional_headers.is_empty() {
+            let names = Vec::from_iter(self.additional_headers.iter().cloned()).join(", ");
+            lines.push(format!("Only walpost writes these headers, which does not count as a difference: {names}"));
         }
         lines.extend(self.first_difference.iter().map(ToString::to_string));
         if let Some(first) = &self.first_without_record {

@@ -144,6 +144,14 @@ impl Import<'_> {
             return None;
         }
         let header = self.value(&format!("{prefix}header")).zip(self.value(&key));
+        let is_credential = |name: &str| {
+            ["auth", "secret", "password", "token", "key"].iter().any(|it| name.to_lowercase().contains(it))
+        };
+        if let Some((name, _)) = header.as_ref().filter(|(name, _)| is_credential(name)) {
+            let (name, origin) = (word(name), self.options.name(&key));
+            self.out.step(format!("Set WALPOST_HEADERS_FIXED to all fixed headers, including {name}=VALUE ({origin}), which may be a secret."));
+            return None;
+        }
         // Connect parses the literal, and writes a fraction, a time or JSON in a form of its own.
         let is_kept = |text: &str| {
             let is_integer = text.parse::<i64>().is_ok_and(|number| number.to_string() == text);

@@ -29,7 +29,7 @@ const UNNECESSARY: &[(&str, &str)] = &[
     ),
     (
         "walpost has its own buffers, connections and retries",
-        "max.batch.size max.queue. poll.interval.ms queue. query.fetch.size retriable. connection. database. driver. topic.cache.size",
+        "max.batch.size max.queue. poll.interval.ms queue. query.fetch.size retriable. connection. topic.cache.size",
     ),
     ("walpost logs and parks a row that cannot be sent", "errors. event.processing. event.converting."),
     (
@@ -39,7 +39,7 @@ const UNNECESSARY: &[(&str, &str)] = &[
          table.ignore.builtin provide.transaction.metadata extended.headers.enabled skipped.operations truncate.handling.mode \
          field.name.adjustment.mode schema.name.adjustment.mode include.schema.comments message.prefix.",
     ),
-    ("walpost reads only the columns that its settings name", "column.include.list column.exclude.list"),
+    ("this configures only the JDBC connection of the connector", "database. driver."),
     (
         "`walpost setup` refuses a column of such a type if a record contains it",
         "hstore.handling.mode interval.handling.mode money.fraction.digits include.unknown.datatypes",

@@ -43,9 +43,17 @@ pub(super) struct Routing {
     expands_json: bool,
     keeps_json_nulls: bool,
     has_tombstones: bool,
+    pub ignores_missing_columns: bool,
     /// The options that have decided on the topic and on the headers.
     pub topic_origins: Vec<String>,
     pub header_origins: Vec<String>,
+}
+
+impl Routing {
+    /// The columns without which the router fails.
+    pub fn required_columns(&self) -> impl Iterator<Item = &String> {
+        [&self.id, &self.key, &self.payload, &self.routed_by].into_iter().chain(&self.timestamp).chain(&self.partition)
+    }
 }
 
 impl Import<'_> {
@@ -66,6 +74,10 @@ impl Import<'_> {
                 Some(["(?<routedByValue>.*)", "outbox.event.${routedByValue}"]),
             ),
             has_id: true,
+            ignores_missing_columns: self
+                .options
+                .peek(&key("table.field.additional.missing"))
+                .is_some_and(|it| it.eq_ignore_ascii_case("ignore")),
             expands_json: self.flag(&key("table.expand.json.payload")),
             keeps_json_nulls: self.choice(&key("table.json.payload.null.behavior"), &["ignore", "optional_bytes"])
                 != "ignore",

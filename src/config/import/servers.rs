@@ -79,6 +79,15 @@ impl Import<'_> {
             String::new()
         };
         self.out.step(format!("To continue where the connector stops, run `walpost take-over {slot}`{origin}."));
+        for (key, setting) in [("slot.name", "postgres.slot"), ("publication.name", "postgres.publication")] {
+            // The connector has walpost's default name.
+            if self.options.peek(key) == Some("walpost") {
+                self.set(setting, "walpost_relay", &[]);
+            }
+        }
+        if self.options.peek("publication.autocreate.mode") == Some("disabled") {
+            self.out.step("If the connector's publication has a row filter, copy it to route.row_filter.".to_owned());
+        }
         if self.flag("slot.drop.on.stop") {
             self.out.step(
                 "Set slot.drop.on.stop to false first, because the connector drops its slot when it stops.".to_owned(),

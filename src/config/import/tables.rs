@@ -40,7 +40,8 @@ impl Import<'_> {
                 self.out.differs(format!("{table} serves Debezium itself, so walpost does not publish its changes."));
                 continue;
             }
-            let Some(routing) = self.follow_chain(&transforms, &table) else { continue };
+            let Some(mut routing) = self.follow_chain(&transforms, &table) else { continue };
+            self.apply_column_lists(&table, &mut routing);
             // The router fails at a table without its columns, so such a table gets no rows.
             let has = |column: &String| columns.is_none_or(|columns| columns.contains(column));
             if has(&routing.payload) && has(&routing.routed_by) {
@@ -105,6 +106,30 @@ impl Import<'_> {
             is_captured
         });
         Ok(tables)
+    }
+
+    /// The router leaves out a placed column that the connector does not capture, or fails at it.
+    fn apply_column_lists(&mut self, table: &TableName, routing: &mut Routing) {
+        for (key, includes) in [("column.include.list", true), ("column.exclude.list", false)] {
+            let patterns = self.patterns(key);
+            let is_left_out = |column: &String| {
+                !patterns.is_empty() && matches(&patterns, &format!("{}.{column}", dotted(table))) != includes
+            };
+            let placed = routing.headers.len() + routing.envelope.len();
+            routing.headers.retain(|(_, column)| !is_left_out(column));
+            routing.envelope.retain(|(_, column)| !is_left_out(column));
+            let is_changed = placed > routing.headers.len() + routing.envelope.len();
+            if routing.required_columns().any(is_left_out) || is_changed && !routing.ignores_missing_columns {
+                self.refuse(key, "it leaves out a column that the event router needs, so Debezium's task fails too");
+            } else if is_changed {
+                self.out.assume(format!(
+                    "{} leaves out a placed column, so walpost does not publish it either.",
+                    self.options.name(key)
+                ));
+            } else {
+                self.not_needed(key, "walpost reads only the columns that its settings name");
+            }
+        }
     }
 
     /// Whether the table is that of Debezium's heartbeats or signals.

@@ -167,6 +167,18 @@ fn further_transformations_shape_the_topic_and_the_headers() {
 }
 
 #[test]
+fn an_excluded_column_and_a_credential_in_a_header_are_not_carried_over() {
+    let toml = import(&properties(
+        "transforms.o.table.fields.additional.placement=kept:header,hidden:header\ncolumn.exclude.list=public.outbox.hidden\n\
+         transforms.o.table.field.additional.missing=ignore\ntransforms=o,add\ntransforms.add.type=x.InsertHeader\n\
+         transforms.add.header=Authorization\ntransforms.add.value.literal=Bearer hunter2",
+    ))
+    .unwrap();
+    assert_eq!(Vec::from_iter(settings(&toml).headers.columns.into_keys()), ["kept"]);
+    assert!(!toml.contains("hunter2") && toml.contains("Authorization=VALUE"), "{toml}");
+}
+
+#[test]
 fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
     for (option, reason) in [
         ("value.converter=io.confluent.connect.avro.AvroConverter", "Avro through a schema registry"),
@@ -183,6 +195,7 @@ fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
         ("column.mask.with.5.chars=public.outbox.payload", "does not mask"),
         ("producer.override.partitioner.class=com.example.Own", "Java partitioner"),
         ("skipped.operations=c,u", "skips inserts"),
+        ("column.exclude.list=.*\\\\.payload", "a column that the event router needs"),
     ] {
         let error = import(&properties(option)).unwrap_err();
         assert!(error.contains(reason) && error.contains(option.split('=').next().unwrap()), "{option}: {error}");

@@ -49,7 +49,11 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
     let mut findings = Vec::new();
     if !theirs.is_empty() {
         findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(config, sample))));
-        findings.extend(placement(config, topic, sample).filter(|_| follows_key));
+        // The partitioner that fits the existing keys says nothing good about keys with other bytes.
+        let is_relevant =
+            |placement: &Finding| follows_key && (findings.is_empty() || placement.severity != Severity::Match);
+        let placement = placement(config, topic, sample).filter(is_relevant);
+        findings.extend(placement);
         findings.extend(value_encoding(topic, &theirs, own));
         findings.extend(header_names(topic, &theirs, own));
     }
@@ -140,11 +144,11 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
             format!("{topic}: the existing records have no key, and walpost's have one, such as {}", QuotedBytes(own));
         return finding(Severity::Differs, reason, "no action is needed unless a consumer depends on that");
     };
-    let seen = format!(
-        "{topic}: the existing keys look like {}, and walpost's like {}",
-        QuotedBytes(example),
-        QuotedBytes(own)
-    );
+    let shown = |key: &[u8]| match str::from_utf8(key) {
+        Ok(text) if text.len() < 200 && !text.contains(char::is_control) => text.to_owned(),
+        _ => QuotedBytes(key).to_string(),
+    };
+    let seen = format!("{topic}: an existing key is {}, and one of walpost's is {}", shown(example), shown(own));
     let (theirs, ours) = (KeyForm::of(example), KeyForm::of(own));
     if keys.iter().any(|(_, key)| KeyForm::of(key) == ours) {
         let is_uuid = |key: &[u8]| key.split(|byte| *byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12]);
@@ -170,7 +174,11 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
     };
     // A few plain keys may be test messages, but nobody writes JSON with a schema by hand.
     let is_proof = keys.len() >= KEYS_MIN || matches!(theirs, KeyForm::Json | KeyForm::JsonWithSchema(_));
-    finding(if is_proof { proven } else { Severity::Differs }, format!("{seen}, so {OVERTAKES}"), remedy)
+    finding(
+        if is_proof { proven } else { Severity::Differs },
+        format!("{seen}, which is another encoding, so {OVERTAKES}"),
+        remedy,
+    )
 }
 
 fn value_encoding(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option<Finding> {

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 use crate::postgres::Connector;
-use crate::store::definition;
+use crate::store::definition::{self, TopicRefusal};
 
 /// After this time from its first record, a relay counts as one that has published, and is never stopped.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
@@ -83,6 +83,8 @@ impl GateState {
     fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
         let (config, database, was_refused) =
             (self.config.clone(), self.database.clone(), std::mem::take(&mut self.was_refused));
+        let when =
+            if self.admitted.is_empty() { TopicRefusal::BeforeAnyRecord } else { TopicRefusal::AfterOtherTopics };
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {
             let refusal =
@@ -90,7 +92,7 @@ impl GateState {
             if let Some(database) = database.filter(|_| refusal.is_some() != was_refused) {
                 let store = async {
                     let session = database.sql(APPLICATION_NAME).await.ok()?;
-                    definition::set_keys_would_move(&session, &config, refusal.is_some()).await.ok()
+                    definition::set_topic_refusal(&session, &config, refusal.as_ref().map(|_| when)).await.ok()
                 };
                 if !matches!(timeout(STORE_TIMEOUT, store).await, Ok(Some(()))) && refusal.is_some() {
                     tracing::warn!(

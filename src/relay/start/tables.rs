@@ -83,7 +83,7 @@ impl SessionStarter {
         table: &TableFacts,
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
-            let was_refused = definition::keys_would_move(client, &self.config, table).await?;
+            let was_refused = definition::topic_refusal(client, &self.config, Some(table)).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
                 is_first.then(|| TopicGate::new(self.config.clone(), Some(self.connector.clone()), was_refused));

@@ -138,7 +138,8 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     };
     // Its records say that they are not walpost's.
     let more = format!(
-        "extended.headers.enabled=false\ntransforms=outbox,origin\n\
+        "publication.name=filtered\npublication.autocreate.mode=filtered\n\
+         extended.headers.enabled=false\ntransforms=outbox,origin\n\
          transforms.origin.type=org.apache.kafka.connect.transforms.InsertHeader\n\
          transforms.origin.header=origin\ntransforms.origin.value.literal={POLLER}"
     );
@@ -147,6 +148,11 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     connect.wait_reads(&postgres, &debezium);
     let load = workload.start();
     wait_more(300);
+    let filter = |clause: &str| sql.execute(&format!("alter publication filtered set table outbox_messages {clause}"));
+    filter("where (id is not null)");
+    let refused = fixture.walpost("take-over").arg(&debezium).output(seconds(60));
+    assert!(refused.code == 78 && refused.stderr.contains("route.row_filter = \"(id IS NOT NULL)\""), "{refused:?}");
+    filter("");
     // An interrupted takeover changes nothing that the next one depends on.
     let early = fixture.walpost("take-over --timeout 0s").arg(&debezium).output(seconds(60));
     assert!(early.code == 75 && early.stderr.contains("keep the connector running"), "{early:?}");

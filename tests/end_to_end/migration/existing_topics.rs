@@ -46,11 +46,18 @@ fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
     assert!(outbox.run("backfill --where-unpublished --dry-run").stderr.contains("crc32"));
     assert!(outbox.refuses("backfill --where-unpublished --yes", 100).contains(remedy));
     assert_eq!(outbox.sql.value("select state from walpost.checkpoint"), "signed_off");
+    // A run that is stopped before its first record does not count, or the next would stream what the old relay has published.
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_id, payload, published_at) values ('key-1', 'published', now())",
+    );
+    assert!(outbox.refuses("run --until-caught-up", 100).contains(remedy));
     let doctor = outbox.walpost("doctor --json").output(seconds(60));
     assert_eq!([doctor.check("kafka.partitioner").outcome, doctor.check("kafka.headers").outcome], ["fail", "warn"]);
 
     outbox.set("ROUTE_PARTITIONER", "crc32").run("backfill --where-unpublished --yes");
+    outbox.catch_up();
     assert_eq!((outbox.records().len(), moved_keys(&outbox)), (40, 0));
+    outbox.refuses("backfill --where-unpublished --yes", 78);
 }
 
 /// The table is empty at the start, as with an application that deletes its rows at once.

@@ -12,7 +12,7 @@ use crate::relay::continuity::compare::is_of_debezium;
 
 /// How many bytes before the first different one are shown.
 const CONTEXT_BYTES: usize = 20;
-const SAME_JSON: &str = "Both are the same JSON, with other whitespace or another order of members. A consumer that parses it sees no difference.";
+const SAME_JSON: &str = "Both are the same JSON, with other whitespace, escapes or order of fields. A consumer that parses it sees no difference.";
 
 /// One part of a record that differs.
 #[derive(Debug, Serialize)]
@@ -26,6 +26,13 @@ pub(super) struct RecordDifference {
     old_relay: String,
     walpost: String,
     remedy: &'static str,
+}
+
+impl RecordDifference {
+    /// Whether the records differ only in how the same JSON is written.
+    pub fn is_spelling(&self) -> bool {
+        self.remedy == SAME_JSON
+    }
 }
 
 impl fmt::Display for RecordDifference {

@@ -1,6 +1,7 @@
 //! Finds the record that another relay has written for a row, although its encoding may differ from walpost's.
 
 use std::collections::HashMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
 
@@ -10,6 +11,8 @@ use crate::message::router::plain_key;
 
 /// An id of this length identifies a message wherever it appears. A shorter one may be any number.
 const UNIQUE_ID_BYTES: usize = 16;
+/// How far the clock of the old relay may be behind.
+const CLOCK_SKEW: Duration = Duration::from_secs(10);
 
 /// Something that a row and its record have in common, in the order of its strength.
 #[derive(PartialEq, Eq, Hash)]
@@ -48,7 +51,15 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
         matcher.take_last(&mut found, |row| Clue::IdWith(rows[row].message_id.to_vec(), with[row].clone()));
     }
     // If the old relay writes the ids, a row without its id has no record, however much another record resembles it.
-    if found.iter().all(Option::is_none) {
+    let is_id = |name: &str| {
+        rows.first().is_some_and(|row| row.record.header(name).is_some_and(|id| plain(Some(id)) == row.message_id))
+    };
+    if found.iter().all(Option::is_none) && !records.iter().flat_map(|it| &it.headers).any(|(name, _)| is_id(name)) {
+        // Equal content says little, so the record must also be recent, unless its timestamp comes from a column.
+        let since =
+            rows.first().filter(|row| row.record.timestamp.is_none()).map(|row| row.seen_at.elapsed() + CLOCK_SKEW);
+        let since = since.and_then(|age| UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok());
+        matcher.is_taken = Vec::from_iter(records.iter().map(|record| record.timestamp < since));
         matcher.take_last(&mut found, |row| Clue::KeyAndValue(keys[row].clone(), values[row].clone()));
         matcher.take_last(&mut found, |row| Clue::Value(values[row].clone()));
     }
@@ -116,5 +127,45 @@ fn normalize(json: &mut Value, texts: &mut Vec<Vec<u8>>) {
         Value::String(text) if (UNIQUE_ID_BYTES..=64).contains(&text.len()) => texts.push(text.clone().into_bytes()),
         Value::Number(number) => *json = number.as_f64().into(),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::message::router::{Header, Record};
+
+    fn row(id: &'static str, value: &'static str) -> ExpectedRecord {
+        let (key, headers) = (Some("k".into()), vec![Header { name: "id".into(), value: Some(id.into()) }]);
+        let record =
+            Record { topic: "t".into(), key, value: Some(value.into()), headers, partition_hash: 0, timestamp: None };
+        ExpectedRecord { message_id: id.into(), record, seen_at: Instant::now() }
+    }
+
+    fn record(id: Option<&str>, value: &str, age_seconds: i64) -> ConsumedRecord {
+        let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+        let headers = Vec::from_iter(id.map(|id| ("id".to_owned(), Some(id.into()))));
+        let (key, value, timestamp) = (Some(b"\"k\"".to_vec()), Some(value.into()), Some(now - age_seconds * 1_000));
+        ConsumedRecord {
+            topic: "t".into(),
+            partition: 0,
+            offset: 0,
+            key,
+            value,
+            headers,
+            timestamp,
+            at: Instant::now(),
+        }
+    }
+
+    #[test]
+    fn a_record_of_another_row_is_not_taken_for_its_equal_content() {
+        let is_found = |record| pairs(&[&row("7", r#"{"a": 1.50, "b": null}"#)], &[record])[0].is_some();
+        assert!(is_found(record(Some("7"), "other", 600)));
+        assert!(is_found(record(None, r#"{"schema":{},"payload":{"a":1.5}}"#, 0)));
+        assert!(!is_found(record(Some("8"), r#"{"a":1.5}"#, 0)));
+        assert!(!is_found(record(None, r#"{"a":1.5}"#, 600)));
     }
 }
