@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help deps test-deps programs build package check lint deny unit test postgres on-servers end-to-end packaging examples combinations upgrade torture fuzz simulation pictures demo bench bench-short bench-rows clean
 
-majors := 14 15 16 17 18
+majors := 14 15 16 17 18 19
 
 fuzzed := any_ no_bytes no_text no_request no_file the_watermark_is every_token every_position what_is_printed
 
@@ -22,7 +22,7 @@ help: ## what can be made
 deps: ## install what building and testing need (Debian, Ubuntu), except Rust
 	@scripts/deps
 
-programs: ## find or fetch Postgres 14 to 18 and Kafka
+programs: ## find or fetch Postgres 14 to 19 and Kafka
 	@scripts/stack fetch postgres
 	@scripts/stack fetch kafka
 
@@ -65,7 +65,7 @@ test: test-deps programs ## all tests except the longer forms, on real servers
 	@$(MAKE) --no-print-directory unit postgres on-servers
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 18
+postgres: ## the replication protocol and every statement of sql/, on Postgres 14 to 19
 	cargo test --locked --test wire --test sql --no-run
 	printf '%s\n' $(majors) | xargs -n 1 -P $(jobs) scripts/test-postgres
 

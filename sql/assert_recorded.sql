@@ -1,5 +1,5 @@
 -- For an application's own tests: asserts that a row was written to the outbox, without Kafka and without walpost. Load
--- it into the test database, beside the outbox table. PostgreSQL 14 to 18.
+-- it into the test database, beside the outbox table. PostgreSQL 14 to 19.
 --
 -- At the end of a test, on the connection that the tested code has used; its transaction need not be committed:
 --

@@ -1,5 +1,5 @@
 -- What a consumer has processed: for the consumer's own database, not for the outbox's. Load it as a migration; it may
--- be loaded twice. PostgreSQL 14 to 18.
+-- be loaded twice. PostgreSQL 14 to 19.
 --
 -- First of all in the transaction that does the work:
 --

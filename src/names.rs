@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-/// Words that Postgres 14 to 18 do not take as a bare table or column name.
+/// Words that Postgres 14 to 19 do not take as a bare table or column name.
 const RESERVED: &[&str] = &[
     "all",
     "analyse",

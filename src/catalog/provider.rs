@@ -126,7 +126,7 @@ impl Provider {
         let slot = crate::names::quote_literal(physical_slot);
         match self {
             Provider::Owner => Some(format!(
-                "wal_level = logical  # takes a restart, the others a reload\nsync_replication_slots = on\nhot_standby_feedback = on\n\
+                "wal_level = logical  # takes a restart, the others a reload; not needed from PostgreSQL 19 on\nsync_replication_slots = on\nhot_standby_feedback = on\n\
                 primary_slot_name = {slot}\nprimary_conninfo = '... dbname=postgres'  # as it is, with a dbname"
             )),
             Provider::Rds => Some(

@@ -66,6 +66,12 @@ impl ServerFacts {
         self.settings.get(name).map(|setting| setting.setting.as_str())
     }
 
+    /// Whether this `wal_level` allows logical decoding. From version 19 on, `replica` does: the first logical slot enables
+    /// decoding, so `effective_wal_level` says nothing until a slot exists.
+    pub fn decodes_at(&self, wal_level: &str) -> bool {
+        wal_level == "logical" || (wal_level == "replica" && self.version >= 190_000)
+    }
+
     /// A setting that is a number, in its own unit.
     pub fn number(&self, name: &str) -> Option<i64> {
         self.setting(name)?.parse().ok()

@@ -244,7 +244,7 @@ impl Setup<'_> {
 
     async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> CommandResult {
         require_primary(database)?;
-        if let Some(level) = server.settings.get("wal_level").filter(|level| level.setting != "logical") {
+        if let Some(level) = server.settings.get("wal_level").filter(|level| !server.decodes_at(&level.setting)) {
             let pending = if level.pending_restart { " (a new value is set and waits for the restart)" } else { "" };
             let reason = format!("wal_level is {}, and logical decoding needs logical{pending}", level.setting);
             return refuse(reason, server.provider().logical_decoding());

@@ -224,7 +224,7 @@ async fn the_server_and_its_limits_are_read_also_by_a_plain_role() {
     for client in [&database.client, &database.as_role("walpost_sql_plain").await] {
         let facts = server::server(client).await.unwrap();
         assert_eq!(facts.version, database.version);
-        assert_eq!((facts.setting("wal_level"), facts.encoding.as_str()), (Some("logical"), "UTF8"));
+        assert!(facts.decodes_at(facts.setting("wal_level").unwrap()) && facts.encoding == "UTF8");
         assert!(facts.number("max_replication_slots").unwrap() > 0);
         assert!(facts.slots.iter().any(|slot| slot.name == database.slot && slot.retained_bytes.is_some()));
         assert_eq!(facts.settings.contains_key("idle_replication_slot_timeout"), database.version >= 180_000);
@@ -240,6 +240,7 @@ async fn the_server_and_its_limits_are_read_also_by_a_plain_role() {
     assert_eq!((role.table_select, role.walpost_usage), (Some(false), Some(false)));
     assert_eq!(role.checkpoint_missing.unwrap().len(), 4);
     assert_eq!(server::pending_setting(&plain, "wal_level").await, None);
-    assert_eq!(server::pending_setting(&database.client, "wal_level").await.as_deref(), Some("logical"));
+    let configured = if database.version >= 190_000 { "replica" } else { "logical" };
+    assert_eq!(server::pending_setting(&database.client, "wal_level").await.as_deref(), Some(configured));
     database.clean_up().await;
 }

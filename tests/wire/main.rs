@@ -267,7 +267,8 @@ async fn rows_stream_and_what_is_confirmed_does_not_come_again() {
             .await
             .unwrap()
             .get(0);
-        assert_eq!(confirmed, end.to_string(), "a finished stream has delivered its last status");
+        // From version 19 on, the server pads the second half with zeros.
+        assert_eq!(confirmed.parse::<Lsn>().unwrap(), end, "a finished stream has delivered its last status");
 
         // Many small rows: what a gulp takes, and nothing of the first two.
         session
@@ -347,7 +348,12 @@ async fn a_missing_slot_and_an_unfit_server_give_different_errors() {
     let error = start("walpost").await;
     assert!(matches!(error.kind(), ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState), "{error}");
     let mut connection = server.connection("").await.unwrap();
-    let error = connection.simple_query("CREATE_REPLICATION_SLOT walpost LOGICAL pgoutput").await.unwrap_err();
+    let created = connection.simple_query("CREATE_REPLICATION_SLOT walpost LOGICAL pgoutput").await;
+    if connection.server_version() >= 190_000 {
+        // The first logical slot enables logical decoding.
+        return assert!(created.is_ok(), "{:?}", created.err());
+    }
+    let error = created.unwrap_err();
     assert_eq!((error.kind(), error.sqlstate()), (ErrorKind::ObjectNotInState, Some("55000")), "{error}");
     assert!(error.remedy().contains("wal_level"), "{}", error.remedy());
 }

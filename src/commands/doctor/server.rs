@@ -75,8 +75,11 @@ fn recovery(server: &ServerFacts) -> Check {
 fn wal_level(input: &ServerInput<'_>) -> Check {
     let name = "server.wal_level";
     let Some(setting) = input.server.settings.get("wal_level") else { return Check::skip(name, "it is not shown") };
-    if setting.setting == "logical" && !setting.pending_restart {
-        return Check::ok(name, "wal_level = logical");
+    let decodes_now = input.server.decodes_at(&setting.setting);
+    let decodes_after_restart = input.wal_level_pending.is_some_and(|pending| input.server.decodes_at(pending));
+    if decodes_now && (!setting.pending_restart || decodes_after_restart) {
+        let how = if setting.setting == "replica" { "; a logical slot enables logical decoding" } else { "" };
+        return Check::ok(name, format!("wal_level = {}{how}", setting.setting));
     }
     let after = match (setting.pending_restart, input.wal_level_pending) {
         (true, Some(pending)) => format!("; {pending} after the next restart"),
@@ -84,11 +87,11 @@ fn wal_level(input: &ServerInput<'_>) -> Check {
         (false, _) => String::new(),
     };
     let saw = format!("wal_level = {}{after}", setting.setting);
-    if setting.setting == "logical" {
+    if decodes_now {
         let why = "after the next restart rows could not be decoded any more, and the slot would be refused";
         return Check::warn(name, saw, why, input.server.provider().logical_decoding());
     }
-    let remedy = if input.wal_level_pending == Some("logical") {
+    let remedy = if decodes_after_restart {
         "restart the server: the setting is changed, but not yet in effect".to_owned()
     } else {
         input.server.provider().logical_decoding().to_owned()

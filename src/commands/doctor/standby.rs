@@ -69,7 +69,7 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     // Without these two nothing is copied; with them, it follows within seconds.
     if lacks.is_empty() && seen.slot.failover && !standby.has_logical_slots {
         lacks.push(
-            "has no copy of a logical slot yet (wal_level = logical there, sync_replication_slots, and a dbname in primary_conninfo)",
+            "has no copy of a logical slot yet (wal_level = logical there before PostgreSQL 19, sync_replication_slots, and a dbname in primary_conninfo)",
         );
     }
     if lacks.is_empty() {

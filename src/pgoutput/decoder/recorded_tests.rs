@@ -8,12 +8,13 @@ use std::fmt::Write;
 use super::*;
 use crate::pgoutput::Value;
 
-pub const SERVERS: [(u32, &str); 5] = [
+pub const SERVERS: [(u32, &str); 6] = [
     (14, include_str!("../../../tests/fixtures/pgoutput/pg14.txt")),
     (15, include_str!("../../../tests/fixtures/pgoutput/pg15.txt")),
     (16, include_str!("../../../tests/fixtures/pgoutput/pg16.txt")),
     (17, include_str!("../../../tests/fixtures/pgoutput/pg17.txt")),
     (18, include_str!("../../../tests/fixtures/pgoutput/pg18.txt")),
+    (19, include_str!("../../../tests/fixtures/pgoutput/pg19.txt")),
 ];
 
 const EXPECTED: &str = include_str!("../../../tests/fixtures/pgoutput/expected.txt");

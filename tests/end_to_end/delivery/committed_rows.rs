@@ -29,6 +29,11 @@ fn exactly_the_committed_rows_arrive_from_postgres_18() {
     all_four_tables(18);
 }
 
+#[test]
+fn exactly_the_committed_rows_arrive_from_postgres_19() {
+    all_four_tables(19);
+}
+
 fn all_four_tables(major: u32) {
     let kafka = Kafka::shared();
     let postgres = Postgres::start_major(major);

@@ -69,6 +69,10 @@ impl PostgresBuilder {
             "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = '{}'\n{COMMON_SETTINGS}",
             home.display()
         );
+        if self.major >= 19 {
+            // The server's default, which is sufficient from this version on.
+            conf += "wal_level = replica\n";
+        }
         if let Some(certificate) = &self.certificate {
             write_owned(&data.join("server.crt"), &certificate.chain_pem);
             write_owned(&data.join("server.key"), &certificate.key_pem);

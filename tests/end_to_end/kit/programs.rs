@@ -9,7 +9,7 @@ use super::postgres::checked;
 use super::run::new_dir;
 
 /// Every major version of Postgres that walpost supports.
-pub const MAJORS: [u32; 5] = [14, 15, 16, 17, 18];
+pub const MAJORS: [u32; 6] = [14, 15, 16, 17, 18, 19];
 
 /// The version for tests that need only one.
 pub const MAJOR: u32 = 17;

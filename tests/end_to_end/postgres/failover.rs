@@ -78,7 +78,7 @@ impl FailoverPair {
 #[test]
 fn a_failover_under_load_loses_no_row_that_the_new_primary_has() {
     let kafka = Kafka::shared();
-    let mut pair = FailoverPair::new(18, kafka);
+    let mut pair = FailoverPair::new(19, kafka);
     let workload = pair.fixture.workload().transactions_per_second(60);
     let load = workload.start();
     // Without a look at what the topics hold, so that it shows what comes again.

@@ -56,6 +56,28 @@ fn a_corrected_password_file_is_read_again() {
 }
 
 #[test]
+fn postgres_19_needs_no_change_of_wal_level() {
+    let postgres = Postgres::start_major(19);
+    let outbox = NumberedOutbox::without_setup(&postgres, Kafka::shared());
+    assert_eq!(outbox.sql.value("show effective_wal_level"), "replica");
+    let check = outbox.fixture.walpost("doctor --json").output(seconds(60)).check("server.wal_level");
+    assert_eq!(check.outcome, "ok", "{check:?}");
+    outbox.fixture.walpost("setup").succeeds(seconds(30));
+    outbox.insert([1]);
+    outbox.fixture.catch_up(seconds(30));
+    outbox.wait_arrived(&[1]);
+
+    // Without its last logical slot, the server stops writing what decoding needs. A recovery enables it again.
+    outbox.sql.execute(&format!("select pg_drop_replication_slot('{}')", outbox.fixture.name));
+    wait_for(seconds(30), "decoding to be disabled", || outbox.sql.value("show effective_wal_level") == "replica");
+    outbox.insert([2]);
+    outbox.fixture.walpost("recover --yes").succeeds(seconds(60));
+    outbox.insert([3]);
+    outbox.fixture.catch_up(seconds(30));
+    outbox.wait_contains([1, 2, 3]);
+}
+
+#[test]
 fn wal_level_replica_is_reported_with_its_remedy() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::builder(MAJOR).conf("wal_level = replica").start());
     let fixture = OutboxFixture::without_setup(&postgres, kafka, Table::Walpost);
