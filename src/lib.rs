@@ -26,6 +26,8 @@ macro_rules! injected_bug {
 pub mod injected_bug;
 pub mod diagnosis;
 pub mod units;
+pub mod files;
+pub mod subprocess;
 #[macro_use]
 pub mod sql;
 pub mod names;

@@ -15,8 +15,12 @@ use super::problem::{Problem, SettingSource, nearest};
 use super::settings::{self, Kind, SETTINGS};
 use super::written::fold;
 use super::{aliases, kafka, redact, written};
+use crate::files::SETTINGS_BYTES_MAX;
 
 mod layout;
+
+/// A file with more syntax errors than this is probably not a configuration file.
+const SYNTAX_ERRORS_MAX: usize = 20;
 
 /// What a file gives.
 #[derive(Default)]
@@ -28,7 +32,7 @@ pub(super) struct FileSettings {
 /// What the file at `path` gives; `named_by` is the flag or variable that named it. None: the file could not be read at
 /// all, so that nothing is known about what it sets.
 pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Problem>) -> Option<FileSettings> {
-    match written::file(path) {
+    match written::file(path, SETTINGS_BYTES_MAX) {
         Ok(text) => parse(&text, path, problems),
         Err(error) => {
             let text = format!("cannot read the configuration file {}: {error}", redact::path(path));
@@ -45,8 +49,9 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     let is_toml = |text: &str| DeTable::parse_recoverable(text).1.is_empty();
     let text = if !is_toml(text) && is_toml(&tidied) { &tidied } else { text };
     let (table, errors) = DeTable::parse_recoverable(text);
+    let line_ends = Vec::from_iter(text.match_indices('\n').map(|(at, _)| at));
     if errors.is_empty() {
-        let mut walk = TomlVisitor { text, path, entries: Vec::new(), tables: Vec::new(), problems };
+        let mut walk = TomlVisitor { line_ends: &line_ends, path, entries: Vec::new(), tables: Vec::new(), problems };
         walk.table("", table.get_ref());
         return Some(FileSettings { entries: walk.entries, tables: walk.tables });
     }
@@ -57,15 +62,15 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
         problems.push(problem(None, text));
         return None;
     }
-    for error in errors {
-        let line = error.span().map(|span| line(text, span.start));
+    for error in errors.into_iter().take(SYNTAX_ERRORS_MAX) {
+        let line = error.span().map(|span| line(&line_ends, span.start));
         problems.push(problem(line, format!("not valid TOML: {}", error.message())));
     }
     None
 }
 
-fn line(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|b| *b == b'\n').count() + 1
+fn line(line_ends: &[usize], offset: usize) -> usize {
+    line_ends.partition_point(|end| *end < offset) + 1
 }
 
 fn in_file_order<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i>>, &'a Spanned<DeValue<'i>>)> {
@@ -75,7 +80,7 @@ fn in_file_order<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i
 }
 
 struct TomlVisitor<'a> {
-    text: &'a str,
+    line_ends: &'a [usize],
     path: &'a Path,
     entries: Vec<Assignment>,
     tables: Vec<TableSection>,
@@ -226,7 +231,7 @@ impl TomlVisitor<'_> {
     }
 
     fn source(&self, offset: usize) -> SettingSource {
-        SettingSource::File { path: self.path.to_owned(), line: Some(line(self.text, offset)) }
+        SettingSource::File { path: self.path.to_owned(), line: Some(line(self.line_ends, offset)) }
     }
 }
 

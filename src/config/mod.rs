@@ -20,6 +20,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::files::SECRET_BYTES_MAX;
 use crate::names::TableName;
 
 mod accept;
@@ -143,7 +144,8 @@ impl SecretSource {
             SecretSource::Value(secret) => return Ok(secret.clone()),
             SecretSource::File(path) => path,
         };
-        let text = written::file(path).map_err(|source| SecretFileError::Unreadable { path: path.clone(), source })?;
+        let text = written::file(path, SECRET_BYTES_MAX)
+            .map_err(|source| SecretFileError::Unreadable { path: path.clone(), source })?;
         match written::secret(&text) {
             Ok("") => Err(SecretFileError::Empty { path: path.clone() }),
             Ok(secret) => Ok(Secret::new(secret)),

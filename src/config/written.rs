@@ -121,8 +121,8 @@ pub fn path(text: &str, base: &Path) -> PathBuf {
 }
 
 /// The text of a file: UTF-8, or UTF-16 with its byte order mark, as PowerShell and Notepad save it.
-pub fn file(path: &Path) -> io::Result<String> {
-    decode(std::fs::read(path)?)
+pub fn file(path: &Path, limit: u64) -> io::Result<String> {
+    decode(crate::files::read_limited(path, limit)?)
 }
 
 /// The same for the bytes of a file.
@@ -233,7 +233,7 @@ mod tests {
         let path = directory.path().join("file");
         let read = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            file(&path)
+            file(&path, 100)
         };
         let utf16: Vec<u16> = "\u{feff}é\r\n".encode_utf16().collect();
         let (little, big) =

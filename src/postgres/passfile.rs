@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use crate::config::Secret;
+use crate::files::{SETTINGS_BYTES_MAX, read_limited};
 
 /// The password of the first line that fits; None also where there is no file, or one that others could read.
 pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: &str) -> Option<Secret> {
@@ -20,7 +21,7 @@ pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: 
         );
         return None;
     }
-    match std::fs::read(path) {
+    match read_limited(path, SETTINGS_BYTES_MAX) {
         Ok(bytes) => find(&String::from_utf8_lossy(&bytes), [host, &port.to_string(), database, user]),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "the Postgres password file cannot be read");

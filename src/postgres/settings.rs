@@ -8,6 +8,7 @@ use std::time::Duration;
 use openssl::ssl::SslVersion;
 
 use crate::config::Secret;
+use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::postgres::address::{
     Address, ChannelBinding, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
@@ -363,7 +364,10 @@ fn truth(text: &str) -> Option<bool> {
 /// The name of the operating system's user, as Postgres' own programs take it.
 pub(super) fn os_user(environment: Environment) -> Option<String> {
     #[cfg(unix)]
-    if let (Ok(ours), Ok(users)) = (std::fs::metadata("/proc/self"), std::fs::read_to_string("/etc/passwd")) {
+    if let (Ok(ours), Ok(users)) =
+        (std::fs::metadata("/proc/self"), read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX))
+    {
+        let users = String::from_utf8_lossy(&users);
         let uid = std::os::unix::fs::MetadataExt::uid(&ours).to_string();
         let line = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
         if let Some(name) = line.and_then(|line| line.split(':').next()) {

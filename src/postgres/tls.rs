@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_openssl::SslStream;
 
 use crate::config::{Secret, redact};
+use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// libpq's `sslmode`, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -248,7 +249,11 @@ fn first_reason(error: &ErrorStack) -> String {
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| TlsError::File { what, path: path.to_owned(), cause: error.to_string() })
+    read_limited(path, TLS_BYTES_MAX).map_err(|error| TlsError::File {
+        what,
+        path: path.to_owned(),
+        cause: error.to_string(),
+    })
 }
 
 /// Loads the trusted authorities; says from where, or None where there are none and none are needed.

@@ -3,7 +3,7 @@
 use crate::{File, code_lines, files, none, production_code, words};
 
 /// Top-level modules, lowest first.
-const LAYERS: &str = "injected_bug diagnosis units sql names config pgoutput message postgres catalog store table kafka status \
+const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names config pgoutput message postgres catalog store table kafka status \
                       relay commands allocator main lib";
 
 /// Crates that may be named only under these paths.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::commands::{CommandError, CommandResult, exit};
+use crate::subprocess::output_limited;
 
 /// The oldest Postgres that walpost relays from.
 const POSTGRES_MIN: u32 = 14;
@@ -51,7 +52,7 @@ impl PostgresPrograms {
                 .or_else(packaged)
                 .ok_or(unusable(not_found.to_owned()))?,
         };
-        let output = Command::new(bindir.join("postgres")).arg("--version").output();
+        let output = output_limited(Command::new(bindir.join("postgres")).arg("--version"));
         let output = output.map_err(|error| unusable(format!("cannot start postgres: {error}")))?;
         let version = postgres_version(&String::from_utf8_lossy(&output.stdout)).unwrap_or_else(|| "?".to_owned());
         match leading_number(&version) {
@@ -71,7 +72,7 @@ impl KafkaPrograms {
         let java =
             env_value("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java")).filter(|java| java.is_file());
         let java = java.or_else(|| on_path("java")).ok_or("there is no Java on the PATH (`make deps` installs it)")?;
-        let output = Command::new(&java).arg("-version").output();
+        let output = output_limited(Command::new(&java).arg("-version"));
         let output = output.map_err(|error| format!("{} does not run: {error}", java.display()))?;
         // Java tells its version on standard error.
         match java_major(&String::from_utf8_lossy(&output.stderr)) {

@@ -13,6 +13,7 @@ use libc::{SIGKILL, SIGQUIT};
 
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Secret;
+use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader;
 
@@ -209,7 +210,8 @@ impl SystemUser {
     fn of_servers() -> Option<SystemUser> {
         // The owner of a process' folder is its effective user.
         let is_root = fs::metadata("/proc/self").is_ok_and(|ours| ours.uid() == 0);
-        let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let users = read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX).unwrap_or_default();
+        let users = String::from_utf8_lossy(&users);
         is_root.then(|| ["postgres", "nobody"].iter().find_map(|name| SystemUser::parse(&users, name)))?
     }
 

@@ -1,0 +1,42 @@
+//! Reads files with a size limit, so that a wrong path never exhausts memory.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use crate::units::human_bytes;
+
+/// The limit of a configuration file, and of a file with several credentials, such as `.pgpass`.
+pub const SETTINGS_BYTES_MAX: u64 = 1 << 20;
+/// The limit of one password, key or token.
+pub const SECRET_BYTES_MAX: u64 = 64 << 10;
+/// The limit of certificates, keys, key stores and revocation lists.
+pub const TLS_BYTES_MAX: u64 = 16 << 20;
+/// The limit of `/etc/passwd`.
+pub const PASSWD_BYTES_MAX: u64 = 16 << 20;
+
+/// The contents of a file of at most `limit` bytes. A larger one fails with [`io::ErrorKind::FileTooLarge`].
+pub fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    // A pipe or a device reports no length, so the read has its own limit.
+    if file.metadata()?.len() > limit || file.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
+        let text = format!("it is larger than the limit of {}; check the path", human_bytes(limit));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_up_to_the_limit_and_refused_beyond_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "1234").unwrap();
+        assert_eq!(read_limited(file.path(), 4).unwrap(), b"1234");
+        for path in [file.path(), Path::new("/dev/zero")] {
+            assert_eq!(read_limited(path, 3).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        }
+    }
+}
