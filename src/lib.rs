@@ -32,6 +32,7 @@ pub mod subprocess;
 pub mod sql;
 pub mod names;
 pub mod config;
+pub mod token;
 pub mod pgoutput;
 pub mod message;
 pub mod postgres;

@@ -6,6 +6,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{CommandError, CommandResult};
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, Session};
 
@@ -27,8 +28,8 @@ pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Command
             None => None,
         };
         if Instant::now() >= until {
-            let error = sink.connection().1.or(failure.as_deref());
-            return Err(CommandError::no_broker(error.unwrap_or("no answer in time")));
+            let silence = || Diagnosis::new(failure.as_deref().unwrap_or("no answer in time"), "");
+            return Err(CommandError::no_broker(sink.connection().1.unwrap_or_else(silence)));
         }
         if failure.is_some() {
             sink.request_cluster();

@@ -76,9 +76,9 @@ impl CommandError {
         CommandError::caused_by(exit::BUG, error).context("cannot start a thread")
     }
 
-    pub fn no_broker(error: impl fmt::Display) -> CommandError {
-        let remedy = "start the brokers, or fix kafka.brokers (--brokers) or what the error names";
-        CommandError::new(exit::UNREACHABLE, format!("no broker answers: {error}"), remedy)
+    pub fn no_broker(error: Diagnosis) -> CommandError {
+        let Diagnosis { reason, remedy } = crate::kafka::no_broker(error);
+        CommandError::new(exit::UNREACHABLE, reason, remedy)
     }
 
     pub fn unknown_table(table: &str) -> CommandError {

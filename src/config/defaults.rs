@@ -52,7 +52,7 @@ fn blank() -> Config {
         name: String::new(),
         shard: None,
         postgres: Postgres::default(),
-        kafka: Kafka { brokers: None, properties: BTreeMap::new() },
+        kafka: Kafka::default(),
         topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new() },
         route: Route {
             topic: String::new(),

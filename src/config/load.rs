@@ -3,6 +3,8 @@
 //! programs are checked only where they count.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use super::accept::{HIDDEN, RawValue};
@@ -10,8 +12,9 @@ use super::defaults;
 use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
-use super::{Config, Secret, SecretSource, amounts, file, further, kafka, redact, tables, values, written};
+use super::{Config, Secret, SecretSource, amounts, file, further, kafka, login, redact, tables, values, written};
 use crate::diagnosis::ErrorText as _;
+use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// What the command line gives.
 #[derive(Default)]
@@ -93,7 +96,7 @@ impl AssignmentTarget {
     }
 
     /// What is set, whichever way.
-    fn subject(&self) -> &'static str {
+    pub(super) fn subject(&self) -> &'static str {
         match self {
             AssignmentTarget::Setting(setting) | AssignmentTarget::SettingFile(setting) => setting.key,
             AssignmentTarget::Property(name) | AssignmentTarget::PropertyFile(name) => name,
@@ -110,6 +113,7 @@ pub fn load(
     let mut problems = Vec::new();
     let (mut entries, tables, file_is_known) = gather(given, environment, &mut problems);
     entries.sort_by_key(|entry| entry.source.layer());
+    entries.splice(..0, login::heroku_certificates(&entries, environment));
     given_twice(&entries, &mut problems);
 
     let mut config = Config::default();
@@ -118,12 +122,14 @@ pub fn load(
         sources.push(apply_setting(setting, &entries, &mut config, &mut problems));
     }
     sources.extend(apply_properties(&entries, &mut config, &mut problems));
+    login::apply_tokens(&mut config, &sources, &mut problems);
     further::add(&mut config, tables, &mut sources, &mut problems);
     tables::complete(&mut config, environment, &mut problems);
     if file_is_known {
         missing(&config, environment, needs, &mut problems);
     }
     if needs.kafka
+        && config.kafka.token.method().is_none()
         && !problems.iter().any(|problem| problem.key.as_ref().is_some_and(|key| key.starts_with(kafka::PROPERTIES)))
         && let Some((name, text)) = kafka::login(&config.kafka.properties)
     {
@@ -248,7 +254,9 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
         let (name, value) = match (&entry.target, &entry.raw) {
             (AssignmentTarget::Property(name), raw) => (*name, raw.joined().and_then(|text| kafka::plain(name, &text))),
             (AssignmentTarget::PropertyFile(name), RawValue::Text(path)) if counts => {
-                let secret = SecretSource::File(written::path(path, Path::new(""))).read();
+                let path = written::path(path, Path::new(""));
+                config.kafka.secret_files.insert((*name).to_owned(), path.clone());
+                let secret = SecretSource::File(path).read();
                 (*name, secret.map(|secret| secret.expose().to_owned()).map_err(|error| error.text()))
             }
             _ => continue,
@@ -259,6 +267,7 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
             None if kafka::is_path(name) && is_missing(&value) => {
                 Err(format!("there is no file {}", redact::path(Path::new(&value))))
             }
+            None if kafka::is_path(name) && counts => within_size_limit(Path::new(&value)).map(|()| value),
             None => Ok(value),
         });
         match value {
@@ -288,6 +297,20 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
         problems.push(Problem::at(&protocol.source, protocol.key.clone(), text));
     }
     effective.into_values().collect()
+}
+
+/// librdkafka reads these files itself, and has no limit. It also reports every other problem with them.
+fn within_size_limit(path: &Path) -> Result<(), String> {
+    // A pipe can be read only once.
+    if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+        return Ok(());
+    }
+    match read_limited(path, TLS_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+            Err(format!("cannot read {}: {error}", redact::path(path)))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn missing(config: &Config, environment: &Environment, needs: RequiredServers, problems: &mut Vec<Problem>) {

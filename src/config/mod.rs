@@ -9,6 +9,7 @@
 //!  amounts      times, sizes and counts    brokers    values    the other spellings  (pure)
 //!  kafka        which librdkafka properties are passed on, and why others are not   (pure)
 //!  file         TOML → what was given, with lines          environment   variables → what was given
+//!  login        token settings, and the defaults and conflicts of a login          (pure)
 //!  load         layers → Config, its warnings and its sources, or every problem at once
 //!  redact       what may be printed of a text that was written: the one place that decides it
 //!  show         the effective settings, without secrets    template      the example file    reference   its page
@@ -36,6 +37,7 @@ pub mod import;
 mod inferred;
 pub mod kafka;
 pub mod load;
+pub mod login;
 pub mod problem;
 pub mod redact;
 pub mod reference;
@@ -53,6 +55,7 @@ pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, Decim
 pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
+pub use login::{TokenMethod, TokenSettings};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 
 /// A duration of the command line, as the settings write it: `100ms`, `7d`.
@@ -171,6 +174,8 @@ pub struct Postgres {
     pub url: Option<SecretSource>,
     /// `postgres.password`, `postgres.password_file`: wins over a password in the address.
     pub password: Option<SecretSource>,
+    /// A token takes the place of the password.
+    pub token: TokenSettings,
     /// `postgres.table`: as in SQL, with or without a schema (`outbox_messages`, `app.outbox`, `"Odd Name"`).
     pub table: String,
     /// Of a further table, the first one, whose slot it shares: `postgres.table`.
@@ -194,14 +199,18 @@ impl Postgres {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kafka {
     /// `kafka.brokers`: comma-separated. None where the command does not need Kafka.
     pub brokers: Option<String>,
     /// `kafka.properties`: any librdkafka property that contradicts no promise, under one name each (of two names that
     /// librdkafka has for one property, the one that [`kafka::canonical`] gives: `linger.ms`, `compression.type`,
-    /// `sasl.mechanism`). Secrets are among them (`sasl.password`, `ssl.key.password`, ...), read from their file once.
+    /// `sasl.mechanism`). Secrets are among them (`sasl.password`, `ssl.key.password`, ...), as they were at startup.
     pub properties: BTreeMap<String, Secret>,
+    /// The files that secret properties were read from, by property.
+    pub secret_files: BTreeMap<String, PathBuf>,
+    /// The source of OAUTHBEARER tokens.
+    pub token: TokenSettings,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ Every setting, with its default, variables and flag. `walpost config template --
   the default. `walpost config show` says for each setting what counts and where it comes from, `walpost config check` everything that is wrong.
 - **In the file** the part before the dot is the section: `window.bytes` is `bytes` below `[window]`.
 - **Secrets** (\u{1f511}) are never shown, and can be files: the variable with `_FILE` behind it, the key of the file with `_file`. A file is read again
-  when a connection is made, but for those of Kafka's properties, which are read at the start. More in [security.md](security.md#secrets).
+  when a connection is made, and a file of Kafka's properties whenever it changes. More in [security.md](security.md#secrets).
 - **Several tables**: a setting with \u{2020} may differ from table to table, below `[tables.\"schema.name\"]`; see
   [several outboxes](operations.md#several-outboxes).
 - A `columns.*` setting may list several names: the first that exists is used.

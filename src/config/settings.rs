@@ -149,6 +149,24 @@ pub static SETTINGS: &[Setting] = &[
     )
     .unset("the address, PGPASSWORD or the password file decide", "\"...\""),
     Setting::new(
+        "postgres.token_file",
+        Kind::Path(|c, path| c.postgres.token.file = Some(path)),
+        "File with an access token that is sent as the password, over TLS only; another program renews it",
+    )
+    .unset("no token file", "\"/run/tokens/postgres\""),
+    Setting::new(
+        "postgres.token_command",
+        Kind::Text(|c, text| c.postgres.token.set_command(text)),
+        "Command that prints such a token; it is run without a shell, and again before the token expires",
+    )
+    .unset("no token command", "\"gcloud sql generate-login-token\""),
+    Setting::new(
+        "postgres.aws_iam",
+        Kind::Switch(|c, on| c.postgres.token.aws_iam = on),
+        "Whether walpost logs in to Amazon RDS or Aurora with AWS IAM credentials: true or false",
+    )
+    .default("false"),
+    Setting::new(
         "postgres.table",
         Kind::Sql(|c, text| {
             c.postgres.table = values::table_name(text)?;
@@ -194,6 +212,24 @@ pub static SETTINGS: &[Setting] = &[
     .variable_is("WALPOST_BROKERS")
     .foreign(&["KAFKA_BOOTSTRAP_SERVERS", "KAFKA_BROKERS", "KAFKA_URL"])
     .unset("needed by run and doctor", "\"kafka-1:9092,kafka-2:9092\""),
+    Setting::new(
+        "kafka.token_file",
+        Kind::Path(|c, path| c.kafka.token.file = Some(path)),
+        "File with an access token for SASL/OAUTHBEARER; another program renews it",
+    )
+    .unset("no token file", "\"/run/tokens/kafka\""),
+    Setting::new(
+        "kafka.token_command",
+        Kind::Text(|c, text| c.kafka.token.set_command(text)),
+        "Command that prints such a token; it is run without a shell, and again before the token expires",
+    )
+    .unset("no token command", "\"/usr/local/bin/kafka-token\""),
+    Setting::new(
+        "kafka.aws_iam",
+        Kind::Switch(|c, on| c.kafka.token.aws_iam = on),
+        "Whether walpost logs in to Amazon MSK with AWS IAM credentials: true or false",
+    )
+    .default("false"),
     Setting::new(
         "topics.create",
         Kind::Joined(|c, text| {

@@ -13,6 +13,7 @@ fn other_value(setting: &Setting) -> (&'static str, &'static str) {
         (_, "topics.create") => ("partitions=6,replication=3", "{ partitions = 6, replication = 3 }"),
         (_, "http.listen") => ("127.0.0.1:9999", "\"127.0.0.1:9999\""),
         (_, "log.level") => ("walpost=debug,warn", "\"walpost=debug,warn\""),
+        (_, "postgres.aws_iam" | "kafka.aws_iam") => ("true", "true"),
         (_, "shard") => ("7", "7"),
         (_, "traces.endpoint") => ("http://other:4318", "\"http://other:4318\""),
         (_, "prune.older_than") => ("7d", "\"7d\""),
@@ -442,14 +443,15 @@ fn the_example_file_is_the_template_and_loads() {
 fn every_line_of_the_template_is_right_when_its_mark_is_taken_away() {
     let uncommented: String = template::template()
         .lines()
-        .filter(|line| !line.contains("_file"))
+        .filter(|line| !line.contains("_file") && !line.starts_with("#token_command"))
         .map(|line| match line.strip_prefix('#') {
             Some(setting) if !setting.starts_with(' ') => format!("{setting}\n"),
             _ => format!("{line}\n"),
         })
         .collect();
     let loaded = from_file(&uncommented).unwrap_or_else(|errors| panic!("{errors}\n{uncommented}"));
-    for setting in SETTINGS {
+    // The sources of a token exclude each other, and the password.
+    for setting in SETTINGS.iter().filter(|setting| !setting.key.contains(".token_")) {
         let effective = loaded.sources.iter().find(|effective| effective.key == setting.key).unwrap();
         assert!(matches!(effective.source, SettingSource::File { .. }), "{}", setting.key);
         // A default that is written out is the default.

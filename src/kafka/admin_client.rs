@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rdkafka::admin::{AdminOptions, NewTopic, OwnedResourceSpecifier, ResourceSpecifier, TopicReplication};
+use rdkafka::admin::{AdminOptions, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
-use rdkafka::producer::{Producer as _, ThreadedProducer};
 
 use crate::config::{Config, TopicsCreate};
-use crate::kafka::context::{QuietContext, ReportingContext};
-use crate::kafka::mailbox::{Inbox, Mailbox};
+use crate::diagnosis::Diagnosis;
+use crate::kafka::context::QuietContext;
+use crate::kafka::credentials::{Credentials, LoggedIn};
 use crate::kafka::metadata::{ClusterIdentity, ProbeResult, TopicInfo, UnderMinIsr, topics_by_name};
-use crate::kafka::refusal::{CreationObstacle, TopicProblem, code_of, is_missing};
+use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
-use crate::kafka::{SettingsRefused, properties};
+use crate::kafka::{SettingsRefused, contact, creation, properties, worker};
 
 /// Longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +28,6 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Topics per DescribeConfigs request: the response has all settings of each.
 const SETTINGS_BATCH: usize = 250;
-const CONNECTION_ERROR_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
 /// Limits of the check of advertised addresses.
 const BROKERS_MAX: usize = 20;
@@ -44,14 +43,14 @@ pub struct ClusterOverview {
 }
 
 pub struct AdminClient {
-    client: rdkafka::admin::AdminClient<QuietContext>,
+    client: LoggedIn<rdkafka::admin::AdminClient<QuietContext>>,
     config: Config,
     runtime: tokio::runtime::Runtime,
 }
 
 impl AdminClient {
     pub(super) fn open(config: &Config) -> KafkaResult<AdminClient> {
-        let client = properties::admin(config).create_with_context(QuietContext::default())?;
+        let client = Credentials::of(config)?.open(properties::admin(config), QuietContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
         Ok(AdminClient { client, config: config.clone(), runtime })
@@ -65,7 +64,18 @@ impl AdminClient {
     /// Needed after a request without a response: a client can hang forever, silently, once a broker has frozen.
     pub(super) fn reconnect(&mut self) {
         if let Ok(fresh) = AdminClient::open(&self.config) {
-            *self = fresh;
+            std::mem::replace(self, fresh).close_in_background();
+        }
+    }
+
+    /// A client that waits for a token endpoint takes up to half a minute to close.
+    pub fn close_in_background(self) {
+        worker::close_in_background(move || drop(self));
+    }
+
+    pub(super) fn reconnect_if_outdated(&mut self) {
+        if self.client.is_outdated() {
+            self.reconnect();
         }
     }
 
@@ -74,42 +84,17 @@ impl AdminClient {
     }
 
     pub fn cluster(&self) -> Result<ClusterIdentity, String> {
-        Ok(self.identity(&self.metadata(None).map_err(|error| error.to_string())?))
+        Ok(ClusterIdentity::of(self.client.inner(), &self.metadata(None).map_err(|error| error.to_string())?))
     }
 
-    fn identity(&self, metadata: &Metadata) -> ClusterIdentity {
-        // The id came with the metadata. A mock broker has a new one in each process, which would look like another cluster.
-        let id = self.client.inner().fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
-        let id = if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id };
-        ClusterIdentity { id, brokers: metadata.brokers().len() }
-    }
-
-    /// Fails with the latest connection error, if there is one.
-    pub fn overview(&self) -> Result<ClusterOverview, String> {
-        let metadata = self.metadata(None).or_else(|error| self.retry_metadata(&error))?;
+    /// Fails with the latest connection error, if there is one. That has a remedy only if its cause is known.
+    pub fn overview(config: &Config) -> Result<ClusterOverview, Diagnosis> {
+        let (identity, metadata) = contact::cluster(config)?;
         Ok(ClusterOverview {
-            identity: self.identity(&metadata),
+            identity,
             topics: metadata.topics().iter().map(|topic| topic.name().into()).collect(),
             unreachable: metadata.brokers().iter().take(BROKERS_MAX).filter_map(why_unreachable).collect(),
         })
-    }
-
-    /// librdkafka may drop the bootstrap connection, with its request, once it knows the advertised addresses. A retry goes to
-    /// those. It uses a producer, because only a polled client receives connection errors.
-    fn retry_metadata(&self, error: &KafkaError) -> Result<Metadata, String> {
-        let (mailbox, mut inbox) = (Arc::<Mailbox>::default(), Inbox::default());
-        let context = ReportingContext::new(&self.config, mailbox.clone(), 0);
-        let producer: ThreadedProducer<ReportingContext> =
-            properties::admin(&self.config).create_with_context(context).map_err(|error| error.to_string())?;
-        let until = Instant::now() + CONNECTION_ERROR_TIMEOUT;
-        while inbox.error.is_none() && Instant::now() < until {
-            if let Ok(metadata) = producer.client().fetch_metadata(None, CONNECTION_ERROR_TIMEOUT) {
-                return Ok(metadata);
-            }
-            thread::sleep(RETRY_EVERY);
-            mailbox.take(&mut inbox);
-        }
-        Err(inbox.error.unwrap_or_else(|| error.to_string()))
     }
 
     /// With `topics.create = "broker"`, this makes the broker create a missing topic.
@@ -173,9 +158,9 @@ impl AdminClient {
         let mut info = self.describe(name);
         if matches!(create, TopicsCreate::Create { .. })
             && info.as_ref().is_err_and(|problem| may_appear(problem.code))
-            && let Err(code) = self.create(&[name.into()], create, false)
+            && let Err(TopicProblem { code, text, .. }) = self.create(&[name.into()], create, false)
         {
-            let text = format!("it is missing and could not be created as topics.create specifies: {code}");
+            let text = format!("it is missing and could not be created as topics.create specifies: {text}");
             return Err(self.explain(name, TopicProblem::new(code, text)));
         }
         // Counted from the first response: until then the broker had no reason to create it.
@@ -205,26 +190,22 @@ impl AdminClient {
 
     /// Checks whether the brokers would create such a topic.
     pub fn validate_creation(&self, name: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
-        Ok(self.create(&[name.into()], shape, true)?)
+        self.create(&[name.into()], shape, true)
     }
 
-    fn create(&self, names: &[Arc<str>], shape: TopicsCreate, validate_only: bool) -> Result<(), Code> {
+    fn create(&self, names: &[Arc<str>], shape: TopicsCreate, validate_only: bool) -> Result<(), TopicProblem> {
         let (partitions, replication) = match shape {
             TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
             TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
         };
-        let config = || self.config.topics.config.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        let topics = names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(replication)));
-        let topics = topics.map(|topic| NewTopic { config: config(), ..topic });
-        let (topics, options) = (Vec::from_iter(topics), options(REQUEST_TIMEOUT).validate_only(validate_only));
-        let results = self.runtime.block_on(self.client.create_topics(&topics, &options)).map_err(|it| code_of(&it))?;
-        for topic in results.iter().flatten().filter(|_| !validate_only) {
+        let (client, shape) = (self.client.inner(), (partitions, replication));
+        let results =
+            creation::create_topics(client, names, shape, &self.config.topics.config, validate_only, REQUEST_TIMEOUT)?;
+        for (topic, _) in results.iter().filter(|(_, result)| result.is_ok() && !validate_only) {
             tracing::info!(topic, partitions, replication, "created the topic {topic:?}");
         }
-        results.into_iter().try_for_each(|result| match result {
-            Ok(_) | Err((_, Code::TopicAlreadyExists)) => Ok(()),
-            Err((_, code)) => Err(code),
-        })
+        let mut problems = results.into_iter().filter_map(|(_, result)| result.err());
+        problems.find(|problem| problem.code != Code::TopicAlreadyExists).map_or(Ok(()), Err)
     }
 
     /// Succeeds if the topic does not exist.

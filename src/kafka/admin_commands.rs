@@ -9,6 +9,8 @@ const HEADROOM: u64 = 16 << 10;
 pub struct AdminCommands {
     brokers: String,
     principal: String,
+    /// IAM policies take the place of ACLs.
+    aws_iam: bool,
 }
 
 impl AdminCommands {
@@ -21,11 +23,14 @@ impl AdminCommands {
             (None, _) => "ANONYMOUS",
         };
         let brokers = config.kafka.brokers.clone().unwrap_or_default();
-        AdminCommands { brokers, principal: format!("User:{principal}") }
+        AdminCommands { brokers, principal: format!("User:{principal}"), aws_iam: config.kafka.token.aws_iam }
     }
 
     /// Grants operations on a topic, or on all whose names begin with it.
     pub fn grant(&self, operations: &[&str], topic: &str, is_prefix: bool) -> String {
+        if self.aws_iam {
+            return iam_grant(operations, topic, is_prefix);
+        }
         let operations: String = operations.iter().map(|operation| format!(" --operation {operation}")).collect();
         let pattern = if is_prefix { " --resource-pattern-type prefixed" } else { "" };
         self.command(
@@ -55,6 +60,20 @@ impl AdminCommands {
     fn command(&self, tool: &str, arguments: &str) -> String {
         format!("{tool} --bootstrap-server {} {arguments}", quote(&self.brokers))
     }
+}
+
+fn iam_grant(operations: &[&str], topic: &str, is_prefix: bool) -> String {
+    let action = |operation: &&str| match *operation {
+        "Write" => ", kafka-cluster:WriteData",
+        "Read" => ", kafka-cluster:ReadData",
+        "Create" => ", kafka-cluster:CreateTopic",
+        "DescribeConfigs" => ", kafka-cluster:DescribeTopicDynamicConfiguration",
+        _ => "",
+    };
+    let (actions, wildcard) = (String::from_iter(operations.iter().map(action)), if is_prefix { "*" } else { "" });
+    let cluster =
+        if operations.contains(&"Write") { ", and kafka-cluster:WriteDataIdempotently on the cluster" } else { "" };
+    format!("in the IAM policy, allow kafka-cluster:DescribeTopic{actions} on the topic {topic}{wildcard}{cluster}")
 }
 
 /// Quotes a shell argument if necessary.
@@ -92,5 +111,8 @@ mod tests {
             ),
             "{grant}"
         );
+        config.kafka.token.aws_iam = true;
+        let grant = AdminCommands::new(&config).grant(&["Write"], "o.", true);
+        assert!(grant.contains("WriteData on the topic o.*") && grant.contains("WriteDataIdempotently"), "{grant}");
     }
 }

@@ -32,6 +32,11 @@ pub trait Produce: Send {
     /// After a fatal error nothing more can be sent.
     fn fatal_error(&self) -> Option<Code>;
 
+    /// Whether the credentials have been renewed since it was created.
+    fn is_outdated(&self) -> bool {
+        false
+    }
+
     /// Fails all records that are not sent yet.
     fn purge_queue(&self);
 

@@ -1,20 +1,24 @@
-//! librdkafka's callbacks: log lines, connection errors and delivery reports.
+//! librdkafka's callbacks: log lines, connection errors, throttling and delivery reports.
 
+use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rdkafka::bindings::{self as native, rd_kafka_msg_status_t::RD_KAFKA_MSG_STATUS_NOT_PERSISTED};
 use rdkafka::client::ClientContext;
-use rdkafka::config::RDKafkaLogLevel as Level;
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel as Level};
 use rdkafka::consumer::ConsumerContext;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
-use rdkafka::producer::{DeliveryResult, ProducerContext};
+use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext};
 
 use crate::config::Config;
-use crate::config::kafka::without_secrets;
+use crate::config::kafka::{is_event_hubs, without_secrets};
+use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
+use crate::kafka::login::LoginAdvice;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
 use crate::kafka::refusal::code_of;
 use crate::message::router::intern::InternedNames;
@@ -24,7 +28,11 @@ use crate::message::router::{Header, Record};
 pub struct ReportingContext {
     mailbox: Arc<Mailbox>,
     generation: u32,
-    brokers: String,
+    advice: LoginAdvice,
+    credentials: Arc<Credentials>,
+    is_event_hubs: bool,
+    /// For a trial of new credentials: logs at debug level, but still reports errors.
+    pub quiet: AtomicBool,
     /// Silences the errors that a purge causes.
     pub purging: AtomicBool,
     /// Shared by returned records: after an outage that is the whole window.
@@ -34,14 +42,43 @@ pub struct ReportingContext {
 }
 
 impl ReportingContext {
-    pub fn new(config: &Config, mailbox: Arc<Mailbox>, generation: u32) -> Self {
+    pub fn new(config: &Config, credentials: &Arc<Credentials>, mailbox: Arc<Mailbox>, generation: u32) -> Self {
         ReportingContext {
             mailbox,
             generation,
-            brokers: config.kafka.brokers.clone().unwrap_or_default(),
+            advice: LoginAdvice::new(config),
+            credentials: credentials.clone(),
+            is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
+            quiet: AtomicBool::new(false),
             purging: AtomicBool::new(false),
             names: Mutex::default(),
             next_without_offset: (AtomicI32::new(0), AtomicI64::new(-1)),
+        }
+    }
+
+    /// Makes the producer report throttling. Call it before the first record is produced.
+    ///
+    /// The crate offers no way to set this callback before it creates the client. The alternative, statistics, costs a JSON
+    /// document with every partition in each interval.
+    pub fn report_throttling(producer: &BaseProducer<ReportingContext>) {
+        unsafe extern "C" fn throttled(
+            _: *mut native::rd_kafka_t,
+            _: *const c_char,
+            _: i32,
+            ms: c_int,
+            opaque: *mut c_void,
+        ) {
+            // SAFETY: the crate makes the context the client's opaque pointer, and drops it after the client.
+            let context = unsafe { &*opaque.cast::<ReportingContext>() };
+            if let Ok(ms @ 1..) = u64::try_from(ms) {
+                context.mailbox.put(|inbox| inbox.throttle = inbox.throttle.max(Some(Duration::from_millis(ms))));
+            }
+        }
+        // SAFETY: the configuration belongs to the client. Its threads read this field only when they handle the response to
+        // a Produce, Fetch or admin request, and none has been sent.
+        unsafe {
+            let settings = native::rd_kafka_conf(producer.client().native_ptr()).cast_mut();
+            native::rd_kafka_conf_set_throttle_cb(settings, Some(throttled));
         }
     }
 
@@ -80,7 +117,18 @@ impl ClientContext for ReportingContext {
         let text = without_secrets(text);
         // The gapless guarantee is used knowingly, and a cluster that has just started needs several requests for an id.
         let expected = text.contains("enable.gapless.guarantee is experimental") || facility == "GETPID";
-        match if expected || self.purging.load(Relaxed) { Level::Info } else { level } {
+        // librdkafka reports a connection that the broker closed only here, and not at all if it was idle.
+        let is_disconnect =
+            facility == "FAIL" && matches!(level, Level::Info | Level::Warning) && text.contains("Disconnected");
+        if is_disconnect && !self.purging.load(Relaxed) {
+            let without_thread =
+                text.split_once("]: ").filter(|_| text.starts_with("[thrd:")).map_or(&*text, |(_, rest)| rest);
+            // The rest is librdkafka's guess at the cause.
+            let (connection, _) = without_thread.split_once("Disconnected").unwrap_or_default();
+            self.mailbox.put(|inbox| inbox.disconnect = Some(format!("{connection}Disconnected")));
+        }
+        let is_silenced = expected || is_disconnect || self.quiet.load(Relaxed) || self.purging.load(Relaxed);
+        match if is_silenced { Level::Info } else { level } {
             Level::Debug => tracing::trace!(target: "librdkafka", facility, "{text}"),
             Level::Notice | Level::Info => tracing::debug!(target: "librdkafka", facility, "{text}"),
             // Never an error: the relay's state shows whether the user must act.
@@ -92,12 +140,18 @@ impl ClientContext for ReportingContext {
         if self.purging.load(Relaxed) {
             return;
         }
-        let all_down = code_of(&error) == Code::AllBrokersDown;
+        let (code, all_down) = (code_of(&error), code_of(&error) == Code::AllBrokersDown);
+        // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the cause.
+        let token_failure = (code == Code::Authentication).then(|| self.credentials.token_failure()).flatten();
+        let diagnosis = token_failure.unwrap_or_else(|| self.advice.of_error(code, sanitized(reason)));
+        if !diagnosis.remedy.is_empty() && !self.quiet.load(Relaxed) {
+            self.credentials.on_refusal();
+        }
         self.mailbox.put(|inbox| {
             inbox.all_brokers_down |= all_down;
             // "1/1 brokers are down" says less than the error before it.
             if !all_down || inbox.error.is_none() {
-                inbox.error = Some(with_origin(sanitized(reason), &self.brokers));
+                inbox.error = Some(diagnosis);
             }
         });
     }
@@ -117,6 +171,12 @@ impl ProducerContext for ReportingContext {
                 // SAFETY: the message is alive for the whole call, and its text is copied.
                 report.detail = unsafe { ffi::string(native::rd_kafka_message_produce_errstr(message.ptr())) };
                 report.detail.take_if(|detail| detail.is_empty());
+                if self.is_event_hubs && report.code == Code::PolicyViolation {
+                    // That is how Event Hubs reports heavy throttling, which ends by itself.
+                    report.code = Code::ThrottlingQuotaExceeded;
+                    report.detail = Some("Event Hubs throttles the namespace: PolicyViolation".to_owned());
+                    self.mailbox.put(|inbox| inbox.throttle = inbox.throttle.max(Some(Duration::ZERO)));
+                }
                 let status = unsafe { native::rd_kafka_message_status(message.ptr()) };
                 report.possibly_persisted = status != RD_KAFKA_MSG_STATUS_NOT_PERSISTED;
                 self.mailbox.put(|inbox| inbox.failed.push(report));
@@ -131,6 +191,11 @@ impl ProducerContext for ReportingContext {
 pub struct QuietContext(Mutex<Option<String>>);
 
 impl QuietContext {
+    /// A client with this context.
+    pub fn create<T: FromClientConfigAndContext<QuietContext>>(settings: &ClientConfig) -> KafkaResult<T> {
+        settings.create_with_context(QuietContext::default())
+    }
+
     pub fn last_error(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -163,34 +228,4 @@ impl ProducerContext for QuietContext {
 /// Removes secrets, and the duration and repeat count, which change while the error does not.
 fn sanitized(reason: &str) -> String {
     without_secrets(reason.split_once(" (after ").map_or(reason, |(error, _)| error))
-}
-
-/// Adds a hint to a connection error if its address comes from the cluster and not from `kafka.brokers`.
-fn with_origin(error: String, brokers: &str) -> String {
-    let mut hosts = brokers.split(',').map(|broker| broker.trim().rsplit("//").next().unwrap_or_default());
-    let mut configured = |address: &str| hosts.any(|host| host == address || format!("{host}:9092") == address);
-    // librdkafka's text starts with `host:port/id`; the id of a configured address is `bootstrap`.
-    match error.split_once(": ").and_then(|(broker, _)| broker.rsplit_once('/')) {
-        Some((address, id)) if id.parse::<i32>().is_ok() && !configured(address) => {
-            format!("{error} (the cluster advertises this address: see advertised.listeners of broker {id})")
-        }
-        _ => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_that_nobody_configured_is_said_to_come_from_the_cluster() {
-        let failed = |broker: &str| {
-            let error = format!("{broker}: Connect to ipv4#10.0.0.1:9092 failed: timed out");
-            with_origin(error, "PLAINTEXT://kafka:9092, other")
-        };
-        assert!(failed("kafka.internal:9093/2").contains("advertised.listeners of broker 2"));
-        for configured in ["kafka:9092/1", "other:9092/1", "kafka:9092/bootstrap"] {
-            assert!(!failed(configured).contains("advertised"), "{configured}");
-        }
-    }
 }

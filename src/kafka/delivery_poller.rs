@@ -11,7 +11,7 @@ use rdkafka::bindings as native;
 use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
 
-use crate::kafka::ffi::OwnedPointer;
+use crate::kafka::ffi::{NativeClient, OwnedPointer};
 use crate::kafka::worker;
 
 /// Bounds the delay if a wake-up is ever lost.
@@ -38,6 +38,12 @@ impl<C: ProducerContext + 'static> DeliveryPoller<C> {
 
     pub fn producer(&self) -> &BaseProducer<C> {
         &self.producer
+    }
+}
+
+impl<C: ProducerContext + 'static> NativeClient for DeliveryPoller<C> {
+    fn native(&self) -> *mut native::rd_kafka_t {
+        self.producer.client().native_ptr()
     }
 }
 

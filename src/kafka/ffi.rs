@@ -4,7 +4,35 @@ use std::ffi::{CStr, c_char};
 use std::ptr;
 use std::time::Duration;
 
+use rdkafka::admin::AdminClient;
 use rdkafka::bindings as native;
+use rdkafka::client::ClientContext;
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
+use rdkafka::producer::{Producer as _, ProducerContext, ThreadedProducer};
+
+/// Owns a librdkafka client.
+pub trait NativeClient {
+    /// Valid until `self` is dropped, even if it is moved.
+    fn native(&self) -> *mut native::rd_kafka_t;
+}
+
+impl<C: ClientContext> NativeClient for AdminClient<C> {
+    fn native(&self) -> *mut native::rd_kafka_t {
+        self.inner().native_ptr()
+    }
+}
+
+impl<C: ConsumerContext> NativeClient for BaseConsumer<C> {
+    fn native(&self) -> *mut native::rd_kafka_t {
+        self.client().native_ptr()
+    }
+}
+
+impl<C: ProducerContext + 'static> NativeClient for ThreadedProducer<C> {
+    fn native(&self) -> *mut native::rd_kafka_t {
+        self.client().native_ptr()
+    }
+}
 
 /// A librdkafka object that is destroyed on drop.
 pub struct OwnedPointer<T> {

@@ -8,6 +8,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::diagnosis::Diagnosis;
 use crate::kafka::metadata::MetadataResponse;
 use crate::kafka::tail::TailResponse;
 use crate::message::router::Record;
@@ -30,8 +31,12 @@ pub struct Inbox {
     pub dropped: Vec<u32>,
     pub metadata: Vec<MetadataResponse>,
     pub tails: Vec<TailResponse>,
-    /// The latest connection error.
-    pub error: Option<String>,
+    /// The latest connection error. It has a remedy if it concerns the login.
+    pub error: Option<Diagnosis>,
+    /// The latest connection that a broker has closed although it was in use.
+    pub disconnect: Option<String>,
+    /// The longest delay that a broker has imposed because of a quota. Zero if it refused records instead.
+    pub throttle: Option<Duration>,
     pub all_brokers_down: bool,
     notified: bool,
 }

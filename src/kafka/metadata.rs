@@ -1,8 +1,10 @@
-//! What walpost needs to know about the cluster and its topics, and the requests for it. Pure.
+//! What walpost needs to know about the cluster and its topics, and the requests for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::metadata::{Metadata, MetadataTopic};
 
@@ -31,10 +33,20 @@ pub struct ClusterIdentity {
     pub brokers: usize,
 }
 
+impl ClusterIdentity {
+    /// `metadata` must have come from this client, which then knows the id.
+    pub(super) fn of(client: &Client<impl ClientContext>, metadata: &Metadata) -> ClusterIdentity {
+        let id = client.fetch_cluster_id(Duration::from_secs(10)).unwrap_or_default();
+        // A mock broker has a new id in each process, which would look like another cluster.
+        let id = if id.starts_with("mockCluster") { "stand-in".to_owned() } else { id };
+        ClusterIdentity { id, brokers: metadata.brokers().len() }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
     pub partitions: u32,
-    /// The lowest of all partitions.
+    /// The lowest of all partitions. Zero if the broker does not list replicas, like Event Hubs.
     pub replication: usize,
     /// None if the topic's settings cannot be read.
     pub max_message_bytes: Option<usize>,
@@ -82,7 +94,8 @@ pub struct UnderMinIsr {
 impl UnderMinIsr {
     /// The first such partition, preferring a certain one.
     pub(super) fn find(topic: &MetadataTopic, wanted: usize) -> Option<Self> {
-        let found = topic.partitions().iter().filter(|partition| partition.isr().len() < wanted).map(|partition| {
+        let listed = topic.partitions().iter().filter(|partition| !partition.replicas().is_empty());
+        let found = listed.filter(|partition| partition.isr().len() < wanted).map(|partition| {
             let (in_sync, replicas) = (partition.isr().len(), partition.replicas().len());
             Self { topic: topic.name().into(), partition: partition.id(), in_sync, wanted, replicas }
         });

@@ -38,6 +38,7 @@ impl MetadataWorker {
         let fits =
             |batch: &[Request], next: &Request| matches!((&batch[0], next), (Request::Topic(_), Request::Topic(_)));
         while let Some(batch) = requests.next_batch(refresh_at - Instant::now(), fits) {
+            self.admin.reconnect_if_outdated();
             if batch.is_empty() {
                 refresh_at = Instant::now() + REFRESH_EVERY;
                 self.refresh_partition_counts();

@@ -7,6 +7,7 @@
 //!  worker     a thread for blocking requests: `metadata_worker` (over `admin_client`) and `tail` (read-back)
 //!  refusal    what an error code means, and its remedy (with `admin_commands`)
 //!  properties librdkafka's settings
+//!  credentials  creates every client, and renews tokens, passwords and certificates; `login` explains a refused one
 //!  reader     consumers for commands; `stand_in` is a mock broker for the demo
 //! ```
 
@@ -20,9 +21,13 @@ use crate::message::router::Record;
 pub mod admin_client;
 pub mod admin_commands;
 pub mod client;
+mod contact;
 mod context;
+mod creation;
+pub mod credentials;
 mod delivery_poller;
 mod ffi;
+mod login;
 pub mod mailbox;
 pub mod metadata;
 mod metadata_worker;
@@ -109,8 +114,24 @@ pub struct OldestPendingRecord {
 }
 
 /// The metric labels of producer restarts. `linger` stays at zero: its series is part of the released interface.
-pub const REBUILD_REASONS: [&str; 9] =
-    ["too_large", "invalid_record", "route", "batch", "producer", "stalled", "batch_size", "isolation_over", "linger"];
+pub const REBUILD_REASONS: [&str; 10] = [
+    "too_large",
+    "invalid_record",
+    "route",
+    "batch",
+    "producer",
+    "stalled",
+    "batch_size",
+    "isolation_over",
+    "linger",
+    "credentials",
+];
+
+/// What to report while no broker has answered. `error` has a remedy only if the cause is known.
+pub fn no_broker(error: Diagnosis) -> Diagnosis {
+    const REMEDY: &str = "start the brokers, or fix kafka.brokers (--brokers) or what the error names";
+    if error.remedy.is_empty() { Diagnosis::new(format!("no broker answers: {}", error.reason), REMEDY) } else { error }
+}
 
 /// The version of librdkafka that is linked in.
 pub fn librdkafka_version() -> String {

@@ -10,8 +10,10 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{Producer as _, PurgeConfig};
 
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::kafka::client::Produce;
 use crate::kafka::context::ReportingContext;
+use crate::kafka::credentials::{Credentials, LoggedIn};
 use crate::kafka::delivery_poller::DeliveryPoller;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties::{self, ProducerKind};
@@ -30,7 +32,7 @@ pub struct Producer {
 struct RunningProducer {
     /// Declared first, so that they are dropped before their client.
     topics: RefCell<TopicHandles>,
-    poller: DeliveryPoller<ReportingContext>,
+    poller: LoggedIn<DeliveryPoller<ReportingContext>>,
 }
 
 impl Producer {
@@ -41,11 +43,15 @@ impl Producer {
         mailbox: &Arc<Mailbox>,
         background: bool,
     ) -> KafkaResult<Producer> {
-        let settings = properties::producer(config, kind);
-        let context = ReportingContext::new(config, mailbox.clone(), generation);
+        let (settings, credentials) = (properties::producer(config, kind), Credentials::of(config)?);
+        let context = ReportingContext::new(config, &credentials, mailbox.clone(), generation);
         let (started, starting) = mpsc::channel();
         let create = move || -> KafkaResult<()> {
-            let poller = DeliveryPoller::start(settings.create_with_context(context)?)?;
+            let poller = credentials.open(settings, |settings| {
+                let producer = settings.create_with_context(context)?;
+                ReportingContext::report_throttling(&producer);
+                DeliveryPoller::start(producer)
+            })?;
             // SAFETY: `RunningProducer` drops the handles first.
             let topics = RefCell::new(unsafe { TopicHandles::of(poller.producer().client().native_ptr()) });
             // If the producer was closed meanwhile, this drops it.
@@ -58,7 +64,7 @@ impl Producer {
                 Ok(()) => mailbox.put(|_| {}),
                 Err(error) => {
                     tracing::warn!(%error, "could not create a Kafka producer; retrying");
-                    mailbox.put(|inbox| inbox.error = Some(error.to_string()));
+                    mailbox.put(|inbox| inbox.error = Some(Diagnosis::new(error.to_string(), "")));
                 }
             })?;
         } else {
@@ -90,6 +96,10 @@ impl Produce for Producer {
             Ok(running) => running.poller.producer().client().fatal_error().map(|(code, _)| code),
             Err(error) => (error == TryRecvError::Disconnected).then_some(Code::Fail),
         }
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.running().is_ok_and(|running| running.poller.is_outdated())
     }
 
     fn purge_queue(&self) {

@@ -12,6 +12,8 @@ use crate::kafka::context::QuietContext;
 
 /// Unless a topic's limit is lower. A larger record is alone in its batch, so that a rejection identifies it.
 const BATCH_SIZE: usize = 256_000;
+/// Event Hubs closes the connection on a larger request, without an error code, so the record would be retried forever.
+const EVENT_HUBS_BYTES_MAX: &str = "1000000";
 /// Never its alias `max.in.flight`: if both are set, either may win.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
@@ -67,8 +69,8 @@ fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
         .set("client.id", "walpost")
         .set("socket.keepalive.enable", "true")
         .set("reconnect.backoff.max.ms", "5000")
-        // Brokers close idle connections routinely.
-        .set("log.connection.close", "false")
+        // Load balancers drop idle connections silently, Azure's after four minutes. The next request would wait for a timeout.
+        .set("connections.max.idle.ms", "180000")
         .set("enable.metrics.push", "false");
     let properties = &config.kafka.properties;
     if !properties.contains_key("https.ca.pem") {
@@ -90,6 +92,7 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
     // The window limits what is in flight. The queue must be larger, or part of the window would be unusable.
     let queue_kbytes = (config.window.bytes / 1024).saturating_mul(2).clamp(262_144, 2_097_151);
     let queue_messages = config.window.messages.saturating_mul(2).clamp(100_000, 10_000_000);
+    let is_event_hubs = config.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs);
     let mut defaults = ClientConfig::new();
     defaults
         .set("linger.ms", "1")
@@ -97,7 +100,7 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
         .set(IN_FLIGHT, config.kafka.properties.get(IN_FLIGHT).map_or("5", |value| value.expose()))
         .set("batch.num.messages", "10000")
         // librdkafka requires a limit, but the topic's should decide.
-        .set("message.max.bytes", "100000000")
+        .set("message.max.bytes", if is_event_hubs { EVENT_HUBS_BYTES_MAX } else { "100000000" })
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
     let mut client = common(config, defaults);
@@ -126,8 +129,15 @@ pub(super) fn batch_size(config: &Config) -> usize {
 /// The admin client never produces, so its metadata requests may create topics.
 pub(super) fn admin(config: &Config) -> ClientConfig {
     let mut client = common(config, ClientConfig::new());
+    // Nothing reads this client's log, so its lines would pile up.
+    client.set("log.connection.close", "false");
     client.set("allow.auto.create.topics", (config.topics.create == TopicsCreate::Broker).to_string());
     client
+}
+
+/// For a client that only requests the cluster's metadata.
+pub(super) fn contact(config: &Config) -> ClientConfig {
+    common(config, ClientConfig::new())
 }
 
 /// For consumers that join no group and leave no trace in the cluster.
@@ -190,6 +200,22 @@ mod tests {
         }
         let one = producer(&config(&[("max.in.flight", "1")]), ProducerKind::Isolating);
         assert_eq!(one.get(IN_FLIGHT), Some("1"));
+    }
+
+    #[test]
+    fn the_defaults_suit_hosted_brokers() {
+        let at = |brokers: &str, properties: &[(&str, &str)]| {
+            let mut config = config(properties);
+            config.kafka.brokers = Some(brokers.to_owned());
+            producer(&config, ProducerKind::Isolating)
+        };
+        let event_hubs = "Shop.ServiceBus.Windows.Net:9093";
+        assert_eq!(at(event_hubs, &[]).get("message.max.bytes"), Some("1000000"));
+        assert_eq!(at(event_hubs, &[("message.max.bytes", "5000000")]).get("message.max.bytes"), Some("5000000"));
+        assert_eq!(at("a.servicebus.windows.net.example:9092", &[]).get("message.max.bytes"), Some("100000000"));
+        for client in [at("kafka:9092", &[]), admin(&config(&[])), tail(&config(&[]))] {
+            assert_eq!(client.get("connections.max.idle.ms"), Some("180000"));
+        }
     }
 
     #[test]

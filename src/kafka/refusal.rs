@@ -138,6 +138,10 @@ impl TopicProblem {
                  from its broker's time than message.timestamp.after.max.ms and message.timestamp.before.max.ms allow"
             ),
             (_, Code::PolicyViolation) => format!("change the broker's policy for {topic:?}, or the record"),
+            (_, Code::UnsupportedForMessageFormat) => format!(
+                "raise message.format.version of the topic {topic:?} to 0.11.0 or later, which idempotence and headers require, \
+                 or to 2.1.0 or later for compression.type zstd"
+            ),
             (_, code) if is_unsupported(code) => {
                 format!("set compression.type to one that the broker of {topic:?} supports, and restart walpost")
             }
@@ -169,6 +173,12 @@ mod tests {
         assert_eq!(classify(Code::InvalidRecord, false, Some(culprit)), Refusal::Poison("invalid_record"));
         assert_eq!(classify(Code::InvalidRecord, false, Some(innocent)), Refusal::NotAtFault);
         assert_eq!(classify(Code::InvalidDifferentRecord, true, None), Refusal::NotAtFault);
+    }
+
+    #[test]
+    fn an_old_message_format_is_named() {
+        let fix = TopicProblem::from(Code::UnsupportedForMessageFormat).fix("orders", &AdminCommands::default());
+        assert!(fix.contains("message.format.version"), "{fix}");
     }
 
     #[test]

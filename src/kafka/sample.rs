@@ -9,6 +9,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::Config;
 use crate::kafka::context::QuietContext;
+use crate::kafka::credentials::{Credentials, LoggedIn};
 use crate::kafka::properties;
 use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
 use crate::kafka::refusal::{code_of, is_denied, is_missing, is_unreachable};
@@ -64,8 +65,10 @@ impl From<KafkaError> for SampleError {
 }
 
 /// A consumer without a group, which makes a broker neither create its topic for offsets nor check a group's privileges.
-fn metadata_client(config: &Config) -> KafkaResult<Consumer> {
-    properties::tail(config).remove("group.id").create_with_context(QuietContext::default())
+fn metadata_client(config: &Config) -> KafkaResult<LoggedIn<Consumer>> {
+    let mut settings = properties::tail(config);
+    settings.remove("group.id");
+    Credentials::of(config)?.open(settings, QuietContext::create)
 }
 
 /// The number of partitions of each topic that the principal can see.
@@ -100,7 +103,7 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
     if !open.iter().any(has_records) {
         return Ok(sample);
     }
-    let consumer: Consumer = properties::tail(config).create_with_context(QuietContext::default())?;
+    let consumer = Credentials::of(config)?.open(properties::tail(config), QuietContext::create::<Consumer>)?;
     let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
     consumer.assign(&positions(tails)?)?;
     let (mut bytes, until) = (0, Instant::now() + size.time);

@@ -16,12 +16,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::diagnosis::Diagnosis;
 use crate::kafka::client::{Client, Librdkafka};
+use crate::kafka::login::LoginAdvice;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
 use crate::kafka::{Delivery, OldestPendingRecord, SettingsRefused, Ticket, TopicId, WaitReason};
 use crate::message::router::Record;
-use crate::units::Lsn;
+use crate::units::{Lsn, human_estimate};
 
 mod batching;
 mod broker_watch;
@@ -58,6 +60,7 @@ pub struct KafkaSink {
     topics: Topics,
     deduplication: Deduplication,
     brokers: BrokerWatch,
+    advice: LoginAdvice,
     batching: BacklogBatching,
     /// Retries since the last delivery.
     attempts: u32,
@@ -103,6 +106,7 @@ impl KafkaSink {
             topics,
             deduplication: Deduplication::new(config),
             brokers: BrokerWatch::new(Instant::now()),
+            advice: LoginAdvice::new(config),
             batching: BacklogBatching::new(config, Instant::now()),
             attempts: 0,
             rebuilds: Vec::new(),
@@ -128,9 +132,14 @@ impl KafkaSink {
         self.topics.name(topic)
     }
 
-    /// Whether the brokers are reachable, and the latest connection error.
-    pub fn connection(&self) -> (bool, Option<&str>) {
-        (self.brokers.is_connected(self.pending.is_idle(), Instant::now()), self.brokers.error.as_deref())
+    /// Whether the brokers are reachable, and the latest connection error. That has a remedy only if its cause is known.
+    pub fn connection(&self) -> (bool, Option<Diagnosis>) {
+        (self.brokers.is_connected(self.pending.is_idle(), Instant::now()), self.brokers.problem(&self.advice))
+    }
+
+    /// Whether a broker has recently delayed records because of a quota.
+    pub fn is_throttled(&self) -> bool {
+        self.brokers.is_throttled(Instant::now())
     }
 
     /// What production waits for, other than the brokers.
@@ -203,6 +212,18 @@ impl KafkaSink {
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
         }
+        if let Some(connection) = inbox.disconnect.take() {
+            self.brokers.on_disconnect(connection, self.pending.is_idle());
+        }
+        if let Some(delay) = inbox.throttle.take()
+            && self.brokers.on_throttle(delay, now)
+        {
+            let (throttle_ms, delay) = (delay.as_millis() as u64, human_estimate(delay.as_secs_f64()));
+            tracing::warn!(
+                throttle_ms,
+                "Kafka throttles walpost by {delay}, because it exceeds a quota of the cluster"
+            );
+        }
         for report in inbox.failed.drain(..) {
             if injected_bug!(CountsThePossiblyStored) && report.possibly_persisted {
                 let FailedReport { generation, ticket, .. } = report;
@@ -227,6 +248,7 @@ impl KafkaSink {
             self.deduplication.on_response(topic, response);
             self.pending.held.wake(topic);
         }
+        self.replace_outdated_producer(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.probe_if_overdue(now);

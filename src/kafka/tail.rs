@@ -14,6 +14,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 
 use crate::config::Config;
 use crate::kafka::context::QuietContext;
+use crate::kafka::credentials::{Credentials, LoggedIn};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
 use crate::kafka::reader::Consumer;
@@ -168,8 +169,9 @@ impl TailReader {
     fn start_with(config: &Config, mailbox: Arc<Mailbox>, limits: TailLimits) -> KafkaResult<TailReader> {
         let (settings, headers) = (properties::tail(config), IdentityHeaders::of(&config.headers));
         settings.create_native_config()?;
+        let credentials = Credentials::of(config)?;
         Worker::spawn("kafka-tails", move |requests| {
-            TailWorker { requests, settings, headers, limits, mailbox, consumer: None }.serve();
+            TailWorker { requests, settings, credentials, headers, limits, mailbox, consumer: None }.serve();
         })
     }
 }
@@ -177,11 +179,12 @@ impl TailReader {
 struct TailWorker {
     requests: RequestReceiver<TailRequest>,
     settings: ClientConfig,
+    credentials: Arc<Credentials>,
     headers: Result<IdentityHeaders, &'static str>,
     limits: TailLimits,
     mailbox: Arc<Mailbox>,
     /// Created on demand.
-    consumer: Option<Consumer>,
+    consumer: Option<LoggedIn<Consumer>>,
 }
 
 impl TailWorker {
@@ -225,10 +228,14 @@ impl TailWorker {
     }
 
     fn read(&mut self, batch: &[TailRequest]) -> Result<Vec<Option<TailResult>>, TailError> {
+        if self.consumer.as_ref().is_some_and(LoggedIn::is_outdated) {
+            self.close_consumer();
+        }
         let headers = self.headers.as_ref().map_err(|setting| TailError::NoHeader(setting))?;
         let consumer = match &mut self.consumer {
             Some(consumer) => consumer,
-            none => none.insert(self.settings.create_with_context(QuietContext::default()).map_err(TailError::Client)?),
+            none => none
+                .insert(self.credentials.open(self.settings.clone(), QuietContext::create).map_err(TailError::Client)?),
         };
         Ok(scan::read_tails(consumer, batch, headers, self.limits, &|| self.requests.is_cancelled()))
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::{Secret, SecretSource};
+use crate::config::{Secret, SecretSource, TokenMethod};
 pub use crate::postgres::address_error::AddressError;
 use crate::postgres::dsn::pairs;
 use crate::postgres::settings::ConnectionSettings;
@@ -91,6 +91,8 @@ pub enum PasswordSource {
     Setting(&'static str),
     /// Read again at each connect.
     File(PathBuf),
+    /// A token is obtained for each server when it is connected to.
+    Token(TokenMethod),
 }
 
 impl PasswordSource {
@@ -113,6 +115,15 @@ impl PasswordSource {
             PasswordSource::File(path) => {
                 format!("correct it in {}, which a relay reads again automatically", path.display())
             }
+            PasswordSource::Token(TokenMethod::AwsIam) => {
+                "grant the role rds_iam, allow rds-db:connect for it in the IAM policy, use the host name that RDS \
+                 assigned, and set rds.iam_auth_for_replication = 1"
+                    .to_owned()
+            }
+            PasswordSource::Token(method) => format!(
+                "check that postgres.{} provides a token for this server, and that the role belongs to the token's identity",
+                method.key()
+            ),
         }
     }
 }

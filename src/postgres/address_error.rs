@@ -49,6 +49,8 @@ pub enum AddressError {
     Count { key: &'static str, found: usize, hosts: usize },
     #[error("no user is named, and the operating system does not tell ours")]
     User,
+    #[error("a token is sent only over TLS, and the Postgres address allows a connection without it")]
+    TokenWithoutTls,
     #[error("{what} cannot be read")]
     File { what: &'static str, source: SecretFileError },
 }
@@ -108,6 +110,7 @@ impl AddressError {
             AddressError::Unsupported { .. } | AddressError::Value { .. } => "change or remove it".into(),
             AddressError::Count { .. } => "give one value, or one for each host".into(),
             AddressError::User => "add user=... to the address, or set PGUSER".into(),
+            AddressError::TokenWithoutTls => "name a host instead of a Unix socket, and set sslmode=verify-full".into(),
             AddressError::File { .. } => "check the path and that walpost's user may read the file".into(),
         }
     }

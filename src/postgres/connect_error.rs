@@ -60,10 +60,22 @@ impl ConnectError {
         self.failure().and_then(ConnectionFailure::sqlstate)
     }
 
+    /// Whether an authentication method refused the password. PAM, which RDS uses for tokens, reports this without the
+    /// SQLSTATE of a wrong password.
+    pub(super) fn is_refused_login(&self) -> bool {
+        matches!(self.failure(), Some(ConnectionFailure::Server(error))
+            if error.sqlstate == "28P01" || error.routine.as_deref() == Some("auth_failed"))
+    }
+
     /// What to do about it, in one sentence.
     pub fn remedy(&self) -> String {
         match self {
             ConnectError::Address(error) => error.remedy(),
+            ConnectError::Connect { user, password_from: token @ PasswordSource::Token(_), .. }
+                if self.is_refused_login() =>
+            {
+                format!("the server refused the token for {user:?}: {}", token.correction())
+            }
             ConnectError::Connect { user, password_from, .. } if self.sqlstate() == Some("28P01") => format!(
                 "the password of {user:?} is wrong (or the role has none, or it expired): {}",
                 password_from.correction()

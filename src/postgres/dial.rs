@@ -15,10 +15,10 @@ use crate::config::Secret;
 use crate::postgres::address::{Address, Host, Keepalive, PasswordSource, Server, SessionAttrs};
 use crate::postgres::connect_error::{ConnectAttempt, ConnectError};
 use crate::postgres::error::{ConnectionFailure, ErrorKind};
-use crate::postgres::passfile;
 use crate::postgres::replication::protocol::ProtocolError;
 use crate::postgres::socket::Socket;
 use crate::postgres::tls::{SslMode, Tls, TlsError};
+use crate::postgres::{passfile, token};
 
 /// Where libpq as Debian and as upstream builds it looks for a socket.
 const SOCKET_FOLDERS: &[&str] = &["/var/run/postgresql", "/tmp"];
@@ -65,6 +65,16 @@ impl LoginContext<'_> {
 
 /// Tries servers until one lets us in; the error names every try.
 pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L::Session, ConnectError> {
+    match search(address, login, false).await {
+        // The cached token may have been revoked, or may have expired without saying when it would.
+        Err(error) if matches!(address.password_from, PasswordSource::Token(_)) && error.is_refused_login() => {
+            search(address, login, true).await
+        }
+        outcome => outcome,
+    }
+}
+
+async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> Result<L::Session, ConnectError> {
     let mut attempts = Vec::new();
     let refused = |attempts| ConnectError::Connect {
         user: address.user.clone(),
@@ -95,10 +105,20 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
                     continue;
                 }
             };
+            let password = match &address.password_from {
+                PasswordSource::Token(method) => match token::obtain(method, address, server, token_refused).await {
+                    Ok(token) => Some(token),
+                    Err(failure) => {
+                        attempts.push(ConnectAttempt { target: server.to_string(), failure });
+                        return Err(refused(attempts));
+                    }
+                },
+                _ => password(address, server),
+            };
             for endpoint in shuffled(&endpoints, address.shuffle) {
                 let entry = LoginContext {
                     address,
-                    password: password(address, server),
+                    password: password.clone(),
                     session_attrs: *session_attrs,
                     target: describe(server, endpoint),
                 };
@@ -213,6 +233,7 @@ fn passfile(address: &Address) -> Option<PathBuf> {
 /// Where the password is written that was sent.
 fn password_from(address: &Address) -> PasswordSource {
     match (&address.password, passfile(address)) {
+        _ if matches!(address.password_from, PasswordSource::Token(_)) => address.password_from.clone(),
         (Some(_), _) | (None, None) => address.password_from.clone(),
         (None, Some(path)) => PasswordSource::File(path),
     }

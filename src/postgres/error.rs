@@ -4,6 +4,7 @@
 use std::fmt;
 use std::io;
 
+use crate::diagnosis::Diagnosis;
 use crate::postgres::remedy::{POOLER, auth_remedy, server_remedy};
 use crate::postgres::replication::protocol::{ProtocolError, take_text};
 use crate::postgres::tls::TlsError;
@@ -219,6 +220,8 @@ pub enum ConnectionFailure {
     Server(Box<ServerError>),
     #[error("{0}")]
     Auth(#[from] AuthError),
+    #[error("{}", .0.reason)]
+    Token(Box<Diagnosis>),
     #[error("{0}")]
     Protocol(#[from] ProtocolError),
     #[error("the server is {found}, and target_session_attrs={wanted}")]
@@ -287,7 +290,7 @@ impl ConnectionFailure {
             | ConnectionFailure::Closed(_) => ErrorKind::Unreachable,
             ConnectionFailure::Tls(_) => ErrorKind::Tls,
             ConnectionFailure::Server(error) => error.kind(),
-            ConnectionFailure::Auth(_) => ErrorKind::Auth,
+            ConnectionFailure::Auth(_) | ConnectionFailure::Token(_) => ErrorKind::Auth,
             ConnectionFailure::Protocol(_) => ErrorKind::Protocol,
             ConnectionFailure::SessionAttrs { .. } => ErrorKind::ReadOnly,
             ConnectionFailure::Pooler(_) | ConnectionFailure::OptionsLost => ErrorKind::Pooler,
@@ -325,6 +328,7 @@ impl ConnectionFailure {
             }
             ConnectionFailure::Tls(error) => error.remedy(),
             ConnectionFailure::Auth(error) => auth_remedy(error, user),
+            ConnectionFailure::Token(failure) => failure.remedy.clone(),
             ConnectionFailure::Server(error) => server_remedy(error, user, database),
             ConnectionFailure::Protocol(_) => "check that host and port belong to a Postgres server".into(),
             ConnectionFailure::SessionAttrs { .. } => {

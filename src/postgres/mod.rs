@@ -7,6 +7,7 @@
 //!  settings those, PG* and defaults → Address        (pure)
 //!  dial     Address → Socket: hosts, IP addresses, TLS, time-outs
 //!  tls      libpq's six modes on OpenSSL
+//!  token    an access token as the password
 //!  error    what went wrong, and the remedy
 //! ```
 //!
@@ -36,6 +37,7 @@ pub mod replication;
 mod settings;
 pub(crate) mod socket;
 pub mod tls;
+mod token;
 
 pub use address::AddressError;
 pub use connect_error::ConnectError;
@@ -127,7 +129,10 @@ impl Connector {
     pub(crate) fn address(&self) -> Result<Address, AddressError> {
         let url = read(self.postgres.url.as_ref(), "the Postgres address")?;
         let mut address = Address::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
-        if let Some(password) = read(self.postgres.password.as_ref(), "the Postgres password")? {
+        if let Some(method) = self.postgres.token.method() {
+            token::require_tls(&mut address)?;
+            (address.password, address.password_from) = (None, PasswordSource::Token(method));
+        } else if let Some(password) = read(self.postgres.password.as_ref(), "the Postgres password")? {
             address.password = Some(password);
             address.password_from = PasswordSource::of(self.postgres.password.as_ref(), "postgres.password");
         } else if address.password_from == PasswordSource::Address {

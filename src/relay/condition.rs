@@ -29,7 +29,10 @@ pub struct SessionFacts<'a> {
     pub oldest: Option<OldestRecord>,
     /// A partition that refuses all records.
     pub short: Option<UnderMinIsr>,
-    pub kafka_error: Option<String>,
+    /// It has a remedy only if its cause is known.
+    pub kafka_error: Option<Diagnosis>,
+    /// A broker delays records because of a quota.
+    pub kafka_throttled: bool,
     /// Some broker answers.
     pub kafka_connected: bool,
     /// The age of the newest commit that was read, while rows wait.
@@ -64,6 +67,11 @@ pub enum ServerStall {
 pub const COMMITS_WAIT: (&str, &str) = (
     "commits on this server wait for a standby that synchronous_standby_names asks for, and so does walpost's checkpoint",
     "bring the standby back, or name a connected one in synchronous_standby_names and SELECT pg_reload_conf(); walpost retries automatically",
+);
+
+const THROTTLED: (&str, &str) = (
+    "Kafka throttles walpost, because it exceeds a quota of the cluster",
+    "raise the quota (producer_byte_rate) of walpost's principal or client.id, or the throughput of the hosted cluster",
 );
 
 /// State, reason and remedy.
@@ -110,6 +118,9 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         return (State::CatchingUp, Diagnosis::new(reason, ""));
     }
     match facts.behind {
+        Some(behind) if behind > BEHIND && facts.kafka_throttled => {
+            (State::CatchingUp, Diagnosis::new(THROTTLED.0, THROTTLED.1))
+        }
         Some(behind) if behind > BEHIND => {
             (State::CatchingUp, Diagnosis::new(format!("reading a backlog of more than {} s", BEHIND.as_secs()), ""))
         }
@@ -122,7 +133,8 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
 
 /// Kafka confirms nothing, or nothing of one partition. The cause comes first.
 fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
-    let error = facts.kafka_error.as_deref();
+    let error = facts.kafka_error.as_ref().map(|error| error.reason.as_str());
+    let explained = facts.kafka_error.as_ref().filter(|error| !error.remedy.is_empty());
     let last_error = error.map_or_else(String::new, |error| format!(" (last connection error: {error})"));
     let Diagnosis { reason, remedy } = match (&facts.short, error) {
         (Some(short @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => {
@@ -135,6 +147,10 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
                 "bring the brokers of its other replicas back, or change min.insync.replicas of the topic",
             )
         }
+        // A request that is throttled for long enough times out.
+        _ if facts.kafka_throttled && explained.is_none() => {
+            Diagnosis::new(format!("{}{last_error}", THROTTLED.0), THROTTLED.1)
+        }
         // Newer brokers require no more replicas than exist, so any other known cause is more likely.
         (Some(UnderMinIsr { topic, wanted, replicas, .. }), None) => Diagnosis::new(
             format!(
@@ -143,6 +159,7 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
             ),
             format!("raise the replication of the topic, or set its min.insync.replicas to {replicas} at most"),
         ),
+        (_, Some(error)) if explained.is_some() => Diagnosis::new(error, explained.map_or("", |it| &it.remedy)),
         (_, Some(error)) if !facts.kafka_connected => {
             Diagnosis::new(format!("no Kafka broker answers ({error})"), "start the brokers, or fix that error")
         }
@@ -185,6 +202,7 @@ mod tests {
             oldest: None,
             short: None,
             kafka_error: None,
+            kafka_throttled: false,
             kafka_connected: false,
             behind: None,
             quiet: false,
@@ -200,7 +218,7 @@ mod tests {
 
     #[test]
     fn rows_that_wait_for_ten_seconds_are_a_stall_that_names_the_error() {
-        let error = Some("127.0.0.1:9092: Connection refused".to_owned());
+        let error = Some(Diagnosis::new("127.0.0.1:9092: Connection refused", ""));
         let facts = SessionFacts { rows_wait: true, kafka_error: error, ..calm() };
         let (state, Diagnosis { reason, remedy }) = of(&facts);
         assert_eq!(state, State::Stalled);
@@ -240,7 +258,7 @@ mod tests {
         let facts = |kafka_error: Option<&str>| SessionFacts {
             rows_wait: true,
             short: short.clone(),
-            kafka_error: kafka_error.map(str::to_owned),
+            kafka_error: kafka_error.map(|error| Diagnosis::new(error, "")),
             ..calm()
         };
         let (_, Diagnosis { reason, remedy }) = of(&facts(None));

@@ -228,12 +228,14 @@ impl Relay {
     /// stop meanwhile.
     async fn wait_for_kafka(&mut self) -> Result<bool, RelayError> {
         let began = Instant::now();
-        let remedy = "start the brokers, or fix kafka.brokers (--brokers) or what the error names; walpost retries automatically";
+        let waiting = |error| {
+            let Diagnosis { reason, remedy } = crate::kafka::no_broker(error);
+            Diagnosis::new(reason, format!("{remedy}; walpost retries automatically"))
+        };
         loop {
             self.sink.turn(Instant::now(), &mut Vec::new());
             let (connected, error) = self.sink.connection();
-            let error = error.map(str::to_owned);
-            let end = ConnectionStatus { connected: Some(connected), error: error.clone() };
+            let end = ConnectionStatus { connected: Some(connected), error: error.clone().map(|it| it.reason) };
             self.telemetry.connected(Target::Kafka, end);
             match self.sink.cluster() {
                 Some(Ok(cluster)) => {
@@ -241,19 +243,19 @@ impl Relay {
                     return Ok(true);
                 }
                 Some(Err(answer)) => {
-                    let text = format!("no broker answers: {}", error.as_deref().unwrap_or(answer));
+                    let why = waiting(error.unwrap_or_else(|| Diagnosis::new(answer, "")));
                     if self.until_caught_up && began.elapsed() > PATIENCE {
-                        return Err(RelayError::Unreachable(Diagnosis::new(text, remedy)));
+                        return Err(RelayError::Unreachable(why));
                     }
-                    self.telemetry.set_state(State::Starting, text, remedy);
+                    self.telemetry.set_state(State::Starting, why.reason, why.remedy);
                     self.sink.request_cluster();
                     if !self.pause(KAFKA_RETRY).await {
                         return Ok(false);
                     }
                 }
                 None => {
-                    if let Some(error) = error {
-                        self.telemetry.set_state(State::Starting, format!("no broker answers: {error}"), remedy);
+                    if let Some(Diagnosis { reason, remedy }) = error.map(waiting) {
+                        self.telemetry.set_state(State::Starting, reason, remedy);
                     }
                     self.telemetry.turned();
                     tokio::select! {

@@ -3,7 +3,7 @@
 use crate::{File, code_lines, files, none, production_code, words};
 
 /// Top-level modules, lowest first.
-const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names config pgoutput message postgres catalog store table kafka status \
+const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names config token pgoutput message postgres catalog store table kafka status \
                       relay commands allocator main lib";
 
 /// Crates that may be named only under these paths.
@@ -62,6 +62,21 @@ fn drivers_are_named_only_at_their_ends() {
         }
     }
     none("a driver is named only at its end:", violations);
+}
+
+/// A client that is created without `Credentials` gets neither tokens nor renewed passwords.
+#[test]
+fn kafka_clients_are_created_with_the_current_credentials() {
+    // Their clients never log in, or are created on behalf of `Credentials`.
+    const EXEMPT: [&str; 3] = ["src/kafka/context.rs", "src/kafka/properties.rs", "src/kafka/reader.rs"];
+    let bypasses = |file: &File| {
+        let code = production_code(file);
+        code.matches("create_with_context").count() + code.matches("QuietContext::create").count()
+            > code.matches(".open(").count() + code.matches(".open_with(").count()
+    };
+    let sources = files(&["src/kafka"], &[".rs"]).into_iter().filter(|file| !file.path.ends_with("tests.rs"));
+    let violations = sources.filter(|file| !EXEMPT.contains(&file.path.as_str()) && bypasses(file));
+    none("a Kafka client is created by `Credentials::open`:", violations.map(|file| file.path).collect());
 }
 
 /// `src/pgoutput/decoder.rs` is `pgoutput::decoder`.

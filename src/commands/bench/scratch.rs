@@ -8,6 +8,7 @@ use crate::commands::teardown::TeardownArgs;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, OnPoison, Preset, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
+use crate::kafka::properties;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, query};
 
@@ -28,9 +29,10 @@ pub struct ScratchOutbox {
 impl ScratchOutbox {
     /// Chooses a name and reports the leftovers of killed measurements. Creates nothing.
     pub async fn prepare(config: &Config, connector: &Connector, partitions: u16) -> CommandResult<ScratchOutbox> {
-        let admin = AdminClient::alone(config)?;
-        let cluster = tokio::task::spawn_blocking(move || admin.cluster()).await.expect("a panic ends the process");
-        let brokers = cluster.map_err(CommandError::no_broker)?.brokers;
+        properties::check(config)?;
+        let settings = config.clone();
+        let cluster = tokio::task::spawn_blocking(move || AdminClient::overview(&settings)).await;
+        let brokers = cluster.expect("a panic ends the process").map_err(CommandError::no_broker)?.identity.brokers;
 
         let session = connector.sql("walpost bench").await?;
         for slot in query::read(&session, "the slots").all::<String>(statement!(bench, left), &[]).await? {

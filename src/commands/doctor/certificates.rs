@@ -38,7 +38,10 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
         CertificatePeer::Kafka => (
             "Kafka",
             "the brokers then refuse new connections, and nothing is published",
-            "replace it, and restart the relay: Kafka's client reads it once",
+            match certificate.pem {
+                Pem::File(_) => "replace it; a relay reads the file again automatically",
+                _ => "replace it, and restart the relay",
+            },
         ),
     };
     if left <= 0.0 {

@@ -42,20 +42,22 @@ fn check_cluster(config: &Config) -> Findings {
             return vec![Check::fail("kafka.settings", refused.to_string(), why, "fix kafka.properties")].into();
         }
     };
-    let cluster = match admin.overview() {
+    let cluster = match AdminClient::overview(&asked) {
         Ok(cluster) => cluster,
         Err(error) => {
-            return vec![
-                Check::fail(
+            admin.close_in_background();
+            let why = "rows wait in Postgres, and hold its write-ahead log, until a broker answers";
+            let check = match error.remedy.is_empty() {
+                true => Check::fail(
                     "kafka.reach",
-                    format!("no broker of {brokers} answers: {error}"),
-                    "rows wait in Postgres, and hold its write-ahead log, until a broker answers",
+                    format!("no broker of {brokers} answers: {}", error.reason),
+                    why,
                     "start the brokers, or fix kafka.brokers (--brokers); security.protocol, sasl.* and ssl.* are set with \
                      --kafka name=value or in [kafka.properties]",
                 ),
-                Check::skip("kafka.topics", "no broker answers"),
-            ]
-            .into();
+                false => Check::fail("kafka.reach", error.reason, why, error.remedy),
+            };
+            return vec![check, Check::skip("kafka.topics", "no broker answers")].into();
         }
     };
     let mut checks = vec![Check::ok(
@@ -200,11 +202,13 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
     let saw = format!(
         "{topic}: {}, replication {}, min.insync.replicas {}, max.message.bytes {}",
         counted(info.partitions.into(), "partition"),
-        info.replication,
+        known(Some(info.replication).filter(|replication| *replication > 0)),
         known(info.min_insync_replicas),
         known(info.max_message_bytes)
     );
     let (why, remedy) = match info.min_insync_replicas {
+        // Event Hubs lists no replicas.
+        _ if info.replication == 0 => return Check::ok("kafka.topic", saw),
         Some(min) if min > info.replication => (
             "it has fewer replicas than min.insync.replicas: brokers before Kafka 3.7 refuse every record",
             format!(
@@ -281,6 +285,8 @@ mod tests {
             assert!(check.remedy.contains("orders"), "{check:?}");
         }
         assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, Outcome::Ok);
+        let unlisted = topic_check("orders", &info(0, Some(1)), &AdminCommands::default());
+        assert!(unlisted.outcome == Outcome::Ok && unlisted.saw.contains("replication unknown"), "{unlisted:?}");
     }
 
     #[test]

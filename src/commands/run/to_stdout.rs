@@ -28,8 +28,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
         ));
     }
     let broker = MockBroker::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;
-    config.kafka.brokers = Some(broker.brokers());
-    config.kafka.properties.clear();
+    config.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
     config.topics.create = TopicsCreate::Broker;
     config.http.listen = None;
     let (token, brokers) = (config.headers.token.clone(), broker.brokers());

@@ -19,6 +19,9 @@ pub const PROPERTIES: &str = "kafka.properties";
 /// It decides between encrypted or not, with a login or without.
 pub const PROTOCOL: &str = "security.protocol";
 
+/// Where librdkafka requests OIDC tokens.
+pub const TOKEN_ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
+
 /// Of two names that librdkafka has for one property, ours comes second; properties are kept under it alone, so that a
 /// default of ours never meets the user's value under another name.
 const ALIASES: &[(&str, &str)] = &[
@@ -218,18 +221,38 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
     match get("sasl.mechanism") {
         None => Some(("sasl.mechanism", format!("is not set, and {protocol} needs it: {mechanisms}"))),
         Some("OAUTHBEARER") => {
-            let has_tokens = get("sasl.oauthbearer.method") == Some("oidc")
-                || get("enable.sasl.oauthbearer.unsecure.jwt") == Some("true")
-                || get("sasl.oauthbearer.metadata.authentication.type").is_some_and(|kind| kind != "none");
-            let text = "is not set, and nothing else gives tokens to OAUTHBEARER: set it to oidc, with \
-                        sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
-            (!has_tokens).then(|| ("sasl.oauthbearer.method", text.to_owned()))
+            if get("enable.sasl.oauthbearer.unsecure.jwt") == Some("true")
+                || get("sasl.oauthbearer.metadata.authentication.type").is_some_and(|kind| kind != "none")
+            {
+                return None;
+            }
+            if get("sasl.oauthbearer.method") != Some("oidc") {
+                let text = "is not set, and nothing else gives tokens to OAUTHBEARER: set kafka.token_file, \
+                            kafka.token_command or kafka.aws_iam; or set it to oidc, with \
+                            sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
+                return Some(("sasl.oauthbearer.method", text.to_owned()));
+            }
+            let mut needed = vec![TOKEN_ENDPOINT];
+            if get("sasl.oauthbearer.grant.type").is_none_or(|grant| grant == "client_credentials") {
+                needed.extend(["sasl.oauthbearer.client.id", "sasl.oauthbearer.client.secret"]);
+            }
+            let missing = needed.into_iter().find(|name| get(name).is_none())?;
+            Some((missing, "is not set, and sasl.oauthbearer.method = oidc needs it".to_owned()))
         }
         Some(mechanism) => {
             let missing = ["sasl.username", "sasl.password"].into_iter().find(|name| get(name).is_none())?;
             Some((missing, format!("is not set, and {mechanism} needs it")))
         }
     }
+}
+
+/// Whether the brokers are Azure Event Hubs, in the public cloud or in a national one.
+pub fn is_event_hubs(brokers: &str) -> bool {
+    const DOMAINS: [&str; 3] =
+        [".servicebus.windows.net", ".servicebus.usgovcloudapi.net", ".servicebus.chinacloudapi.cn"];
+    let brokers = brokers.to_ascii_lowercase();
+    let mut hosts = brokers.split(',').filter_map(|broker| broker.split(':').next());
+    hosts.any(|host| DOMAINS.iter().any(|domain| host.trim_end_matches('.').ends_with(domain)))
 }
 
 /// What may be set, for suggestions.
@@ -359,7 +382,10 @@ mod tests {
             (format!("protocol=sasl_ssl {login}"), Some("sasl.mechanism")),
             ("protocol=sasl_ssl sasl.mechanism=PLAIN username=u".to_owned(), Some("sasl.password")),
             ("protocol=sasl_ssl sasl.mechanism=OAUTHBEARER".to_owned(), Some("sasl.oauthbearer.method")),
-            ("protocol=sasl_ssl sasl.mechanism=OAUTHBEARER sasl.oauthbearer.method=oidc".to_owned(), None),
+            (
+                "protocol=sasl_ssl sasl.mechanism=OAUTHBEARER sasl.oauthbearer.method=oidc".to_owned(),
+                Some(TOKEN_ENDPOINT),
+            ),
             (format!("protocol=sasl_ssl sasl.mechanism=PLAIN {login}"), None),
             (format!("protocol=plaintext {login}"), None),
             ("linger.ms=5".to_owned(), None),

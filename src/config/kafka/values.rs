@@ -57,11 +57,8 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
     }
     let text = not_empty(text)?;
     if let Some((_, names)) = CHOICES.iter().find(|(choice, _)| *choice == name) {
-        if name == "sasl.mechanism" && written::fold(&text) == "awsmskiam" {
-            return Err(
-                "AWS_MSK_IAM is known to the Java client alone: MSK also takes SCRAM-SHA-512 or a client's certificate"
-                    .to_owned(),
-            );
+        if let Some(advice) = unsupported_mechanism(&text).filter(|_| name == "sasl.mechanism") {
+            return Err(advice.to_owned());
         }
         return values::choice(&text, names.iter().copied()).map(str::to_owned);
     }
@@ -88,6 +85,20 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
     match amount.read(&text)? {
         (number, false) => Ok(number.to_string()),
         (number, true) => Ok((number / unit).to_string()),
+    }
+}
+
+fn unsupported_mechanism(mechanism: &str) -> Option<&'static str> {
+    match written::fold(mechanism).as_str() {
+        "awsmskiam" => Some(
+            "AWS_MSK_IAM is a mechanism of the Java client: remove this property, and set kafka.aws_iam = true \
+             (WALPOST_KAFKA_AWS_IAM)",
+        ),
+        "gssapi" | "kerberos" => Some(
+            "walpost does not support Kerberos (GSSAPI): use a listener with SCRAM-SHA-512, OAUTHBEARER or client \
+             certificates",
+        ),
+        _ => None,
     }
 }
 
@@ -172,8 +183,8 @@ mod tests {
         }
         for (name, wrong, cause) in [
             ("security.protocol", "TLS", "plaintext, ssl"),
-            ("sasl.mechanism", "AWS_MSK_IAM", "SCRAM-SHA-512"),
-            ("sasl.mechanism", "GSSAPI", "OAUTHBEARER"),
+            ("sasl.mechanism", "AWS_MSK_IAM", "kafka.aws_iam"),
+            ("sasl.mechanism", "GSSAPI", "Kerberos"),
             ("linger.ms", "hunter2", "a duration"),
             ("sasl.password", "", "is empty"),
             ("ssl.ca.pem", "hunter2", "ssl.ca.location"),

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::pending::PendingRecords;
 use super::{KafkaSink, SinkMode, backoff};
+use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::{MetadataRequest, ProbeResult};
 use crate::kafka::refusal::{Refusal, TOO_LARGE, TopicProblem, classify};
@@ -21,6 +22,8 @@ const PURGE_EVERY: Duration = Duration::from_millis(20);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
 /// For records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a producer with outdated credentials may take to deliver its queue. The broker may no longer accept them.
+const OUTDATED_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
 impl KafkaSink {
@@ -62,7 +65,9 @@ impl KafkaSink {
                 self.drain(classify(report.code, true, None).label(), text, true, now);
             }
             // A failure during a planned restart: without a purge, the records behind it may never return.
-            SinkMode::Draining { purge_at, .. } => _ = purge_at.get_or_insert(now),
+            SinkMode::Draining { purge_at, .. } => {
+                *purge_at = Some(purge_at.map_or(now, |at| at.min(now + PURGE_EVERY)))
+            }
             SinkMode::Released | SinkMode::Broken(_) => {}
         }
         self.pending.failed.push(Box::new(report));
@@ -82,6 +87,16 @@ impl KafkaSink {
         // Returned records must go before those in the topic queues.
         self.pending.held.move_all_to_main();
         self.mode = SinkMode::Draining { text, since: now, purge_at: purge.then_some(now) };
+    }
+
+    /// librdkafka cannot change the password or the certificate of a running producer.
+    pub(super) fn replace_outdated_producer(&mut self, now: Instant) {
+        if matches!(self.mode, SinkMode::Producing { .. }) && self.producers.are_outdated() {
+            self.drain("credentials", "its credentials have been renewed".to_owned(), false, now);
+            if let SinkMode::Draining { purge_at, .. } = &mut self.mode {
+                *purge_at = Some(now + OUTDATED_TIMEOUT);
+            }
+        }
     }
 
     /// `dropped`: the generations whose producers have just closed.
@@ -183,7 +198,7 @@ impl KafkaSink {
 
     pub(super) fn on_creation_error(&mut self, error: &KafkaError, now: Instant) {
         tracing::warn!(%error, "could not create a Kafka producer; retrying");
-        self.brokers.error = Some(error.to_string());
+        self.brokers.error = Some(Diagnosis::new(error.to_string(), ""));
         self.back_off(now);
     }
 

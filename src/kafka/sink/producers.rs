@@ -76,6 +76,10 @@ impl Producers {
         self.main.is_some()
     }
 
+    pub fn are_outdated(&self) -> bool {
+        self.main.as_ref().is_some_and(|(producer, _)| producer.is_outdated())
+    }
+
     pub fn fatal_error(&self) -> Option<Code> {
         self.main.as_ref()?.0.fatal_error()
     }

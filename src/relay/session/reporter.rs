@@ -52,14 +52,15 @@ impl StateReporter {
             since_delivery: now - publisher.last_delivery,
             oldest,
             short: sink.short().cloned(),
-            kafka_error: error.map(str::to_owned),
+            kafka_error: error.clone(),
+            kafka_throttled: sink.is_throttled(),
             kafka_connected: connected,
             behind: server.commit_time.filter(|_| !tracker.is_idle()).and_then(|at| server.clock.age(at, now)),
             quiet: gate.quiet_until.is_some(),
             server: server.stall(now),
             unreadable: self.unreadable.as_ref(),
         });
-        to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(str::to_owned) });
+        to.connected(Target::Kafka, ConnectionStatus { connected: Some(connected), error: error.map(|it| it.reason) });
         if let Some(skew) = server.clock.skew_seconds(now) {
             to.metrics.clock_skew.set(skew);
         }

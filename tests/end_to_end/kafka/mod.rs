@@ -2,6 +2,7 @@
 
 mod broker_faults;
 mod cluster_move;
+mod hosted;
 mod many_topics;
 mod outage;
 mod refusals;

@@ -41,9 +41,15 @@ impl CertificateAuthority {
 
     /// For a server that is reached by these names or addresses, or a client whose common name is the first.
     pub fn issue(&self, names: &[&str]) -> Certificate {
+        self.issue_until(names, 4000)
+    }
+
+    /// The same, valid until the beginning of this year.
+    pub fn issue_until(&self, names: &[&str], year: i32) -> Certificate {
         let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
         let mut params = CertificateParams::new(names.clone()).expect("names for a certificate");
         params.distinguished_name.push(DnType::CommonName, names[0].as_str());
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("a signature");
         let (chain_pem, key_pem) = (certificate.pem(), key.serialize_pem());

@@ -213,6 +213,21 @@ impl Kafka {
         assert!(output.status.success() && !said.contains("Error"), "kafka-acls {arguments}: {said}");
     }
 
+    /// `kafka-configs.sh --alter --add-config CONFIG` for a user or a client.
+    #[track_caller]
+    pub fn configure(&self, entity_type: &str, name: &str, config: &str) {
+        let mut command = java("128m");
+        command.arg("kafka.admin.ConfigCommand").args(["--bootstrap-server", &self.bootstrap(), "--alter"]);
+        super::postgres::checked(command.args([
+            "--entity-type",
+            entity_type,
+            "--entity-name",
+            name,
+            "--add-config",
+            config,
+        ]));
+    }
+
     /// Every topic whose name does not begin with two underscores.
     pub fn topics(&self) -> Vec<String> {
         let metadata = wait_some(seconds(120), "the list of topics", || {

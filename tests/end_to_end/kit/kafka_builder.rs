@@ -10,7 +10,7 @@ use super::clock::watch_shared_server;
 use super::jvm::{Jvm, installation_id, java_as};
 use super::kafka::Kafka;
 use super::postgres::checked;
-use super::programs::{kafka_classpath, kafka_classpath_of};
+use super::programs::{kafka_classpath, kafka_classpath_of, repository};
 use super::run::new_dir;
 use super::shared;
 
@@ -22,6 +22,11 @@ pub const SCRAM_PASSWORD: &str = "correct horse; battery staple";
 pub const AUTHORIZER: &str = "\
 authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
 super.users=User:ANONYMOUS";
+
+/// Properties with which the TLS listener accepts unsigned JSON web tokens.
+pub const OAUTHBEARER: &str = "sasl.enabled.mechanisms=OAUTHBEARER\n\
+    listener.name.secure.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
+    required unsecuredLoginStringClaim_sub=\"broker\";";
 
 /// A Kafka that is described and not yet started.
 pub struct KafkaBuilder {
@@ -77,6 +82,23 @@ impl KafkaBuilder {
     pub fn version(mut self, version: &str) -> Self {
         self.classpath = kafka_classpath_of(version);
         self
+    }
+
+    /// The TLS listener accepts OAUTHBEARER tokens if this URL does: see `TokenValidator.java`.
+    pub fn token_validator(mut self, url: &str) -> Self {
+        let classes = shared::once_per_run("token-validator", |dir| {
+            let source = repository().join("tests/end_to_end/kit/TokenValidator.java");
+            let options = ["-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", kafka_classpath(), "-d"];
+            checked(Command::new("javac").args(options).arg(dir).arg(source));
+        });
+        self.classpath += &format!(":{}", classes.display());
+        self.property(&format!(
+            "sasl.enabled.mechanisms=OAUTHBEARER\n\
+             listener.name.secure.oauthbearer.sasl.server.callback.handler.class=TokenValidator\n\
+             listener.name.secure.oauthbearer.sasl.jaas.config=\
+             org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+             unsecuredLoginStringClaim_sub=\"broker\" validator=\"{url}\";"
+        ))
     }
 
     /// Puts a [`super::Proxy`] before each broker; see [`Kafka::proxied_bootstrap`].

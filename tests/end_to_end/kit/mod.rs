@@ -44,7 +44,7 @@ pub use disk::Disk;
 pub use fixture::OutboxFixture;
 pub use jvm::{Jvm, java};
 pub use kafka::{Kafka, alter_topic};
-pub use kafka_builder::{AUTHORIZER, SCRAM_PASSWORD, SCRAM_USER};
+pub use kafka_builder::{AUTHORIZER, OAUTHBEARER, SCRAM_PASSWORD, SCRAM_USER};
 pub use murmur2::partition;
 pub use numbered::NumberedOutbox;
 pub use outbox::{Message, TABLES, Table, insert};

@@ -30,7 +30,9 @@ pub struct WalpostCommand {
 
 /// `walpost ARGUMENTS`, separated by spaces.
 pub fn walpost(arguments: &str) -> WalpostCommand {
-    let environment = [("WALPOST_LOG_FORMAT", "json"), ("WALPOST_LOG_LEVEL", "info")];
+    // No test may reach the instance metadata service of the machine that it runs on.
+    let environment =
+        [("WALPOST_LOG_FORMAT", "json"), ("WALPOST_LOG_LEVEL", "info"), ("AWS_EC2_METADATA_DISABLED", "true")];
     WalpostCommand {
         program: env!("CARGO_BIN_EXE_walpost").into(),
         arguments: arguments.split_whitespace().map(str::to_owned).collect(),
@@ -97,6 +99,11 @@ impl WalpostCommand {
     pub fn env(mut self, name: &str, value: impl Into<String>) -> Self {
         self.environment.push((name.to_owned(), value.into()));
         self
+    }
+
+    /// A variable that names a file.
+    pub fn env_path(self, name: &str, path: &Path) -> Self {
+        self.env(name, path.to_str().expect("a plain path"))
     }
 
     /// Its standard error goes there; what the running relay shows as its log is then empty.

@@ -1,5 +1,11 @@
 //! TLS, authentication, privileges and secrets.
 
+#[cfg(feature = "aws")]
+mod aws;
+mod logins;
 mod privileges;
+mod rotation;
 mod secrets;
+mod size_limits;
 mod tls;
+mod tokens;

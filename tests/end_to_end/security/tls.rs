@@ -7,11 +7,6 @@ const PASSWORD: &str = "p@ss wörd/#%";
 /// As it stands in a URL.
 const PASSWORD_IN_URL: &str = "p%40ss%20w%C3%B6rd%2F%23%25";
 
-/// Broker properties with which the TLS listener accepts unsigned tokens.
-const OAUTHBEARER: &str = "sasl.enabled.mechanisms=OAUTHBEARER\n\
-    listener.name.secure.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
-    required unsecuredLoginStringClaim_sub=\"broker\";";
-
 struct SecuredPostgres {
     postgres: Postgres,
     authority: CertificateAuthority,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
+use walpost::diagnosis::Diagnosis;
 use walpost::kafka::mailbox::{FailedReport, Mailbox};
 use walpost::kafka::properties::ProducerKind;
 use walpost::message::router::Record;
@@ -313,7 +314,8 @@ impl State {
             return;
         }
         if !up {
-            producer.mailbox.put(|inbox| inbox.error = Some(format!("broker {broker}: Connection refused")));
+            let error = Diagnosis::new(format!("broker {broker}: Connection refused"), "");
+            producer.mailbox.put(|inbox| inbox.error = Some(error));
             let pause = self.rng.millis(300..=1_500);
             return self.kafka.after(pause, Event::LinkUp(number, broker));
         }

@@ -1,0 +1,173 @@
+//! The settings of a login by token, the properties that they imply, and the credentials that Heroku provides. Pure.
+
+use std::path::PathBuf;
+
+use super::accept::{HIDDEN, RawValue};
+use super::environment::Environment;
+use super::kafka::{self, PROTOCOL};
+use super::load::{Assignment, AssignmentTarget, EffectiveSetting};
+use super::problem::{Problem, SettingSource};
+use super::{Config, Secret};
+
+/// `token_file`, `token_command` and `aws_iam` of one server. In a valid configuration, at most one is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TokenSettings {
+    pub file: Option<PathBuf>,
+    /// The program and its arguments, which may contain a secret.
+    pub command: Option<Vec<Secret>>,
+    pub aws_iam: bool,
+}
+
+/// Where the tokens for one server come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenMethod {
+    File(PathBuf),
+    Command(Vec<Secret>),
+    AwsIam,
+}
+
+impl TokenMethod {
+    /// The setting's key, without its section.
+    pub fn key(&self) -> &'static str {
+        match self {
+            TokenMethod::File(_) => "token_file",
+            TokenMethod::Command(_) => "token_command",
+            TokenMethod::AwsIam => "aws_iam",
+        }
+    }
+}
+
+impl TokenSettings {
+    /// None if the login uses no token.
+    pub fn method(&self) -> Option<TokenMethod> {
+        self.methods().next()
+    }
+
+    fn methods(&self) -> impl Iterator<Item = TokenMethod> + use<> {
+        let (file, command) =
+            (self.file.clone().map(TokenMethod::File), self.command.clone().map(TokenMethod::Command));
+        [file, command, self.aws_iam.then_some(TokenMethod::AwsIam)].into_iter().flatten()
+    }
+
+    /// Splits a command line at spaces, with the quoting rules of a shell. Returns what may be shown of it.
+    pub(super) fn set_command(&mut self, text: &str) -> Result<String, String> {
+        let words = shlex::split(text).ok_or("has an unterminated quote, or ends with a backslash")?;
+        if words.is_empty() {
+            return Err("names no program".to_owned());
+        }
+        if words.iter().any(|word| ["|", "||", "&&", ";", ">"].contains(&word.as_str())) {
+            return Err("contains a shell operator, but is run without a shell: write sh -c '...'".to_owned());
+        }
+        self.command = Some(words.into_iter().map(Secret::new).collect());
+        Ok(HIDDEN.to_owned())
+    }
+}
+
+/// Reports token settings that conflict, and adds the Kafka properties that a token implies.
+pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], problems: &mut Vec<Problem>) {
+    let mut refuse = |section: &str, method: &TokenMethod, text: String| {
+        let key = format!("{section}.{}", method.key());
+        let source = sources.iter().find(|setting| setting.key == key).map(|setting| setting.source.clone());
+        problems.push(Problem { source, key: Some(key), text });
+    };
+    for (section, settings) in [("postgres", &config.postgres.token), ("kafka", &config.kafka.token)] {
+        match Vec::from_iter(settings.methods()).as_slice() {
+            [first, second, ..] => {
+                refuse(section, second, format!("cannot be combined with {section}.{}: keep one", first.key()));
+            }
+            [method @ TokenMethod::AwsIam] if !cfg!(feature = "aws") => {
+                let text = "is not available, because this walpost was built without the Cargo feature `aws`: use a \
+                            released binary, or build with the default features";
+                refuse(section, method, text.to_owned());
+            }
+            _ => {}
+        }
+    }
+    if let (Some(method), Some(_)) = (config.postgres.token.method(), &config.postgres.password) {
+        refuse("postgres", &method, "cannot be combined with postgres.password: keep one".to_owned());
+    }
+    let Some(method) = config.kafka.token.method() else { return };
+    let properties = &mut config.kafka.properties;
+    properties.entry(PROTOCOL.to_owned()).or_insert_with(|| Secret::new("sasl_ssl"));
+    properties.entry("sasl.mechanism".to_owned()).or_insert_with(|| Secret::new("OAUTHBEARER"));
+    let allowed: [(&str, &[&str]); 4] = [
+        (PROTOCOL, &["sasl_ssl", "sasl_plaintext"]),
+        ("sasl.mechanism", &["OAUTHBEARER"]),
+        ("sasl.oauthbearer.method", &["default"]),
+        ("enable.sasl.oauthbearer.unsecure.jwt", &["false"]),
+    ];
+    for (name, allowed) in allowed {
+        if let Some(value) = properties.get(name).map(Secret::expose).filter(|value| !allowed.contains(value)) {
+            refuse("kafka", &method, format!("cannot be combined with {name} = {value}: remove that property"));
+        }
+    }
+}
+
+/// Heroku's variables, the property that each sets, and the properties that take its place if the user sets one.
+const HEROKU: [(&str, &str, &[&str]); 3] = [
+    ("KAFKA_TRUSTED_CERT", "ssl.ca.pem", &["ssl.ca."]),
+    ("KAFKA_CLIENT_CERT", "ssl.certificate.pem", CLIENT_IDENTITY),
+    ("KAFKA_CLIENT_CERT_KEY", "ssl.key.pem", CLIENT_IDENTITY),
+];
+const CLIENT_IDENTITY: &[&str] = &["ssl.certificate.", "ssl.key.", "ssl.keystore."];
+
+/// The certificates that belong to `KAFKA_URL`. They apply only if the brokers come from that variable.
+pub(super) fn heroku_certificates(entries: &[Assignment], environment: &Environment) -> Vec<Assignment> {
+    let brokers = entries.iter().rfind(|entry| entry.target.subject() == "kafka.brokers");
+    if !brokers.is_some_and(|entry| matches!(&entry.source, SettingSource::Foreign(name) if name == "KAFKA_URL")) {
+        return Vec::new();
+    }
+    let is_set = |prefix: &&str| entries.iter().any(|entry| entry.target.subject().starts_with(prefix));
+    let assignment = |(variable, property, _): (&str, &str, _)| {
+        Some(Assignment {
+            target: AssignmentTarget::Property(kafka::canonical(property)?),
+            raw: RawValue::Text(environment.get_foreign(variable)?.to_owned()),
+            source: SettingSource::Foreign(variable.to_owned()),
+        })
+    };
+    HEROKU.into_iter().filter(|(_, _, replaced_by)| !replaced_by.iter().any(is_set)).filter_map(assignment).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{CommandLineSettings, RequiredServers, load};
+
+    fn loaded(variables: &[(&str, &str)]) -> Result<Config, String> {
+        let environment = [("KAFKA_URL", "kafka://h:9096")].iter().chain(variables).copied().collect();
+        let needs = RequiredServers { postgres: false, kafka: true };
+        load(&CommandLineSettings::default(), &environment, needs).map(|it| it.config).map_err(|it| it.to_string())
+    }
+
+    #[test]
+    fn a_token_implies_oauthbearer_over_tls_and_conflicts_are_refused() {
+        let command = ("WALPOST_KAFKA_TOKEN_COMMAND", "get-token --secret 'hunter2 x'");
+        let config = loaded(&[command]).unwrap();
+        assert_eq!(config.kafka.token.command, Some(["get-token", "--secret", "hunter2 x"].map(Secret::new).into()));
+        assert_eq!(config.kafka.properties[PROTOCOL].expose(), "sasl_ssl");
+        assert_eq!(config.kafka.properties["sasl.mechanism"].expose(), "OAUTHBEARER");
+        for (other, cause) in [
+            (("WALPOST_KAFKA_TOKEN_FILE", "/run/token"), "kafka.token_file"),
+            (("WALPOST_KAFKA_SASL_MECHANISM", "PLAIN"), "sasl.mechanism = PLAIN"),
+            (("WALPOST_KAFKA_SECURITY_PROTOCOL", "ssl"), "security.protocol = ssl"),
+            (("WALPOST_POSTGRES_TOKEN_COMMAND", "get-token hunter2 | cut"), "sh -c"),
+            (("WALPOST_POSTGRES_TOKEN_COMMAND", "get-token 'hunter2"), "quote"),
+        ] {
+            let error = loaded(&[command, other]).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_certificates_of_heroku_apply_to_its_own_brokers_unless_others_are_configured() {
+        let properties = |more: &[(&str, &str)]| {
+            let mut variables = Vec::from(HEROKU.map(|(variable, _, _)| (variable, "-----BEGIN X-----")));
+            variables.extend(more);
+            Vec::from_iter(loaded(&variables).unwrap().kafka.properties.into_keys())
+        };
+        assert_eq!(properties(&[]), ["ssl.ca.pem", "ssl.certificate.pem", "ssl.key.pem"]);
+        let own_authority = properties(&[("WALPOST_KAFKA_SSL_CA_LOCATION", "probe")]);
+        assert_eq!(own_authority, ["ssl.ca.location", "ssl.certificate.pem", "ssl.key.pem"]);
+        assert!(properties(&[("WALPOST_BROKERS", "other:9092")]).is_empty());
+    }
+}

@@ -1,0 +1,100 @@
+//! One connection attempt with a client of its own, which says why it failed. The admin client cannot: only a client that is
+//! polled receives connection errors.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use rdkafka::error::KafkaError;
+use rdkafka::metadata::Metadata;
+use rdkafka::producer::{Producer as _, ThreadedProducer};
+
+use crate::config::Config;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::context::ReportingContext;
+use crate::kafka::credentials::{CredentialFiles, Credentials};
+use crate::kafka::login::LoginAdvice;
+use crate::kafka::mailbox::{Inbox, Mailbox};
+use crate::kafka::metadata::ClusterIdentity;
+use crate::kafka::{SettingsRefused, properties, worker};
+
+/// Longer than a broker failover.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// For another request, if the first one has ended without a connection error.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// After an error that waiting does not cure, the other bootstrap brokers get this long to respond.
+const REFUSAL_GRACE: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+/// The cluster's identity and metadata. Blocks. The remedy of an error is empty if the brokers are merely unreachable.
+pub fn cluster(config: &Config) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
+    let credentials = Credentials::of(config).map_err(not_created)?;
+    attempt(config, &credentials, &credentials.files(), false)
+}
+
+/// Whether a broker accepts a login with these files. Blocks, and leaves it to the caller to log the outcome.
+pub fn try_login(config: &Config, credentials: &Arc<Credentials>, files: &CredentialFiles) -> Result<(), Diagnosis> {
+    attempt(config, credentials, files, true).map(drop)
+}
+
+fn attempt(
+    config: &Config,
+    credentials: &Arc<Credentials>,
+    files: &CredentialFiles,
+    is_trial: bool,
+) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
+    let (mailbox, advice) = (Arc::<Mailbox>::default(), LoginAdvice::new(config));
+    let context = ReportingContext::new(config, credentials, mailbox.clone(), 0);
+    context.quiet.store(is_trial, Relaxed);
+    // A trial is repeated anyway.
+    let grace = if is_trial { Duration::ZERO } else { REFUSAL_GRACE };
+    let create = |settings: &rdkafka::ClientConfig| settings.create_with_context::<_, ThreadedProducer<_>>(context);
+    let producer = credentials.open_with(files, properties::contact(config), create).map_err(not_created)?;
+    let first_request_ends = Instant::now() + REQUEST_TIMEOUT;
+    let (mut until, (sender, responses)) = (first_request_ends + RETRY_TIMEOUT, mpsc::channel());
+    // On its own thread, because neither a request nor the closing of a client that waits for a token can be interrupted.
+    let request = move || {
+        // librdkafka may drop the bootstrap connection, with its request, once it knows the advertised addresses.
+        let fetch = || {
+            producer.client().fetch_metadata(None, REQUEST_TIMEOUT.min(until.saturating_duration_since(Instant::now())))
+        };
+        while Instant::now() < until {
+            let response = fetch().map(|metadata| (ClusterIdentity::of(producer.client(), &metadata), metadata));
+            let succeeded = response.is_ok();
+            if sender.send(response).is_err() || succeeded {
+                return;
+            }
+            std::thread::sleep(POLL_EVERY);
+        }
+    };
+    worker::spawn("kafka-contact", request).map_err(not_created)?;
+    let (mut inbox, mut error, mut disconnect, mut failure) = (Inbox::default(), None::<Diagnosis>, None, None);
+    while Instant::now() < until {
+        match responses.recv_timeout(POLL_EVERY) {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => failure = Some(error.to_string()),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+        mailbox.take(&mut inbox);
+        (error, disconnect) = (inbox.error.take().or(error), inbox.disconnect.take().or(disconnect));
+        if error.as_ref().is_some_and(|error| !error.remedy.is_empty())
+            || disconnect.is_some() && advice.lacks_protocol()
+        {
+            until = until.min(Instant::now() + grace);
+        } else if error.is_some() || disconnect.is_some() {
+            until = until.min(first_request_ends);
+        }
+    }
+    let problem = error.or_else(|| Some(advice.of_early_disconnect(&disconnect?))).or_else(|| advice.of_silence());
+    Err(problem.unwrap_or_else(|| Diagnosis::new(failure.unwrap_or_else(|| "no answer in time".to_owned()), "")))
+}
+
+fn not_created(error: KafkaError) -> Diagnosis {
+    let why = SettingsRefused::from(error).why;
+    Diagnosis::new(
+        format!("could not create the Kafka client: {why}"),
+        "correct kafka.properties, or the files that they name",
+    )
+}

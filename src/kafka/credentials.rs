@@ -1,0 +1,126 @@
+//! The credentials that all Kafka clients of the process log in with, and their renewal. Every client is created here.
+//!
+//! A renewed token is handed to the running clients. A renewed password or certificate needs new clients, because librdkafka
+//! reads these only once: a client then reports that it is outdated, and its owner replaces it. Renewed files take effect
+//! only after a broker has accepted a login with them, so a half-written or premature file never replaces a working one.
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use rdkafka::ClientConfig;
+use rdkafka::error::KafkaResult;
+
+use crate::config::{self, Config};
+use crate::diagnosis::Diagnosis;
+use crate::kafka::ffi::NativeClient;
+
+mod bearer;
+mod files;
+mod rotation;
+
+use bearer::{BearerTokens, Subscription};
+pub(super) use files::CredentialFiles;
+
+pub struct Credentials {
+    /// What they were made for.
+    settings: config::Kafka,
+    /// The contents of the files that new clients use.
+    files: Mutex<Arc<CredentialFiles>>,
+    /// Counts the changes of `files`.
+    version: AtomicU64,
+    /// A broker has refused a login since the watcher of the files last looked.
+    was_refused: AtomicBool,
+    tokens: Option<Arc<BearerTokens>>,
+}
+
+/// A client that receives renewed tokens.
+pub struct LoggedIn<T> {
+    /// Declared first, so that it ends before the client does.
+    _subscription: Option<Subscription>,
+    client: T,
+    credentials: Arc<Credentials>,
+    version: u64,
+}
+
+impl<T> LoggedIn<T> {
+    /// Whether a new client would use other credentials.
+    pub fn is_outdated(&self) -> bool {
+        self.version != self.credentials.version.load(Relaxed)
+    }
+}
+
+impl<T> Deref for LoggedIn<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.client
+    }
+}
+
+impl Credentials {
+    /// Shared by all clients with these settings. They are renewed for as long as one of them exists.
+    pub fn of(config: &Config) -> KafkaResult<Arc<Credentials>> {
+        static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.retain(|credentials| credentials.strong_count() > 0);
+        if let Some(credentials) = shared.iter().filter_map(Weak::upgrade).find(|it| it.settings == config.kafka) {
+            return Ok(credentials);
+        }
+        let credentials = Arc::new(Credentials {
+            settings: config.kafka.clone(),
+            // Without them, librdkafka reads the files itself and reports what is wrong.
+            files: Mutex::new(Arc::new(CredentialFiles::read(&config.kafka).unwrap_or_default())),
+            version: AtomicU64::new(0),
+            was_refused: AtomicBool::new(false),
+            tokens: BearerTokens::start(&config.kafka)?,
+        });
+        rotation::start(config, &credentials)?;
+        shared.push(Arc::downgrade(&credentials));
+        Ok(credentials)
+    }
+
+    /// Calls `create` with the settings and the current credentials. Does not wait for a token.
+    pub(super) fn open<T: NativeClient>(
+        self: &Arc<Self>,
+        settings: ClientConfig,
+        create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
+    ) -> KafkaResult<LoggedIn<T>> {
+        // Read before the files: if they change in between, the client is replaced once more than necessary.
+        let version = self.version.load(Relaxed);
+        Ok(LoggedIn { version, ..self.open_with(&self.files(), settings, create)? })
+    }
+
+    /// The same with files that are not in use yet.
+    pub(super) fn open_with<T: NativeClient>(
+        self: &Arc<Self>,
+        files: &CredentialFiles,
+        mut settings: ClientConfig,
+        create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
+    ) -> KafkaResult<LoggedIn<T>> {
+        files.apply(&mut settings);
+        let client = create(&settings)?;
+        // SAFETY: `LoggedIn` never gives up the client, and drops the subscription first.
+        let subscription = self.tokens.as_ref().map(|tokens| unsafe { tokens.subscribe(client.native()) });
+        Ok(LoggedIn { _subscription: subscription, client, credentials: self.clone(), version: u64::MAX })
+    }
+
+    /// Changed files that are waiting for their next trial get it at once.
+    pub(super) fn on_refusal(&self) {
+        self.was_refused.store(true, Relaxed);
+    }
+
+    pub(super) fn files(&self) -> Arc<CredentialFiles> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn replace_files(&self, files: Arc<CredentialFiles>) {
+        *self.files.lock().unwrap_or_else(PoisonError::into_inner) = files;
+        self.version.fetch_add(1, Relaxed);
+    }
+
+    /// Why there is no valid token, if the login needs one.
+    pub(super) fn token_failure(&self) -> Option<Diagnosis> {
+        self.tokens.as_ref()?.failure()
+    }
+}

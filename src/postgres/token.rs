@@ -1,0 +1,57 @@
+//! An access token as the password. The server receives it in clear text, so it is never sent without TLS.
+
+use crate::config::{Secret, TokenMethod};
+use crate::diagnosis::Diagnosis;
+use crate::postgres::address::{Address, AddressError, Host, Server};
+use crate::postgres::error::ConnectionFailure;
+use crate::postgres::tls::SslMode;
+use crate::token::{Audience, TokenSource};
+
+/// Turns the default, `sslmode=prefer`, into `require`, and refuses every address that would connect without TLS.
+pub(super) fn require_tls(address: &mut Address) -> Result<(), AddressError> {
+    let is_tcp = |server: &Server| matches!(server.host, Host::Tcp(_)) || server.hostaddr.is_some();
+    if address.tls.mode < SslMode::Prefer || !address.servers.iter().all(is_tcp) {
+        return Err(AddressError::TokenWithoutTls);
+    }
+    if address.tls.mode == SslMode::Prefer {
+        address.tls.mode = SslMode::Require;
+    }
+    Ok(())
+}
+
+/// The token for one server. With `refused`, the server has just refused the cached one.
+pub(super) async fn obtain(
+    method: &TokenMethod,
+    address: &Address,
+    server: &Server,
+    refused: bool,
+) -> Result<Secret, ConnectionFailure> {
+    let host = match (&server.host, server.hostaddr) {
+        (Host::Tcp(name), _) => name.clone(),
+        (_, ip) => ip.map(|ip| ip.to_string()).unwrap_or_default(),
+    };
+    let audience = Audience::Postgres { host, port: server.port, user: address.user.clone() };
+    let source = TokenSource::shared(method.clone(), audience);
+    let obtained =
+        tokio::task::spawn_blocking(move || if refused { source.token_after_refusal() } else { source.token() });
+    let obtained = obtained.await.unwrap_or_else(|error| Err(Diagnosis::new(error.to_string(), "")));
+    obtained.map(|token| token.value).map_err(|failure| ConnectionFailure::Token(Box::new(failure)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_never_sent_without_tls() {
+        let mode = |text: &str| {
+            let mut address = Address::parse(&format!("user=u {text}"), &|_| None).unwrap();
+            require_tls(&mut address).ok().map(|()| address.tls.mode)
+        };
+        assert_eq!(mode("host=h"), Some(SslMode::Require));
+        assert_eq!(mode("host=h sslmode=verify-full"), Some(SslMode::VerifyFull));
+        for plain in ["host=h sslmode=disable", "host=h sslmode=allow", "host=h,/tmp sslmode=require", ""] {
+            assert_eq!(mode(plain), None, "{plain}");
+        }
+    }
+}

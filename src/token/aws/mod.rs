@@ -1,0 +1,171 @@
+//! IAM tokens for Amazon MSK and RDS. Both are URLs that are presigned with Signature Version 4.
+
+use std::time::{Duration, SystemTime};
+
+use aws_credential_types::Credentials;
+use aws_sigv4::http_request::{SignableBody, SignableRequest, SignatureLocation, SigningSettings, sign};
+use aws_sigv4::sign::v4::SigningParams;
+
+use super::{Audience, Token};
+use crate::config::Secret;
+use crate::diagnosis::{Diagnosis, ErrorText as _};
+
+mod credentials;
+mod io;
+
+/// The longest lifetime that both services accept.
+const LIFETIME_MAX: Duration = Duration::from_secs(900);
+
+/// Obtains credentials and signs a token with them. Blocks.
+pub fn token(audience: &Audience) -> Result<Token, Diagnosis> {
+    let hosts = match audience {
+        Audience::Postgres { host, .. } => host,
+        Audience::Kafka { brokers } => brokers,
+    };
+    let region = region_of(hosts).or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+    let region = region.ok_or_else(|| Diagnosis::new("the host name contains no AWS region", "set AWS_REGION"))?;
+    // These crates log session tokens and command lines at their lowest levels.
+    tracing::dispatcher::with_default(&tracing::Dispatch::none(), || {
+        presign(audience, &region, credentials::load(&region)?, SystemTime::now())
+    })
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The region in `b-1.name.id.c2.kafka.REGION.amazonaws.com:9098` or in `name.id.REGION.rds.amazonaws.com`.
+fn region_of(hosts: &str) -> Option<String> {
+    let hosts = hosts.to_ascii_lowercase();
+    let (name, _) = hosts.split(',').find_map(|host| host.split_once(".amazonaws.com"))?;
+    let is_region =
+        |label: &&str| label.matches('-').count() >= 2 && label.ends_with(|last: char| last.is_ascii_digit());
+    name.rsplit('.').take(2).find(is_region).map(str::to_owned)
+}
+
+fn presign(audience: &Audience, region: &str, credentials: Credentials, now: SystemTime) -> Result<Token, Diagnosis> {
+    // A signature is valid only for as long as the credentials are.
+    let left = credentials.expiry().map_or(LIFETIME_MAX, |at| at.duration_since(now).unwrap_or_default());
+    let lifetime = Duration::from_secs(left.min(LIFETIME_MAX).as_secs());
+    if lifetime.is_zero() {
+        return Err(Diagnosis::new(
+            "the AWS credentials have expired",
+            "renew them, and check the clock of this machine",
+        ));
+    }
+    let (service, url) = match audience {
+        Audience::Kafka { .. } => {
+            ("kafka-cluster", format!("https://kafka.{region}.amazonaws.com/?Action=kafka-cluster%3AConnect"))
+        }
+        Audience::Postgres { host, port, user } => {
+            ("rds-db", format!("https://{host}:{port}/?Action=connect&DBUser={}", percent_encoded(user)))
+        }
+    };
+    let url = signed_url(url, service, region, credentials, now, lifetime).map_err(|why| {
+        Diagnosis::new(format!("cannot sign the request: {why}"), "check the host name and AWS_REGION")
+    })?;
+    let value = match audience {
+        Audience::Kafka { .. } => {
+            let url = format!("{url}&User-Agent=walpost%2F{}", env!("CARGO_PKG_VERSION"));
+            openssl::base64::encode_block(url.as_bytes()).trim_end_matches('=').replace('+', "-").replace('/', "_")
+        }
+        Audience::Postgres { .. } => url.trim_start_matches("https://").to_owned(),
+    };
+    // The signed time has whole seconds.
+    let fraction = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().subsec_nanos();
+    Ok(Token { value: Secret::new(value), expires_at: Some(now - Duration::new(0, fraction) + lifetime) })
+}
+
+fn signed_url(
+    url: String,
+    service: &str,
+    region: &str,
+    credentials: Credentials,
+    now: SystemTime,
+    lifetime: Duration,
+) -> Result<String, String> {
+    let mut settings = SigningSettings::default();
+    (settings.signature_location, settings.expires_in) = (SignatureLocation::QueryParams, Some(lifetime));
+    let identity = credentials.into();
+    let parameters = SigningParams::builder().identity(&identity).region(region).name(service).time(now);
+    let parameters = parameters.settings(settings).build().map_err(|error| error.text())?.into();
+    let request = SignableRequest::new("GET", &url, std::iter::empty(), SignableBody::empty());
+    let signed = request.and_then(|request| sign(request, &parameters)).map_err(|error| error.text())?;
+    let query = signed.output().params().iter().map(|(name, value)| format!("&{name}={}", percent_encoded(value)));
+    Ok(url + &query.collect::<String>())
+}
+
+fn percent_encoded(text: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn at(seconds: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+    }
+
+    /// The address and the parameters of a token, in any order and without the client's name.
+    fn parts(token: &str) -> BTreeSet<String> {
+        let mut url = token.to_owned();
+        if !token.contains('?') {
+            let padded = format!("{token}{}", "=".repeat(token.len().next_multiple_of(4) - token.len()));
+            let bytes = openssl::base64::decode_block(&padded.replace('-', "+").replace('_', "/")).unwrap();
+            url = String::from_utf8(bytes).unwrap();
+        }
+        url.split(['?', '&']).filter(|part| !part.starts_with("User-Agent=")).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn tokens_equal_those_of_the_signers_that_aws_publishes() {
+        let recorded: Vec<serde_json::Value> =
+            serde_json::from_str(include_str!("../../../tests/fixtures/aws/tokens.json")).unwrap();
+        assert_eq!(recorded.len(), 4);
+        for case in recorded {
+            let text = |field: &str| case[field].as_str().map(str::to_owned);
+            let audience = match (text("host"), text("user")) {
+                (Some(host), Some(user)) => Audience::Postgres { host, port: 5432, user },
+                _ => Audience::Kafka { brokers: String::new() },
+            };
+            let credentials =
+                Credentials::new(text("key").unwrap(), text("secret").unwrap(), text("session"), None, "");
+            let now = case["time"].as_u64().unwrap();
+            let token = presign(&audience, &text("region").unwrap(), credentials, at(now)).unwrap();
+            assert_eq!(parts(token.value.expose()), parts(&text("token").unwrap()));
+            assert_eq!(token.expires_at, Some(at(now + 900)));
+        }
+    }
+
+    #[test]
+    fn a_token_does_not_outlive_its_credentials() {
+        let sign = |now| {
+            let credentials = Credentials::new("key", "secret", None, Some(at(1100)), "");
+            presign(&Audience::Kafka { brokers: String::new() }, "eu-west-1", credentials, at(now))
+        };
+        let token = sign(1000).unwrap();
+        assert_eq!(token.expires_at, Some(at(1100)));
+        assert!(parts(token.value.expose()).contains("X-Amz-Expires=100"));
+        assert!(sign(1100).unwrap_err().reason.contains("expired"));
+    }
+
+    #[test]
+    fn the_region_is_taken_from_the_host_names_of_aws() {
+        for (hosts, region) in [
+            ("b-1.shop-prod-1.abc123.c2.kafka.eu-west-1.amazonaws.com:9098,other:1", Some("eu-west-1")),
+            ("boot-abc.c1.kafka-serverless.us-gov-west-1.amazonaws.com:9098", Some("us-gov-west-1")),
+            ("shop-db-1.cluster-abc.us-east-2.rds.amazonaws.com", Some("us-east-2")),
+            ("shop.abc.rds.cn-north-1.amazonaws.com.cn", Some("cn-north-1")),
+            ("shop-db-1.example.com", None),
+        ] {
+            assert_eq!(region_of(hosts).as_deref(), region, "{hosts}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! What hosted clusters do differently: quotas, policies, and the ways in which Event Hubs refuses a request.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::thread;
+
+use crate::kit::*;
+
+/// Event Hubs closes the connection on a larger request.
+const REQUEST_BYTES_MAX: usize = 1_046_528;
+const POLICY_VIOLATION: u8 = 44;
+
+fn large_row(outbox: &NumberedOutbox<'_>, key: &str, number: u64, bytes: usize) {
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload) \
+         values ('a', '{key}', 'e', '{}', jsonb_build_object('n', {number}, 'filler', repeat('x', {bytes})))",
+        outbox.topic
+    ));
+}
+
+#[test]
+fn a_quota_is_named_and_causes_no_restart_of_the_producer() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    kafka.configure("clients", &outbox.topic, "producer_byte_rate=10000");
+    let relay = outbox.fixture.walpost("run").env("WALPOST_KAFKA_CLIENT_ID", &outbox.topic).spawn();
+    // The broker stores it, and then ignores the connection for about 20 seconds.
+    large_row(&outbox, "k", 1, 300_000);
+    relay.wait_log("throttle_ms", seconds(40));
+    outbox.insert([2]);
+    wait_for(seconds(40), "the quota to be named", || relay.readyz().1.contains("producer_byte_rate"));
+    relay.wait_published(2, seconds(60));
+    outbox.wait_arrived(&[1, 2]);
+    assert_eq!(relay.metric("walpost_retries_total", "kafka"), Some(0.0), "{}", relay.log());
+}
+
+#[test]
+fn a_refused_topic_creation_quotes_the_broker() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let doctor = fixture.walpost("doctor --json --topics-create partitions=1,replication=3 --topic").arg(&fixture.name);
+    let check = doctor.output(seconds(60)).check("kafka.rights");
+    assert!(check.saw.contains("only 1 broker(s) are registered"), "{check:?}");
+}
+
+#[test]
+fn a_large_row_and_heavy_throttling_do_not_block_event_hubs() {
+    let (kafka, postgres) = (Kafka::builder().proxied().start(), Postgres::start_major(MAJOR));
+    let (proxy, refusals) = (kafka.brokers()[0].proxy.as_ref().expect("a proxy"), Arc::new(AtomicU32::new(0)));
+    proxy.lead_to(event_hubs_gateway(proxy.upstream, refusals.clone()));
+    let outbox = NumberedOutbox::new(&postgres, &kafka);
+    kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "5000000")]);
+    outbox.insert([1]);
+    large_row(&outbox, "large", 0, 1_200_000);
+    outbox.insert([2]);
+
+    // Under another name, walpost cannot know the limit, but it reports what happens.
+    let relay = outbox.fixture.walpost("run").env("WALPOST_BROKERS", kafka.proxied_bootstrap()).spawn();
+    wait_for(seconds(60), "the disconnects to be named", || {
+        relay.get("/readyz").is_ok_and(|(_, body)| body.contains("closed the connection while records were in flight"))
+    });
+    relay.kill9();
+
+    let relay = outbox
+        .fixture
+        .walpost("run")
+        .env("LD_PRELOAD", preloaded_library("loopback_resolver"))
+        .env("WALPOST_BROKERS", format!("walpost-tests.servicebus.windows.net:{}", proxy.port))
+        .env("WALPOST_ON_ROUTE_ERROR", "stop")
+        .spawn();
+    outbox.wait_arrived(&[1, 2]);
+    let parked = || outbox.sql.number("select count(*) from walpost.parked_messages");
+    wait_for(seconds(30), "the large row to be parked", || parked() == 1);
+
+    // With the back-off between them, these outlast the time after which on_route_error applies.
+    refusals.store(5, SeqCst);
+    outbox.insert([3, 4]);
+    outbox.wait_arrived(&[1, 2, 3, 4]);
+    assert_eq!((refusals.load(SeqCst), parked()), (0, 1));
+    assert!(relay.log().contains("Event Hubs throttles"), "{}", relay.log());
+}
+
+/// Passes requests on to a broker, except large ones, and answers the next `refusals` Produce requests itself.
+fn event_hubs_gateway(broker: u16, refusals: Arc<AtomicU32>) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("an address").port();
+    let serve = move |mut client: TcpStream, refusals: &AtomicU32| -> io::Result<()> {
+        let mut broker = TcpStream::connect(("127.0.0.1", broker))?;
+        loop {
+            let request = read_frame(&mut client)?;
+            if request.len() > REQUEST_BYTES_MAX {
+                return Ok(());
+            }
+            let is_produce = request.starts_with(&[0, 0]);
+            if is_produce && refusals.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+                write_frame(&mut client, &policy_violation(&request))?;
+            } else {
+                write_frame(&mut broker, &request)?;
+                write_frame(&mut client, &read_frame(&mut broker)?)?;
+            }
+        }
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let refusals = refusals.clone();
+            thread::spawn(move || serve(client, &refusals));
+        }
+    });
+    port
+}
+
+fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut length = [0; 4];
+    stream.read_exact(&mut length)?;
+    let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut frame).map(|()| frame)
+}
+
+fn write_frame(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
+    stream.write_all(&[&(frame.len() as u32).to_be_bytes(), frame].concat())
+}
+
+/// The response to a Produce request for one partition.
+fn policy_violation(request: &[u8]) -> Vec<u8> {
+    assert!((9..=12).contains(&request[3]), "an unknown version of Produce: {}", request[3]);
+    // After the client id come the header's tags, the transactional id, acks and the timeout.
+    let topics = 10 + usize::from(request[9]) + 1 + 1 + 2 + 4;
+    // The number of topics, the name, the number of partitions and the partition are the same in the response.
+    let partition = &request[topics..topics + 1 + usize::from(request[topics + 1]) + 1 + 4];
+    let (correlation_id, no_offsets) = (&request[4..8], [0xff; 24]);
+    // No record errors, no message and no tags; then the throttle time, and no tags.
+    [correlation_id, &[0], partition, &[0, POLICY_VIOLATION], &no_offsets, &[1, 0, 0, 0], &[0; 5]].concat()
+}

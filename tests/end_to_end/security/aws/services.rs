@@ -1,0 +1,137 @@
+//! Imitations of AWS on loopback: the credential endpoints, and the checks that MSK and RDS make of a token.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use openssl::hash::MessageDigest;
+use openssl::pkey::PKey;
+use openssl::sha::sha256;
+use openssl::sign::Signer;
+use openssl::ssl::{Ssl, SslAcceptor, SslFiletype, SslMethod};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::kit::*;
+
+pub const REGION: &str = "eu-west-1";
+pub const SECRET: &str = "planted-secret-key";
+pub const SESSION: &str = "planted/session+token=";
+pub const IDENTITY: &str = "planted-identity";
+/// The container endpoint issues credentials for this long, and the others for an hour.
+const CONTAINER_SECONDS: u64 = 8;
+
+/// The service and the access key of each accepted login. Each source of credentials has an access key of its own.
+pub type Logins = Arc<Mutex<Vec<(&'static str, String)>>>;
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().expect("a clock").as_secs()
+}
+
+/// Serves STS, the container endpoint and the instance metadata service.
+pub fn credential_endpoints() -> String {
+    serve(|request| {
+        let expiry = |seconds| {
+            let at = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now() + seconds);
+            format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
+        };
+        let json = |key: &str, seconds| {
+            let fields = serde_json::json!({
+                "Code": "Success", "AccessKeyId": key, "SecretAccessKey": SECRET, "Token": SESSION, "Expiration": expiry(seconds)
+            });
+            fields.to_string()
+        };
+        let (body, is_authorized) = (String::from_utf8_lossy(&request.body), request.headers.contains(IDENTITY));
+        match request.line.as_str() {
+            "GET /container" if is_authorized => json(&format!("CONTAINER{}", now()), CONTAINER_SECONDS),
+            "PUT /latest/api/token" => IDENTITY.to_owned(),
+            "GET /latest/meta-data/iam/security-credentials/" if is_authorized => "relay".to_owned(),
+            "GET /latest/meta-data/iam/security-credentials/relay" if is_authorized => json("INSTANCE", 3600),
+            "POST /" if body.contains(IDENTITY) && body.contains("RoleSessionName=walpost") => format!(
+                "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>WEB</AccessKeyId>\
+                 <SecretAccessKey>{SECRET}</SecretAccessKey><SessionToken>{SESSION}</SessionToken><Expiration>{}</Expiration>\
+                 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>",
+                expiry(3600)
+            ),
+            _ => "refused".to_owned(),
+        }
+    })
+}
+
+/// Verifies a presigned `ADDRESS/?QUERY` by the specification of Signature Version 4. Returns its expiry.
+fn verify(url: &str, address: &str, service: &'static str, logins: &Logins) -> Option<u64> {
+    let query = url.strip_prefix(address)?.strip_prefix("/?")?;
+    let mut parameters: BTreeMap<&str, &str> = query.split('&').filter_map(|pair| pair.split_once('=')).collect();
+    let (signature, _) = (parameters.remove("X-Amz-Signature")?, parameters.remove("User-Agent"));
+    let query = Vec::from_iter(parameters.iter().map(|(name, value)| format!("{name}={value}"))).join("&");
+    let request = format!("GET\n/\n{query}\nhost:{address}\n\nhost\n{}", hex::encode(sha256(b"")));
+    let date = *parameters.get("X-Amz-Date")?;
+    let scope = [&date[..8], REGION, service, "aws4_request"];
+    let text = format!("AWS4-HMAC-SHA256\n{date}\n{}\n{}", scope.join("/"), hex::encode(sha256(request.as_bytes())));
+    let expected =
+        scope.into_iter().chain([text.as_str()]).try_fold(format!("AWS4{SECRET}").into_bytes(), |key, part| {
+            let key = PKey::hmac(&key).ok()?;
+            Signer::new(MessageDigest::sha256(), &key).ok()?.sign_oneshot_to_vec(part.as_bytes()).ok()
+        })?;
+    let number = |at: usize| date[at..at + 2].parse::<u8>().expect("two digits");
+    let day = rcgen::date_time_ymd(date[..4].parse().ok()?, number(4), number(6)).unix_timestamp() as u64;
+    let signed_at = [9, 11, 13].into_iter().fold(0, |seconds, at| seconds * 60 + u64::from(number(at))) + day;
+    let expiry = signed_at + parameters.get("X-Amz-Expires")?.parse::<u64>().ok()?;
+    (hex::encode(expected) == signature && now() < expiry).then(|| {
+        let key = parameters["X-Amz-Credential"].split('%').next().expect("an access key");
+        logins.lock().expect("no panic").push((service, key.to_owned()));
+        expiry
+    })
+}
+
+/// The URL for the broker's token validator.
+pub fn msk_validator(logins: Logins) -> String {
+    serve(move |request| {
+        let mut token = String::from_utf8_lossy(&request.body).replace('-', "+").replace('_', "/");
+        token += &"=".repeat(token.len().next_multiple_of(4) - token.len());
+        let url = String::from_utf8(openssl::base64::decode_block(&token).expect("Base64")).expect("text");
+        let address = format!("kafka.{REGION}.amazonaws.com");
+        let expiry = url.strip_prefix("https://").and_then(|url| verify(url, &address, "kafka-cluster", &logins));
+        (expiry.unwrap_or(0) * 1000).to_string()
+    })
+}
+
+/// Checks the token and passes the session on to the server. Returns its port.
+pub fn rds_proxy(postgres_port: u16, certificate: &Certificate, logins: Logins) -> u16 {
+    let mut tls = SslAcceptor::mozilla_intermediate(SslMethod::tls()).expect("a TLS server");
+    tls.set_certificate_chain_file(&certificate.chain_path).expect("a certificate");
+    tls.set_private_key_file(&certificate.key_path, SslFiletype::PEM).expect("a key");
+    let (tls, listener) = (tls.build(), block_on(TcpListener::bind("127.0.0.1:0")).expect("a port"));
+    let port = listener.local_addr().expect("an address").port();
+    let session = move |mut client: TcpStream, ssl: Ssl, logins: Logins| async move {
+        client.read_u64().await?;
+        client.write_all(b"S").await?;
+        let mut client = tokio_openssl::SslStream::new(ssl, client)?;
+        std::pin::Pin::new(&mut client).accept().await.map_err(std::io::Error::other)?;
+        let mut startup = vec![0; client.read_u32().await? as usize - 4];
+        client.read_exact(&mut startup).await?;
+        // AuthenticationCleartextPassword, and the PasswordMessage.
+        client.write_all(b"R\0\0\0\x08\0\0\0\x03").await?;
+        client.read_u8().await?;
+        let mut token = vec![0; client.read_u32().await? as usize - 4];
+        client.read_exact(&mut token).await?;
+        let token = String::from_utf8_lossy(&token[..token.len() - 1]).into_owned();
+        if !token.contains("DBUser=postgres&")
+            || verify(&token, &format!("localhost:{port}"), "rds-db", &logins).is_none()
+        {
+            let fields = b"SFATAL\0VFATAL\0C28000\0MPAM authentication failed\0Rauth_failed\0\0";
+            return client.write_all(&[&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields].concat()).await;
+        }
+        let mut server = TcpStream::connect(("127.0.0.1", postgres_port)).await?;
+        server.write_all(&[&(startup.len() as u32 + 4).to_be_bytes()[..], &startup].concat()).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+    };
+    std::thread::spawn(move || {
+        block_on(async {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(session(client, Ssl::new(tls.context()).expect("a session"), logins.clone()));
+            }
+        });
+    });
+    port
+}

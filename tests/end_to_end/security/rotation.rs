@@ -1,0 +1,116 @@
+//! Kafka's passwords and certificates are replaced while the relay runs.
+
+use std::fs;
+
+use openssl::pkcs12::Pkcs12;
+use openssl::pkey::PKey;
+use openssl::x509::X509;
+
+use crate::kit::*;
+
+const ACCEPTED: &str = "Kafka has accepted the renewed credentials";
+const UNUSABLE: &str = "cannot be used yet";
+
+fn key_store(certificate: &Certificate, password: &str) -> Vec<u8> {
+    let key = PKey::private_key_from_pem(certificate.key_pem.as_bytes()).expect("a key");
+    let certificate = X509::from_pem(certificate.chain_pem.as_bytes()).expect("a certificate");
+    Pkcs12::builder().pkey(&key).cert(&certificate).build2(password).and_then(|it| it.to_der()).expect("a key store")
+}
+
+/// Makes a change, and waits for one more line of this kind, and then for rows from after it.
+#[track_caller]
+fn after(relay: &Walpost, line: &str, change: impl FnOnce()) {
+    let before = relay.log().matches(line).count();
+    change();
+    wait_for(seconds(40), line, || relay.log().matches(line).count() > before);
+    relay.wait_published(relay.published() + 100, seconds(40));
+}
+
+#[track_caller]
+fn wait_refused_certificate(relay: &Walpost) {
+    wait_for(seconds(30), "the refused certificate to be named", || {
+        relay.get("/readyz").is_ok_and(|(_, body)| body.contains("refused the client certificate"))
+    });
+}
+
+#[test]
+fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let kafka = Kafka::builder()
+        .secure(authority.issue(&["localhost"]), &authority)
+        .property("listener.name.secure.ssl.client.auth=required\nconnections.max.reauth.ms=5000")
+        .start();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::without_setup(&postgres, &kafka, Table::Walpost);
+    fixture.walpost("setup --shards 2").succeeds(seconds(30));
+    let dir = new_dir("credentials");
+    let write = |name: &str, contents: &[u8]| fs::write(dir.join(name), contents).expect("a writable folder");
+    let write_pem = |certificate: &Certificate| {
+        write("tls.crt", certificate.chain_pem.as_bytes());
+        write("tls.key", certificate.key_pem.as_bytes());
+    };
+    let write_store = |certificate: &Certificate, password: &str| {
+        write("user.p12", &key_store(certificate, password));
+        write("user.password", password.as_bytes());
+    };
+    let run = |arguments| {
+        fixture
+            .walpost(arguments)
+            .env("WALPOST_BROKERS", kafka.secure_bootstrap())
+            .args("-X security.protocol=sasl_ssl -X sasl.mechanism=SCRAM-SHA-256")
+            .env("WALPOST_KAFKA_SASL_USERNAME", SCRAM_USER)
+            .env_path("WALPOST_KAFKA_SSL_CA_LOCATION", &authority.path)
+            .env_path("WALPOST_KAFKA_SASL_PASSWORD_FILE", &dir.join("password"))
+    };
+    let expired = authority.issue_until(&["relay"], 2001);
+    write("password", SCRAM_PASSWORD.as_bytes());
+    write_pem(&expired);
+    let workload = fixture.workload().transactions_per_second(20).largest_transaction(5);
+    let relay = run("run")
+        .env_path("WALPOST_KAFKA_SSL_CERTIFICATE_LOCATION", &dir.join("tls.crt"))
+        .env_path("WALPOST_KAFKA_SSL_KEY_PEM_FILE", &dir.join("tls.key"))
+        .spawn();
+    wait_refused_certificate(&relay);
+    write_pem(&authority.issue(&["relay"]));
+    relay.wait_streaming();
+    let load = workload.start();
+
+    // The certificate is replaced, but not yet its key. New sessions need new producers, which use the previous pair.
+    let renewed = authority.issue(&["relay"]);
+    after(&relay, UNUSABLE, || write("tls.crt", renewed.chain_pem.as_bytes()));
+    let walsenders = "select string_agg(pid::text, ',') from pg_stat_replication";
+    let (sql, terminated) = (fixture.sql(), fixture.sql().value(walsenders));
+    sql.execute("select pg_terminate_backend(pid) from pg_stat_replication");
+    let replaced = format!("select count(*) = 2 from pg_stat_replication where pid not in ({terminated})");
+    wait_for(seconds(40), "new sessions", || sql.is_true(&replaced));
+    relay.wait_published(relay.published() + 100, seconds(40));
+    after(&relay, ACCEPTED, || write_pem(&renewed));
+
+    // The file has the new password before the broker does. The broker then refuses the old one within five seconds.
+    after(&relay, UNUSABLE, || write("password", b"planted-secret"));
+    // From here on there is a moment without a valid password, and its length depends on the machine.
+    assert!(!relay.log().contains("stalled"), "{}", relay.log());
+    after(&relay, ACCEPTED, || kafka.configure("users", SCRAM_USER, "SCRAM-SHA-256=[password=planted-secret]"));
+    hold(seconds(6), "the relay runs", || relay.is_running());
+    relay.wait_published(relay.published() + 100, seconds(40));
+    assert!(relay.metric("walpost_retries_total", "credentials") >= Some(4.0), "each shard replaces its producer");
+    relay.stop();
+    assert!(!relay.log().contains("planted-secret"), "{}", relay.log());
+
+    // Strimzi replaces a key store and its password together.
+    write_store(&expired, "first");
+    let with_store = |arguments| {
+        run(arguments)
+            .env_path("WALPOST_KAFKA_SSL_KEYSTORE_LOCATION", &dir.join("user.p12"))
+            .env_path("WALPOST_KAFKA_SSL_KEYSTORE_PASSWORD_FILE", &dir.join("user.password"))
+    };
+    let expected = load.stop();
+    let relay = with_store("run").spawn();
+    wait_refused_certificate(&relay);
+    write_store(&renewed, "second");
+    relay.wait_streaming();
+    kafka.wait_arrived(&workload, &expected, seconds(40));
+    relay.stop();
+    // After a new session, shards may publish a row twice.
+    kafka.verify_shards(2, &workload, &expected).assert_at_least_once();
+}
