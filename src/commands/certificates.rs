@@ -1,6 +1,7 @@
 //! The certificates that the settings name for this process: that of the admin server, and those of a client of the two ends.
 
 use crate::config::Config;
+use crate::kafka::credentials::Credentials;
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, Pem};
 
@@ -15,4 +16,12 @@ pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {
         (CertificatePeer::Kafka, pem_of_kafka),
     ];
     all.into_iter().filter_map(|(shown_to, pem)| Some(Certificate { shown_to, pem: pem? })).collect()
+}
+
+/// The same for a running relay, with the certificate for Kafka that is in use, also from a PKCS#12 file.
+pub fn in_use(config: &Config, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
+    let mut all = shown(config, connector);
+    all.retain(|certificate| certificate.shown_to != CertificatePeer::Kafka);
+    all.push(Certificate { shown_to: CertificatePeer::Kafka, pem: Pem::InUse(kafka.certificate()) });
+    all
 }

@@ -14,7 +14,8 @@ use crate::commands::slot_admin::SlotHeld;
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::KafkaSink;
+use crate::kafka::credentials::Credentials;
+use crate::kafka::{KafkaSink, SettingsRefused};
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, Session};
 use crate::relay::shutdown::Shutdown;
@@ -77,7 +78,8 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     // A mistake in the settings is reported before anything starts.
     Router::new(&config)?;
     let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
-    status.certificates.watch(certificates::shown(&config, &connector));
+    let credentials = Credentials::of(&config).map_err(SettingsRefused::from)?;
+    status.certificates.watch(certificates::in_use(&config, &connector, &credentials));
     let admin = start_admin_server(config.http.clone(), status.clone()).await?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),

@@ -32,6 +32,8 @@ pub struct Credentials {
     /// A broker has refused a login since the watcher of the files last looked.
     was_refused: AtomicBool,
     tokens: Option<Arc<BearerTokens>>,
+    /// The client certificate of `files`, as PEM. Empty without one.
+    certificate: Arc<Mutex<String>>,
 }
 
 /// A client that receives renewed tokens.
@@ -74,7 +76,9 @@ impl Credentials {
             version: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
             tokens: BearerTokens::start(&config.kafka)?,
+            certificate: Arc::default(),
         });
+        credentials.note_certificate();
         rotation::start(config, &credentials)?;
         shared.push(Arc::downgrade(&credentials));
         Ok(credentials)
@@ -117,6 +121,22 @@ impl Credentials {
     fn replace_files(&self, files: Arc<CredentialFiles>) {
         *self.files.lock().unwrap_or_else(PoisonError::into_inner) = files;
         self.version.fetch_add(1, Relaxed);
+        self.note_certificate();
+    }
+
+    /// The client certificate that new clients present, as PEM. It changes when a renewed one is put into use.
+    pub fn certificate(&self) -> Arc<Mutex<String>> {
+        self.certificate.clone()
+    }
+
+    fn note_certificate(&self) {
+        let mut settings = ClientConfig::new();
+        for (name, value) in &self.settings.properties {
+            settings.set(name, value.expose());
+        }
+        self.files().apply(&mut settings);
+        let pem = settings.get("ssl.certificate.pem").unwrap_or_default().to_owned();
+        *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 
     /// Why there is no valid token, if the login needs one.

@@ -2,7 +2,7 @@
 //! otherwise goes unnoticed until they expire.
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use openssl::asn1::{Asn1Time, Asn1TimeRef};
@@ -12,6 +12,7 @@ use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, Opts, Registry};
 
 use super::metrics::add;
+use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// Renewal has failed where less than this is left, and less than [`LEFT_SHARE`] of the whole time.
 const LEFT_SECONDS: f64 = 7.0 * 86_400.0;
@@ -32,6 +33,8 @@ label_enum! {
 pub enum Pem {
     File(PathBuf),
     Text(String),
+    /// The one that is in use, which its owner replaces. A renewed file may not be in use yet.
+    InUse(Arc<Mutex<String>>),
 }
 
 /// A certificate that this process shows.
@@ -52,7 +55,8 @@ impl Certificate {
     /// As it is now. None where it cannot be read: its user reports that.
     pub fn validity(&self) -> Option<Validity> {
         let pem = match &self.pem {
-            Pem::File(path) => std::fs::read(path).ok()?,
+            Pem::File(path) => read_limited(path, TLS_BYTES_MAX).ok()?,
+            Pem::InUse(text) => text.lock().ok()?.as_bytes().to_vec(),
             Pem::Text(text) => text.as_bytes().to_vec(),
         };
         // Of a chain the first is one's own.

@@ -16,6 +16,7 @@ use tokio_openssl::SslStream;
 use super::Status;
 use crate::config::{Http, SecretFileError};
 use crate::diagnosis::ErrorText as _;
+use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// A relay answers in a millisecond; one that takes this long hangs.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,7 +108,7 @@ async fn fetch(http: &Http, address: SocketAddr, from: &str) -> Result<Vec<u8>, 
         None => exchange(stream, &request).await.map_err(unreachable),
         Some(path) => {
             let wrong = |why| RequestError::Certificate { from: from.to_owned(), path: path.clone(), why };
-            let pem = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
+            let pem = read_limited(path, TLS_BYTES_MAX).map_err(|error| wrong(error.to_string()))?;
             let stream = handshake(stream, &pem).await.map_err(wrong)?;
             exchange(stream, &request).await.map_err(unreachable)
         }

@@ -25,7 +25,7 @@ pub(super) fn checks(config: &Config) -> Vec<Check> {
 fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
     let place = match &certificate.pem {
         Pem::File(path) => path.display().to_string(),
-        Pem::Text(_) => "ssl.certificate.pem".to_owned(),
+        Pem::Text(_) | Pem::InUse(_) => "ssl.certificate.pem".to_owned(),
     };
     let in_place = "replace it; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {

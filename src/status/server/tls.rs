@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 
 use crate::config::Http;
+use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// The files of `http.tls_certificate` and `http.tls_key` cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -83,11 +84,11 @@ fn context(certificate: &Path, key: &Path) -> Result<SslContext, TlsFileError> {
     let unusable = |what, path: &Path, why: String, more| TlsFileError::Unusable { what, path: path.into(), why, more };
     let of_certificate = |why| unusable("http.tls_certificate", certificate, why, "");
     let of_key = |why| unusable("http.tls_key", key, why, ", without a password, and belong to the certificate");
-    let chain = std::fs::read(certificate).map_err(|error| of_certificate(error.to_string()))?;
+    let chain = read_limited(certificate, TLS_BYTES_MAX).map_err(|error| of_certificate(error.to_string()))?;
     let chain = X509::stack_from_pem(&chain).map_err(|error| of_certificate(first_reason(&error)))?;
     let mut chain = chain.into_iter();
     let own = chain.next().ok_or_else(|| of_certificate("it holds no certificate".to_owned()))?;
-    let pem = std::fs::read(key).map_err(|error| of_key(error.to_string()))?;
+    let pem = read_limited(key, TLS_BYTES_MAX).map_err(|error| of_key(error.to_string()))?;
     // With a passphrase, even an empty one, OpenSSL never asks on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(|error| of_key(first_reason(&error)))?;
     let mut acceptor = SslAcceptor::mozilla_intermediate_v5(SslMethod::tls_server())?;

@@ -76,8 +76,11 @@ fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
     let load = workload.start();
 
     // The certificate is replaced, but not yet its key. New sessions need new producers, which use the previous pair.
-    let renewed = authority.issue(&["relay"]);
+    let renewed = authority.issue_until(&["relay"], 4001);
+    let expiry = || relay.metric("walpost_certificate_not_after_timestamp_seconds", "kafka").expect("the metric");
+    let first_expiry = expiry();
     after(&relay, UNUSABLE, || write("tls.crt", renewed.chain_pem.as_bytes()));
+    assert_eq!(expiry(), first_expiry, "the metric shows the certificate that is in use");
     let walsenders = "select string_agg(pid::text, ',') from pg_stat_replication";
     let (sql, terminated) = (fixture.sql(), fixture.sql().value(walsenders));
     sql.execute("select pg_terminate_backend(pid) from pg_stat_replication");
@@ -85,6 +88,7 @@ fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
     wait_for(seconds(40), "new sessions", || sql.is_true(&replaced));
     relay.wait_published(relay.published() + 100, seconds(40));
     after(&relay, ACCEPTED, || write_pem(&renewed));
+    assert!(expiry() > first_expiry);
 
     // The file has the new password before the broker does. The broker then refuses the old one within five seconds.
     after(&relay, UNUSABLE, || write("password", b"planted-secret"));
