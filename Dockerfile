@@ -1,16 +1,27 @@
-# walpost as an image that holds nothing but walpost: no shell, no package manager. It runs as any user, on a read-only file
-# system. `tests/packaging/image.rs` makes the same file system and runs walpost on it.
+# The image holds only walpost: it has no shell and no package manager, and runs as any user on a read-only file system.
+# `make packaging` builds it and relays a row with it. Building requires BuildKit (the default since Docker 23) or buildah.
 FROM rust:1.88-slim-bookworm AS build
 RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates cmake g++ make perl pkg-config \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /build
-COPY Cargo.toml Cargo.lock ./
-COPY src src
+COPY Cargo.toml Cargo.lock build.rs ./
+COPY .cargo/config.toml .cargo/config.toml
+COPY docs/alerts.md docs/alerts.md
 COPY sql sql
-RUN cargo build --release --locked --no-default-features --features vendored --bin walpost
+COPY src src
+# The commit that `walpost version` prints: --build-arg SOURCE_COMMIT=$(git rev-parse HEAD)
+ARG SOURCE_COMMIT
+# The cache mounts keep the compiled dependencies between builds. Cargo detects changes by modification time, and the
+# cache may come from a newer checkout, so `touch` makes it compile walpost itself every time. The image's binary is
+# stripped, so no debug information is generated.
+RUN --mount=type=cache,id=walpost-registry,target=/usr/local/cargo/registry \
+    --mount=type=cache,id=walpost-target,target=/build/target,sharing=locked \
+    touch build.rs src/lib.rs src/main.rs \
+ && CARGO_PROFILE_RELEASE_DEBUG=false cargo build --release --locked --no-default-features --features vendored --bin walpost \
+ && cp target/release/walpost walpost
 COPY scripts/image-root scripts/image-root
-RUN scripts/image-root target/release/walpost /image
+RUN scripts/image-root walpost /image
 
 FROM scratch
 COPY --from=build /image /

@@ -40,6 +40,10 @@ services:
       KAFKA_SHARE_COORDINATOR_STATE_TOPIC_REPLICATION_FACTOR: 1
       KAFKA_SHARE_COORDINATOR_STATE_TOPIC_MIN_ISR: 1
       KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS: 0
+      # Kept across `docker compose down`, like the data of Postgres, whose checkpoint names this cluster and what it has received.
+      KAFKA_LOG_DIRS: /var/lib/kafka/data
+    volumes:
+      - kafka-data:/var/lib/kafka/data
     ports:
       - "127.0.0.1:19092:19092"
     healthcheck:
@@ -73,3 +77,4 @@ services:
 
 volumes:
   postgres-data:
+  kafka-data:

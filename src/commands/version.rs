@@ -9,29 +9,51 @@ pub struct VersionArgs {
     pub json: bool,
 }
 
-/// Prints the version; `--json` as an object to which members may be added.
+/// Set by `build.rs`. None: the sources were not in a Git repository, and `SOURCE_COMMIT` was not set.
+const COMMIT: Option<&str> = option_env!("BUILT_FROM_COMMIT");
+
+/// Prints the version and the commit; `--json` as an object to which members may be added.
 pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {
     let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     if args.json {
         let platform = format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS);
-        return writeln!(out, "{}", serde_json::json!({ "name": name, "version": version, "platform": platform }));
+        let document = serde_json::json!({ "name": name, "version": version, "platform": platform, "commit": COMMIT });
+        return writeln!(out, "{document}");
     }
-    writeln!(out, "{name} {version}")
+    match COMMIT {
+        Some(commit) => writeln!(out, "{name} {version} ({commit})"),
+        None => writeln!(out, "{name} {version}"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+
+    fn printed(json: bool) -> String {
+        let mut out = Vec::new();
+        run(&VersionArgs { json }, &mut out).unwrap();
+        String::from_utf8(out).unwrap()
+    }
 
     #[test]
     fn says_the_version_of_the_package_in_both_forms() {
-        let printed = |json| {
-            let mut out = Vec::new();
-            run(&VersionArgs { json }, &mut out).unwrap();
-            String::from_utf8(out).unwrap()
-        };
-        assert_eq!(printed(false), format!("walpost {}\n", env!("CARGO_PKG_VERSION")));
+        assert_eq!(printed(false).split_whitespace().nth(1), Some(env!("CARGO_PKG_VERSION")));
         let value: serde_json::Value = serde_json::from_str(&printed(true)).unwrap();
         assert_eq!(value["version"], env!("CARGO_PKG_VERSION"));
+    }
+
+    #[test]
+    fn names_a_commit_if_it_was_built_in_a_repository() {
+        let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+        let head = Command::new("git").args(["rev-parse", "HEAD"]).current_dir(sources).output();
+        let is_repository = sources.join(".git").exists() && head.is_ok_and(|head| head.status.success());
+        let value: serde_json::Value = serde_json::from_str(&printed(true)).unwrap();
+        let Some(commit) = value["commit"].as_str() else { return assert!(!is_repository, "{value}") };
+        let hash = commit.trim_end_matches("-modified");
+        assert!(hash.len() == 12 && hash.chars().all(|digit| digit.is_ascii_hexdigit()), "{commit}");
+        assert!(printed(false).ends_with(&format!(" ({commit})\n")));
     }
 }

@@ -33,7 +33,7 @@ fn walpost_runs_on_the_image_s_file_system() {
     let ran = run(IN_THE_IMAGE);
     let said = String::from_utf8_lossy(&ran.stdout);
     assert!(ran.status.success(), "{said}\n{}", String::from_utf8_lossy(&ran.stderr));
-    assert!(said.starts_with(&format!("walpost {}\n", env!("CARGO_PKG_VERSION"))), "{said}");
+    assert!(said.starts_with(&super::said(super::walpost().arg("version"))), "{said}");
     // It found the authorities' certificates and the host's address, and nobody there.
     assert!(said.contains("refused") && said.ends_with("code 1\n"), "{said}");
 }

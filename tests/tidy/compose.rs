@@ -1,11 +1,11 @@
-//! docker-compose.yml is not run by a test, so as much of it as possible is checked without Docker: its form, its
-//! references, and the settings that it gives walpost, which the binary itself accepts.
+//! Quick checks of docker-compose.yml and the Dockerfile: their form, their references, and the settings that walpost gets.
+//! `make packaging` builds the image and relays a row with these settings.
 
 use std::process::Command;
 
 use yaml_rust2::{Yaml, YamlLoader};
 
-use crate::{File, root};
+use crate::{File, files, none, root};
 
 fn compose() -> Yaml {
     let documents = YamlLoader::load_from_str(&File::read("docker-compose.yml").text);
@@ -116,4 +116,45 @@ fn the_image_is_built_from_what_is_there() {
     let version: Vec<u32> = rust.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
     let least: Vec<u32> = env!("CARGO_PKG_RUST_VERSION").split('.').map_while(|part| part.parse().ok()).collect();
     assert!(version >= least, "Rust {version:?} in the image, {least:?} is needed");
+}
+
+#[test]
+fn kafka_keeps_its_data_as_postgres_does() {
+    let services = &compose()["services"];
+    let log_dirs = services["kafka"]["environment"]["KAFKA_LOG_DIRS"].as_str().expect("a folder for Kafka's data");
+    for (service, folder) in [("postgres", "/var/lib/postgresql/data"), ("kafka", log_dirs)] {
+        let volume = format!("{service}-data:{folder}");
+        assert!(names(&services[service]["volumes"]).contains(&volume.as_str()), "{service} lacks the volume {volume}");
+    }
+}
+
+/// The quick form of building the image: Cargo accepts the manifest with only the copied files, and every embedded file is among them.
+#[test]
+fn the_files_that_the_dockerfile_copies_are_enough_for_cargo() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let dockerfile = File::read("Dockerfile").text;
+    let (before_cargo, _) = dockerfile.split_once("cargo build").expect("a step that runs Cargo");
+    for line in before_cargo.lines().filter_map(|line| line.strip_prefix("COPY ")) {
+        let (sources, destination) = line.rsplit_once(' ').expect("sources and a destination");
+        assert!(destination == "./" || destination == sources, "this test cannot follow COPY {line}");
+        let mut copy = Command::new("cp");
+        copy.args(["-R", "--parents"]).args(sources.split(' ')).arg(folder.path()).current_dir(root());
+        assert!(copy.status().expect("cp").success(), "COPY {line}");
+    }
+    let mut metadata = Command::new(env!("CARGO"));
+    metadata.args(["metadata", "--format-version=1", "--no-deps", "--offline"]).current_dir(folder.path());
+    let metadata = metadata.output().expect("cargo");
+    assert!(metadata.status.success(), "{}", String::from_utf8_lossy(&metadata.stderr));
+    for needed in ["build.rs", "Cargo.lock", ".cargo/config.toml"] {
+        assert!(folder.path().join(needed).exists(), "the Dockerfile does not copy {needed}");
+    }
+    let mut missing = Vec::new();
+    for file in files(&["src"], &[".rs"]).iter().filter(|file| !file.path.contains("tests")) {
+        let code = file.text.split("mod tests {").next().unwrap_or_default();
+        let embedded = ["include_str!(\"", "include_bytes!(\""].into_iter().flat_map(|call| code.split(call).skip(1));
+        let paths = embedded.filter_map(|rest| rest.split('"').next());
+        let paths = paths.filter(|path| !folder.path().join(&file.path).with_file_name(path).exists());
+        missing.extend(paths.map(|path| format!("{}: {path}", file.path)));
+    }
+    none("the Dockerfile copies every file that the sources embed:", missing);
 }
