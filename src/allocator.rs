@@ -13,7 +13,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// One arena: threads that allocate for each other leave holes in each other's. Read by jemalloc before `main`.
 #[cfg(feature = "vendored")]
 #[allow(non_upper_case_globals, reason = "the name that jemalloc looks for")]
-#[unsafe(no_mangle)]
+#[cfg_attr(not(target_vendor = "apple"), unsafe(no_mangle))]
+#[cfg_attr(target_vendor = "apple", unsafe(export_name = "_rjem_malloc_conf"))]
 // SAFETY: nothing else exports the name; jemalloc only reads the zero-terminated text.
 pub static malloc_conf: Option<&'static std::ffi::c_char> = Some(unsafe { &*c"narenas:1,muzzy_decay_ms:0".as_ptr() });
 
@@ -21,7 +22,10 @@ pub static malloc_conf: Option<&'static std::ffi::c_char> = Some(unsafe { &*c"na
 pub fn configure() {
     // Transparent huge pages nearly double the resident memory, and make the relay no faster.
     // SAFETY: sets a flag of this process; no argument is a pointer.
-    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, 0_usize, 0_usize, 0_usize) };
+    #[cfg(target_os = "linux")]
+    unsafe {
+        libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, 0_usize, 0_usize, 0_usize)
+    };
 
     // By default mimalloc returns freed memory only while the process allocates, and a relay may be idle after a large row.
     #[cfg(not(feature = "vendored"))]

@@ -362,9 +362,9 @@ fn truth(text: &str) -> Option<bool> {
 
 /// The name of the operating system's user, as Postgres' own programs take it.
 pub(super) fn os_user(environment: Environment) -> Option<String> {
-    #[cfg(unix)]
-    if let (Ok(ours), Ok(users)) = (std::fs::metadata("/proc/self"), std::fs::read_to_string("/etc/passwd")) {
-        let uid = std::os::unix::fs::MetadataExt::uid(&ours).to_string();
+    if let Ok(users) = std::fs::read_to_string("/etc/passwd") {
+        // SAFETY: geteuid has no arguments and cannot fail.
+        let uid = unsafe { libc::geteuid() }.to_string();
         let line = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
         if let Some(name) = line.and_then(|line| line.split(':').next()) {
             return Some(name.to_owned());

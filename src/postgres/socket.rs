@@ -42,7 +42,7 @@ impl Socket {
     pub(super) fn tcp(stream: TcpStream) -> Socket {
         let is_loopback = stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback())
             && send_buffers_are_large()
-            && set_option(stream.as_raw_fd(), libc::SO_BUF_LOCK, 0);
+            && unlock_buffers(stream.as_raw_fd());
         Socket {
             kind: if is_loopback { SocketKind::Loopback } else { SocketKind::Tcp },
             tcp: Some(stream.as_raw_fd()),
@@ -80,7 +80,7 @@ impl Socket {
         if self.kind == SocketKind::Loopback {
             // A buffer of fixed size may drop a segment that its window had allowed, and the connection then breaks during a long
             // pause. This comes second, because the low-water mark would enlarge an unlocked buffer.
-            set_option(socket, libc::SO_BUF_LOCK, 0);
+            unlock_buffers(socket);
         }
     }
 }
@@ -89,6 +89,17 @@ impl Socket {
 fn send_buffers_are_large() -> bool {
     let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").unwrap_or_default();
     limits.split_whitespace().last().and_then(|max| max.parse::<usize>().ok()).is_some_and(|max| max >= 2 << 20)
+}
+
+/// Lets the kernel size the socket's buffers again. False if it cannot.
+#[cfg(target_os = "linux")]
+fn unlock_buffers(socket: RawFd) -> bool {
+    set_option(socket, libc::SO_BUF_LOCK, 0)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn unlock_buffers(_socket: RawFd) -> bool {
+    false
 }
 
 /// False if the kernel refuses it.

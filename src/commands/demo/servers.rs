@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -207,8 +207,8 @@ struct SystemUser {
 
 impl SystemUser {
     fn of_servers() -> Option<SystemUser> {
-        // The owner of a process' folder is its effective user.
-        let is_root = fs::metadata("/proc/self").is_ok_and(|ours| ours.uid() == 0);
+        // SAFETY: geteuid has no arguments and cannot fail.
+        let is_root = unsafe { libc::geteuid() } == 0;
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         is_root.then(|| ["postgres", "nobody"].iter().find_map(|name| SystemUser::parse(&users, name)))?
     }
