@@ -53,5 +53,8 @@ CREATE TABLE IF NOT EXISTS walpost.parked_messages (
 );
 CREATE INDEX IF NOT EXISTS parked_messages_unit ON walpost.parked_messages (slot_name, topic, md5(key));
 
+-- The state of the relay that holds the slot, for standbys and doctor. Schemas of version 0.1.0 lack the column.
+ALTER TABLE walpost.checkpoint ADD COLUMN IF NOT EXISTS leader_status jsonb;
+
 COMMENT ON SCHEMA walpost IS 'walpost: how far its relays have brought the outbox to Kafka';
 INSERT INTO walpost.schema_version (version) VALUES (2) ON CONFLICT (version) DO NOTHING;

@@ -213,3 +213,12 @@ WHERE r.prrelid = $1::oid AND r.prpubid = $2::text::oid AND p.pubname <> $3::tex
 SELECT EXISTS (
     SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = 'walpost' AND c.relname = $1::text AND has_schema_privilege(n.oid, 'USAGE'))
+
+-- name: leader_status_column
+SELECT EXISTS (
+    SELECT FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = 'walpost' AND c.relname = 'checkpoint' AND a.attname = 'leader_status')
+
+-- name: publication_name
+-- $1 the oid of a publication, as text.
+SELECT pubname::text FROM pg_publication WHERE oid::text = $1::text

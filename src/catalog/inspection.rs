@@ -68,7 +68,7 @@ impl Inspection {
             // After the checkpoint: otherwise a position that was stored in between looks as if the WAL had lost its end.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
-            lacks_added_tables: checkpoint_error.is_none() && !catalog::has_own_table(client, "definitions").await?,
+            lacks_added_tables: checkpoint_error.is_none() && !has_complete_schema(client).await?,
             table_name: name.clone(),
             version,
             lookup,
@@ -174,6 +174,29 @@ impl Inspection {
         }))
     }
 
+    /// Some: the settings name a publication that does not exist, but the one that the slot was read with is unchanged. No row is
+    /// missing then, and only the setting is wrong.
+    pub async fn misnamed_publication(
+        &self,
+        client: &Client,
+        config: &Config,
+    ) -> Result<Option<Diagnosis>, QueryError> {
+        let (None, Some(checkpoint), Some(table)) = (&self.publication, &self.checkpoint, self.table()) else {
+            return Ok(None);
+        };
+        let oid = fingerprint::publication(&checkpoint.fingerprint);
+        let lookup = query::read(client, "the slot's publication");
+        let Some(name): Option<String> = lookup.first(statement!(catalog, publication_name), &[&oid]).await? else {
+            return Ok(None);
+        };
+        let current = fingerprint::read(client, self.version, &name, &table.schema, &table.name).await?;
+        let (named, slot) = (&config.postgres.publication, &checkpoint.slot_name);
+        Ok((current == checkpoint.fingerprint).then(|| Diagnosis {
+            reason: format!("there is no publication {named:?}; slot {slot} was read with the publication {name:?}, which is unchanged"),
+            remedy: format!("set postgres.publication (--publication, WALPOST_PUBLICATION) to {name:?}, and restart walpost"),
+        }))
+    }
+
     /// See [`row_filter::mismatch`].
     pub async fn row_filter_mismatch(&self, client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
         let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
@@ -205,6 +228,11 @@ impl Inspection {
         }
         Ok(tables)
     }
+}
+
+/// Whether schema `walpost` has everything that was added without a change of its version.
+async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
+    Ok(catalog::has_own_table(client, "definitions").await? && catalog::has_leader_status(client).await?)
 }
 
 /// A table's name in the settings, and what the catalog has for it.

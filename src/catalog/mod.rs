@@ -73,3 +73,8 @@ pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
 pub(crate) async fn has_own_table(client: &Client, name: &str) -> Result<bool, QueryError> {
     query::read(client, "the tables of schema walpost").one(statement!(catalog, schema_table), &[&name]).await
 }
+
+/// Whether `walpost.checkpoint` has the column `leader_status`, which version 0.1.0 did not create.
+pub(crate) async fn has_leader_status(client: &Client) -> Result<bool, QueryError> {
+    query::read(client, "the columns of walpost.checkpoint").one(statement!(catalog, leader_status_column), &[]).await
+}

@@ -166,6 +166,12 @@ pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError
     query::read(client, "the roles").one("SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1)", &[&name]).await
 }
 
+/// Whether the role has the attributes LOGIN and REPLICATION.
+pub async fn role_replicates(client: &Client, role: &str) -> Result<bool, QueryError> {
+    let statement = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text AND rolcanlogin AND rolreplication)";
+    query::read(client, "the roles").one(statement, &[&role]).await
+}
+
 /// How a session runs, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionEncryption {

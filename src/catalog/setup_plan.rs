@@ -202,10 +202,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
         steps.push(SetupStep::todo(StepKind::Grants, format!("rights of a relay for role {role}"), sql));
-        notes.push(format!(
-            "role {role} must also be allowed to replicate; if it is not yet, a superuser grants it: ALTER ROLE {role} LOGIN REPLICATION \
-            (Amazon RDS: GRANT rds_replication TO {role})"
-        ));
+        notes.push(replication_note(&role));
     }
     let title = format!("slot {}", wanted.slot);
     steps.push(match present.slot {
@@ -307,6 +304,14 @@ fn added_tables() -> String {
         include_str!("../../sql/009_receipts.sql"),
     ];
     files.map(without_comments).join("\n")
+}
+
+/// The note for the quoted role that `--grants` names. It is unnecessary if that role is known to have the attribute.
+pub fn replication_note(role: &str) -> String {
+    format!(
+        "role {role} must also be allowed to replicate; if it is not yet, a superuser grants it: ALTER ROLE {role} LOGIN REPLICATION \
+        (Amazon RDS: GRANT rds_replication TO {role})"
+    )
 }
 
 /// Returns the SQL that gives a schema of an earlier release the added tables, and its roles the privileges on them.

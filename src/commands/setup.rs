@@ -291,7 +291,12 @@ impl Setup<'_> {
         is_gapless: bool,
     ) -> CommandResult<bool> {
         let table = self.ensure_table(config, database).await?;
-        let plan = self.args.plan(config, database, shard_filter)?;
+        let mut plan = self.args.plan(config, database, shard_filter)?;
+        if let Some(role) = &self.args.grants
+            && server::role_replicates(self.client, role).await?
+        {
+            plan.notes.retain(|note| *note != setup_plan::replication_note(&quote_ident(role)));
+        }
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =
             checkpoint.map(|checkpoint| following(checkpoint, &config.postgres.publication, &table, database.version));

@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use crate::catalog::slot;
-use crate::commands::{CommandResult, Console, connect, shards};
+use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
-use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown};
+use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
 
 /// How long Postgres may take to say something about the slot.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
@@ -19,39 +19,55 @@ pub struct StatusArgs {
     /// Print JSON
     #[arg(long)]
     pub json: bool,
+    /// Exit with 1 unless a relay answers and is ready; on a standby, also if its leader is not ready
+    #[arg(long)]
+    pub check: bool,
 }
 
 impl StatusArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        Ok(run(config, self.json, read_slot(config), console).await?)
+        let is_ready = run(config, self.json, read_slot(config), console).await?;
+        if self.check && !is_ready { Err(CommandError::reported(exit::FOUND)) } else { Ok(()) }
     }
 }
 
 /// Prints the status to `out`. `slot_lookup` asks Postgres for the slot's row and its lag; it is awaited only where no
-/// relay answers.
+/// relay answers. Returns whether the configured relay answered, and it and its leader are ready.
 async fn run(
     config: &Config,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
     out: &mut dyn Write,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     match request_status(&config.http, TIMEOUT).await {
         Ok(answer) => {
             let note = other_slot_note(config, &answer);
+            let is_ready = note.is_none() && answer.status.outbox_state().is_ready();
             if json {
                 if let Some(note) = note {
                     tracing::warn!("{note}");
                 }
-                return print_json(&answer.document, out);
+                print_json(&answer.document, out)?;
+            } else {
+                print_text(&answer.status, note, &format!("{}/runbook", answer.from), out)?;
             }
-            print_text(&answer.status, note, out)
+            Ok(is_ready)
         }
         Err(error) => {
             let slot = tokio::time::timeout(SLOT_WITHIN, slot_lookup).await.unwrap_or(None);
             let status = without_relay(config, &error, slot);
-            if json { print_json(&status, out) } else { print_text(&status, None, out) }
+            if json { print_json(&status, out) } else { print_text(&status, None, &installed_runbook(), out) }?;
+            Ok(false)
         }
     }
+}
+
+/// The runbook's file if the package or the archive has installed it, and otherwise its path in the sources.
+fn installed_runbook() -> String {
+    const IN_SOURCES: &str = "docs/alerts.md";
+    let binary = std::env::current_exe().unwrap_or_default();
+    let installed = binary.ancestors().nth(2).map(|prefix| prefix.join("share/doc/walpost").join(IN_SOURCES));
+    installed.filter(|path| path.exists()).map_or_else(|| IN_SOURCES.to_owned(), |path| path.display().to_string())
 }
 
 /// A warning if the relay that answered is not the configured one.
@@ -108,12 +124,12 @@ fn print_json(document: &impl serde::Serialize, out: &mut dyn Write) -> io::Resu
     writeln!(out, "{}", json_text(document)?)
 }
 
-fn print_text(status: &Status, note: Option<String>, out: &mut dyn Write) -> io::Result<()> {
+fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dyn Write) -> io::Result<()> {
     let mut line = |label: &str, value: &str| writeln!(out, "{label:<12}{value}");
     if let Some(note) = note {
         line("note", &note)?;
     }
-    let ready = if status.state.is_ready() { "ready" } else { "not ready" };
+    let ready = if status.state.is_ready() { readiness(status) } else { "not ready" };
     match status.state {
         State::NotRunning => line("state", status.state.as_str())?,
         state => line("state", &format!("{state} ({ready})"))?,
@@ -122,8 +138,8 @@ fn print_text(status: &Status, note: Option<String>, out: &mut dyn Write) -> io:
     if let Some(remedy) = &status.remedy {
         line("remedy", remedy)?;
     }
-    if let Some(runbook) = status.state.runbook() {
-        line("see", &runbook)?;
+    if let Some(section) = status.runbook_section() {
+        line("see", &format!("{runbook}#{section}"))?;
     }
     for (label, value) in facts(status) {
         // Without a relay most is unknown, and a screen of that word helps nobody.
@@ -208,7 +224,7 @@ mod tests {
         for part in ["stalled (not ready)", "no broker answers", "start a broker", "16/B374D848", "3.0 MiB", "9.9.9"] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
-        assert!(text.contains("docs/alerts.md#state-stalled"), "{text}");
+        assert!(text.contains(&format!("http://{}/runbook#state-stalled", server.address())), "{text}");
         assert!(text.lines().count() < 24 && !text.contains("note"), "{text}");
         server.stop().await;
     }

@@ -22,9 +22,11 @@ use crate::store::parking::{OrderingScope, ParkedMessage};
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
+mod status_writer;
 mod table_watch;
 mod worker;
 
+pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 use worker::ControlWorker;
 
@@ -112,6 +114,7 @@ pub struct ControlDuties {
     /// None: there is no checkpoint, and so no evidence either.
     pub receipts: Option<ReceiptStore>,
     pub tables: TableWatch,
+    pub status: StatusWriter,
 }
 
 /// The loop's end of the task. The task ends when this is dropped.

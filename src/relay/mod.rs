@@ -139,7 +139,7 @@ impl Relay {
         shutdown: Shutdown,
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
-        let starter = SessionStarter::new(config.clone(), connector, options);
+        let starter = SessionStarter::new(config.clone(), connector, options, telemetry.clone());
         Relay {
             config,
             until_caught_up,
@@ -172,6 +172,8 @@ impl Relay {
             if let Some(slot) = self.starter.take_seen_slot() {
                 session::show_slot(&self.telemetry, slot.as_ref());
             }
+            let leader = self.starter.take_seen_leader();
+            self.telemetry.update(|status| status.leader.clone_from(&leader));
             let pause = match started {
                 Ok(start) => {
                     self.waiting_since = None;
@@ -208,7 +210,13 @@ impl Relay {
                 }
                 Err(StartBlocked::Standby { reason }) => {
                     self.check_patience(Diagnosis::new(&reason, "another relay is already streaming; stop it first"))?;
-                    self.report(State::Standby, Diagnosis::new(reason, ""));
+                    let why = match leader {
+                        Some(leader) => {
+                            Diagnosis::new(format!("{reason}; {leader}"), leader.remedy.unwrap_or_default())
+                        }
+                        None => Diagnosis::new(reason, ""),
+                    };
+                    self.report(State::Standby, why);
                     STANDBY_EVERY
                 }
                 Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, RelayError::Decision)?,

@@ -2,6 +2,7 @@
 //! then changes the checkpoint. Whatever prevents that is a [`StartBlocked`].
 
 use std::collections::HashSet;
+use std::ffi::CStr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -21,14 +22,16 @@ use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, Session};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
-use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, TableWatch};
+use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, StatusWriter, TableWatch};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::{AcquiredSlot, ResumeState};
 use crate::relay::session::{KnownTables, SessionResult, SessionStart};
+use crate::status::{LeaderStatus, Telemetry};
 use crate::store::checkpoint::{
     self, Checkpoint, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint,
 };
 use crate::store::epoch;
+use crate::store::leader;
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptQueue;
 use crate::store::shards::reopened;
@@ -76,6 +79,9 @@ pub struct SessionStarter {
     version: Option<u32>,
     /// At the last inspection; the outer None: not inspected since.
     seen_slot: Option<Option<SlotFacts>>,
+    /// The relay that held the slot at the last attempt.
+    seen_leader: Option<LeaderStatus>,
+    telemetry: Arc<Telemetry>,
     /// End once this is confirmed.
     until: Option<Lsn>,
     /// Read nothing that committed there or later.
@@ -107,7 +113,12 @@ struct StartPlan {
 }
 
 impl SessionStarter {
-    pub fn new(config: Arc<Config>, connector: Connector, options: RunOptions) -> SessionStarter {
+    pub fn new(
+        config: Arc<Config>,
+        connector: Connector,
+        options: RunOptions,
+        telemetry: Arc<Telemetry>,
+    ) -> SessionStarter {
         let RunOptions { prepare, until_caught_up, outbox, ends_before } = options;
         let outbox = outbox.unwrap_or_else(|| config.postgres.slot.clone());
         SessionStarter {
@@ -124,6 +135,8 @@ impl SessionStarter {
             version: None,
             seen_slot: None,
             topic_gate: None,
+            seen_leader: None,
+            telemetry,
             until: ends_before,
             ends_before,
         }
@@ -137,6 +150,11 @@ impl SessionStarter {
     /// The slot as the last inspection found it, if there was one since this was last asked.
     pub fn take_seen_slot(&mut self) -> Option<Option<SlotFacts>> {
         self.seen_slot.take()
+    }
+
+    /// The other relay that held the slot at the last attempt to start, if one did.
+    pub fn take_seen_leader(&mut self) -> Option<LeaderStatus> {
+        self.seen_leader.take()
     }
 
     /// Of the server as last seen: `17.5`; empty where none was.
@@ -164,6 +182,9 @@ impl SessionStarter {
         if let Some(holder) = inspection.slot_holder() {
             // The other relay makes the first run.
             self.topic_gate = None;
+            if inspection.checkpoint_error.is_none() {
+                self.seen_leader = leader::read(&control, &postgres.slot).await?;
+            }
             return Err(held(&postgres.slot, &holder));
         }
         // Rows that a polling relay has left are in no stream.
@@ -236,6 +257,9 @@ impl SessionStarter {
         let mut inspection = Inspection::read(client, config, &name).await?;
         self.seen_slot = Some(inspection.slot.clone());
         check_settings(&inspection, config)?;
+        if let Some(problem) = inspection.misnamed_publication(client, config).await? {
+            return Err(StartBlocked::Misconfigured(problem));
+        }
         self.complete_checkpoint(client, &mut inspection).await?;
         definition::follow_inspection(client, config, &mut inspection).await?;
         let verdict = self.resume_state.judge(inspection.slot_history(config, kafka_cluster));
@@ -396,8 +420,17 @@ impl SessionStarter {
         let watch = TableWatch::new(&plan.tables, &policies);
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
         let config = self.config.clone();
-        let duties =
-            ControlDuties { config, server: identity, table_oid: oid, checkpointing, parked, receipts, tables: watch };
+        let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
+        let duties = ControlDuties {
+            config,
+            server: identity,
+            table_oid: oid,
+            checkpointing,
+            parked,
+            receipts,
+            tables: watch,
+            status,
+        };
         if self.until_caught_up && self.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.until = Some(catalog::identity(&control).await?.flush_lsn);
@@ -438,9 +471,12 @@ fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartB
 
 /// Host, process and start: no two holders have the same.
 fn holder() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let mut name = [0_u8; 256];
+    // SAFETY: the call writes at most the given length, which leaves the last byte zero. If it fails, the name is empty.
+    unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) };
+    let host = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
     let started = UNIX_EPOCH.elapsed().unwrap_or_default();
-    format!("{} pid {} {}", host.trim(), std::process::id(), started.as_nanos())
+    format!("{host} pid {} {}", std::process::id(), started.as_nanos())
 }
 
 fn unix_seconds() -> i64 {

@@ -1,6 +1,6 @@
 //! A status in words and human units, for the page and for `walpost status`. Pure.
 
-use super::health::{ConnectionStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
+use super::health::{ConnectionStatus, ShardStatus, SlotStatus, Status, WalStatus};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// WAL that a slot keeps beyond its lag without anything being wrong: the server keeps whole segments and moves
@@ -12,6 +12,8 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
     let stale = status.staleness().map(|caveat| format!(" ({caveat})")).unwrap_or_default();
     let of_slot = |value: Option<String>| Some(value? + &stale);
     let facts = [
+        ("database", status.database.clone()),
+        ("table", status.table.clone()),
         ("slot", of_slot(slot(&status.slot))),
         ("position", of_slot(position(&status.slot))),
         ("lag", of_slot(status.lag_bytes.map(|bytes| format!("{} of WAL not yet confirmed", human_bytes(bytes))))),
@@ -67,12 +69,7 @@ fn room(slot: &SlotStatus) -> Option<String> {
 }
 
 fn oldest(status: &Status) -> Option<String> {
-    // Unknown while nothing is read.
-    let is_read = !matches!(
-        status.state,
-        State::Starting | State::Lost | State::Gap | State::PublicationChanged | State::Recovering | State::NotRunning
-    );
-    let age = human_seconds(status.oldest_unconfirmed_seconds.filter(|_| is_read)?);
+    let age = human_seconds(status.oldest_unconfirmed_seconds.filter(|_| status.reads_rows())?);
     Some(if status.in_flight.messages == Some(0) { "nothing waits".to_owned() } else { format!("waits for {age}") })
 }
 

@@ -18,6 +18,9 @@ use super::recent::EventStatus;
 /// More are forgotten, the oldest first.
 const EVENTS_MAX: usize = 20;
 
+/// One line of the code keeps events for this many topics, so that it cannot push out all other events.
+const TOPICS_PER_CALLSITE_MAX: usize = 10;
+
 /// A line may quote an error of any length.
 const TEXT_BYTES_MAX: usize = 1000;
 
@@ -39,10 +42,11 @@ struct EventLog {
     failed: BTreeMap<String, u64>,
 }
 
-/// All events that one line of the code has logged, or one change of state.
+/// All events that one line of the code has logged about one topic, or one change of state.
 struct EventGroup {
     /// None: a state.
     callsite: Option<Identifier>,
+    topic: Option<String>,
     at: SystemTime,
     level: &'static str,
     text: String,
@@ -52,7 +56,7 @@ struct EventGroup {
 impl Events {
     /// A relay is in another state, or for another reason.
     pub(super) fn state(&self, level: Level, text: String) {
-        self.lock().add(None, level, text);
+        self.lock().add(None, None, level, text);
     }
 
     /// The newest first.
@@ -92,21 +96,27 @@ impl<S: Subscriber> Layer<S> for Events {
         if let Some(topic) = line.topic.as_deref().filter(|_| level == Level::ERROR) {
             log.fail(topic);
         }
-        log.add(Some(event.metadata().callsite()), level, line.text());
+        log.add(Some(event.metadata().callsite()), line.topic.take(), level, line.text());
     }
 }
 
 impl EventLog {
-    /// An event replaces the previous one from the same call site.
-    fn add(&mut self, callsite: Option<Identifier>, level: Level, text: String) {
-        let same = self.events.iter().position(|group| callsite.is_some() && group.callsite == callsite);
+    /// An event replaces the previous one from the same call site about the same topic.
+    fn add(&mut self, callsite: Option<Identifier>, topic: Option<String>, level: Level, text: String) {
+        let same_callsite = |group: &EventGroup| callsite.is_some() && group.callsite == callsite;
+        let same = self.events.iter().position(|group| same_callsite(group) && group.topic == topic);
         let times = 1 + same.and_then(|index| self.events.remove(index)).map_or(0, |group| group.times);
+        if self.events.iter().filter(|group| same_callsite(group)).count() >= TOPICS_PER_CALLSITE_MAX
+            && let Some(oldest) = self.events.iter().position(same_callsite)
+        {
+            self.events.remove(oldest);
+        }
         let level = match level {
             Level::ERROR => "error",
             Level::WARN => "warning",
             _ => "info",
         };
-        self.events.push_back(EventGroup { callsite, at: SystemTime::now(), level, text, times });
+        self.events.push_back(EventGroup { callsite, topic, at: SystemTime::now(), level, text, times });
         while self.events.len() > EVENTS_MAX {
             self.events.pop_front();
         }
@@ -205,6 +215,20 @@ mod tests {
         let newest = events.newest();
         assert_eq!((newest.len(), newest[0].times, newest[0].text.as_str()), (2, 1000, "parked message 999"));
         assert_eq!(events.failed(), BTreeMap::from([("orders".to_owned(), 1000)]));
+    }
+
+    #[test]
+    fn each_topic_has_its_own_event_and_many_topics_leave_room_for_others() {
+        let events = seen(|_| {
+            tracing::warn!("once");
+            for topic in (0..100).chain([99]).map(|number| format!("t{number}")) {
+                tracing::warn!(topic, "{topic} has a single replica");
+            }
+        });
+        let newest = events.newest();
+        assert_eq!((newest[0].text.as_str(), newest[0].times), ("t99 has a single replica", 2));
+        assert_eq!((newest[1].text.as_str(), newest[1].times), ("t98 has a single replica", 1));
+        assert_eq!(newest[TOPICS_PER_CALLSITE_MAX].text, "once");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
 use crate::units::Lsn;
 
@@ -59,11 +60,6 @@ impl State {
         matches!(self, State::Stopped | State::Lost | State::Gap | State::PublicationChanged)
     }
 
-    /// The section of the runbook, for a state that is not ready.
-    pub fn runbook(self) -> Option<String> {
-        (!self.is_ready()).then(|| format!("docs/alerts.md#state-{self}"))
-    }
-
     /// What is true of the state in general, for when no reason was given.
     pub fn meaning(self) -> &'static str {
         match self {
@@ -111,6 +107,12 @@ pub struct Status {
     /// Why published rows are not marked or deleted as the settings ask. Streaming does not depend on it.
     #[serde(default)]
     pub cleanup_error: Option<String>,
+    /// On a standby: the relay that holds the slot. Null otherwise, and if another program holds it.
+    pub leader: Option<LeaderStatus>,
+    /// `host:port/name`.
+    pub database: Option<String>,
+    /// The outbox table, as in the settings. Several tables are separated by commas.
+    pub table: Option<String>,
     /// The version of the relay that answers.
     pub version: Option<String>,
     /// The last minutes.
@@ -124,6 +126,23 @@ impl Status {
     /// A status of which nothing is known but the state.
     pub fn of(state: State) -> Status {
         Status { state, ..Status::default() }
+    }
+
+    /// The state that decides whether rows are published: on a standby, that of a blocked leader.
+    pub fn outbox_state(&self) -> State {
+        self.leader.as_ref().and_then(LeaderStatus::blocked_state).unwrap_or(self.state)
+    }
+
+    /// The anchor of the runbook's section, unless the relay and its leader are ready.
+    pub fn runbook_section(&self) -> Option<String> {
+        let state = self.outbox_state();
+        (!state.is_ready()).then(|| format!("state-{state}"))
+    }
+
+    /// Whether this relay reads the slot, and so knows which rows wait.
+    pub(super) fn reads_rows(&self) -> bool {
+        use State::{CatchingUp, Draining, Stalled, Stopped, Streaming, WaitingForTopic};
+        matches!(self.state, CatchingUp | Streaming | Stalled | WaitingForTopic | Stopped | Draining)
     }
 
     /// An urgent warning, in any state.
@@ -314,6 +333,7 @@ mod tests {
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
             "cleanup_error": null,
+            "leader": null, "database": null, "table": null,
             "version": null,
             "recent": null,
         });

@@ -26,7 +26,7 @@ pub const TOPICS_MAX: usize = 100;
 pub const OTHER: &str = "other";
 
 /// Seconds. A quiet relay acknowledges in a few milliseconds; five minutes is an outage.
-const LATENCY_BUCKETS: [f64; 17] =
+pub(super) const LATENCY_BUCKETS: [f64; 17] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
 
 /// Why a connection to Postgres is tried again: the kinds of its errors.
@@ -323,6 +323,11 @@ impl Metrics {
         let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.own.get()));
         counts.filter(|(_, published)| *published > 0).collect()
+    }
+
+    /// The histograms of the latency from commit to acknowledgement, one for each topic.
+    pub(super) fn end_to_end_latencies(&self) -> Vec<prometheus::proto::MetricFamily> {
+        self.end_to_end_latency.collect()
     }
 
     /// `messages` records were confirmed `latency` after they were handed to the producer.

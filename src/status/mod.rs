@@ -25,10 +25,13 @@ mod latency_histogram;
 mod summary;
 pub mod health;
 mod json;
+mod leader;
 pub mod logging;
 pub mod metrics;
 mod page;
 mod recent;
+mod recent_latency;
+mod runbook;
 pub mod server;
 mod cleanup_metrics;
 mod traces;
@@ -40,11 +43,12 @@ pub use events::Events;
 pub use health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
+pub use leader::LeaderStatus;
 pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, History, RecentActivity, TopicStatus};
-pub use summary::{Severity, Summary, readiness, severity, state_title, summaries};
+pub use summary::{Severity, Summary, outbox_title, readiness, severity, state_title, summaries};
 pub use traces::{Traces, TracesError};
 
 /// A state that is not ready is logged again after so long.

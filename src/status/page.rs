@@ -9,13 +9,13 @@ use openssl::{base64, sha::sha256};
 use super::describe::{facts, or_unknown};
 use super::health::{ShardStatus, SlotStatus, Status};
 use super::recent::{EventStatus, RecentActivity, TopicStatus};
-use super::summary::{Severity, readiness, severity, state_title, summaries};
+use super::summary::{Severity, outbox_title, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 mod chart;
 
 const DOCUMENT: &str = include_str!("page/page.html");
-const STYLE: &str = include_str!("page/page.css");
+pub(super) const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
 
 /// Below these a chart does not fill its height: some log is always just being read.
@@ -62,23 +62,23 @@ pub fn main(status: &Status) -> String {
 }
 
 fn state(page: &mut String, status: &Status) {
-    let (class, sign) = match severity(status.state) {
+    let (class, sign) = match severity(status.outbox_state()) {
         Severity::Good => ("good", "✓"),
         Severity::Busy => ("busy", "…"),
         Severity::Bad => ("bad", "✕"),
     };
-    let name = slot_name(&status.slot);
-    let (words, readiness) = (state_title(status.state), readiness(status.state));
+    let outbox = escaped(&outbox_title(status));
+    let (words, readiness) = (state_title(status.state), readiness(status));
     let reason = with_code(&escaped(status.reason()));
     *page += &format!(
-        "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, slot {name}</p>\n\
+        "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, {outbox}</p>\n\
          <h1><span><span aria-hidden=\"true\">{sign}</span> {words}</span> <small>{readiness}</small></h1>\n<p>{reason}</p>\n"
     );
     if let Some(remedy) = &status.remedy {
         *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
     }
-    if let Some(runbook) = status.state.runbook() {
-        *page += &format!("<p>See <code>{runbook}</code></p>\n");
+    if let Some(section) = status.runbook_section() {
+        *page += &format!("<p>See <a href=\"runbook#{section}\">the runbook</a>.</p>\n");
     }
     *page += "</section>\n";
 }
@@ -199,12 +199,12 @@ fn all_numbers(page: &mut String, status: &Status) {
 }
 
 /// What stands between backticks is a command.
-fn with_code(escaped: &str) -> String {
+pub(super) fn with_code(escaped: &str) -> String {
     let parts = escaped.split('`').enumerate();
     parts.map(|(index, part)| if index % 2 == 1 { format!("<code>{part}</code>") } else { part.to_owned() }).collect()
 }
 
-fn escaped(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;").replace('\'', "&#39;")
 }
 

@@ -13,12 +13,14 @@ use super::events::Events;
 use super::health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status};
 use super::metrics::add;
 use super::recent::Samples;
+use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::{CleanupMetrics, Telemetry};
 
 /// What the admin server and systemd report.
 pub struct ProcessStatus {
     /// The slot in the settings.
     outbox: String,
+    database: Option<String>,
     /// Never empty.
     relays: RwLock<Vec<Arc<Telemetry>>>,
     /// Of the table, which all relays share.
@@ -27,6 +29,7 @@ pub struct ProcessStatus {
     /// What tells the replicas of one outbox from those of another.
     info: Registry,
     samples: Mutex<Samples>,
+    latencies: Mutex<RecentLatencies>,
     events: Events,
 }
 
@@ -49,7 +52,9 @@ impl ProcessStatus {
         relay.report_to(&events);
         let (relays, samples) = (RwLock::new(vec![relay]), Mutex::default());
         let (swept, certificates) = (CleanupMetrics::default(), Certificates::default());
-        Arc::new(ProcessStatus { outbox, relays, swept, certificates, info, samples, events })
+        let database = (!database.is_empty()).then(|| database.to_owned());
+        let latencies = Mutex::default();
+        Arc::new(ProcessStatus { outbox, database, relays, swept, certificates, info, samples, latencies, events })
     }
 
     /// Shows these from now on, in this order. An empty list is ignored.
@@ -76,13 +81,24 @@ impl ProcessStatus {
     pub fn status(&self) -> Status {
         let mut recent = self.samples().recent(self.topics(), &self.events.failed());
         recent.events = self.events.newest();
-        Status { recent: Some(recent), ..self.now() }
+        let latencies = self.latencies().of_last_minute(self.latency_counts());
+        (recent.latency_p50_seconds, recent.latency_p99_seconds) = (latencies.quantile(0.5), latencies.quantile(0.99));
+        Status { recent: Some(recent), database: self.database.clone(), ..self.now() }
     }
 
     /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
         let (now, topics) = (self.now(), self.topics());
         self.samples().add(Instant::now(), &now, topics);
+        self.latencies().add(self.latency_counts());
+    }
+
+    fn latencies(&self) -> MutexGuard<'_, RecentLatencies> {
+        self.latencies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn latency_counts(&self) -> LatencyCounts {
+        LatencyCounts::of(self.relays().iter().flat_map(|relay| relay.metrics.end_to_end_latencies()))
     }
 
     fn samples(&self) -> MutexGuard<'_, Samples> {
@@ -155,10 +171,14 @@ const BY_SEVERITY: [State; 13] = [
 /// One status for the shards of an outbox. Each slot lags behind the same log, so positions and their distances are those of the
 /// slowest; what is counted is added up.
 fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
-    let severity = |status: &Status| BY_SEVERITY.iter().position(|state| *state == status.state);
-    let Some(worst) = shards.iter().min_by_key(|status| severity(status)).cloned() else {
+    let worst_by = |state: fn(&Status) -> State| {
+        shards.iter().min_by_key(|status| BY_SEVERITY.iter().position(|known| *known == state(status))).cloned()
+    };
+    // Readiness depends on this process alone, but the reason may be that of a shard whose leader is blocked.
+    let Some((own, worst)) = worst_by(|status| status.state).zip(worst_by(Status::outbox_state)) else {
         return Status::of(State::Starting);
     };
+    let worst = if own.state.is_ready() { worst } else { own.clone() };
     let name = worst.slot.name.as_deref().unwrap_or_default();
     let all = |of: fn(&Status) -> Option<u64>| shards.iter().map(of).collect::<Option<Vec<u64>>>();
     let sum = |of| all(of).map(|values| values.iter().sum());
@@ -170,7 +190,10 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     let slots = || shards.iter().map(|status| &status.slot);
     Status {
         cleanup_error: None,
-        state: worst.state,
+        leader: worst.leader.clone(),
+        database: None,
+        table: worst.table.clone(),
+        state: own.state,
         reason: Some(format!("{name}: {}", worst.reason())),
         remedy: worst.remedy.clone(),
         slot: SlotStatus {
@@ -236,6 +259,17 @@ mod tests {
         severity.sort_unstable();
         all.sort_unstable();
         assert_eq!(severity, all, "every state has its gravity");
+    }
+
+    #[test]
+    fn a_blocked_leader_of_one_shard_is_reported_but_does_not_affect_readiness() {
+        let (process, standby) = (ProcessStatus::of(shard(0, State::Starting), ""), shard(1, State::Standby));
+        let leader = crate::status::LeaderStatus { state: Some(State::Stalled), ..Default::default() };
+        standby.update(|status| status.leader = Some(leader));
+        process.show(vec![shard(0, State::Streaming), standby]);
+        let status = process.now();
+        assert_eq!((status.state, status.outbox_state()), (State::Streaming, State::Stalled));
+        assert_eq!(status.reason(), "walpost_1_1: why 1");
     }
 
     #[test]

@@ -20,6 +20,12 @@ const SAMPLES_MAX: usize = 121;
 const RATE_OVER: usize = 3;
 const LOG_RATE_OVER: usize = 12;
 
+/// The server advances `restart_lsn` about every 15 s, so in this many samples the WAL retained for a healthy relay rises and falls.
+const SAWTOOTH_SAMPLES: usize = 6;
+
+/// While the relay is ready, growth within one WAL segment is only a change of the load.
+const WAL_SEGMENT_BYTES: u64 = 16 << 20;
+
 /// Topics that are shown.
 const TOPICS_SHOWN: usize = 10;
 
@@ -31,8 +37,12 @@ pub struct RecentActivity {
     pub published_per_second: Option<f64>,
     /// By how much the log grows that the server keeps for the slot, over the last minute; 0 where it does not grow.
     pub retained_wal_bytes_per_second: Option<f64>,
-    /// When `safe_wal_bytes` is used up if it goes on like this; null where it does not get less, and without a cap.
+    /// When `safe_wal_bytes` is used up if the retained WAL keeps growing; null if it does not grow steadily, and without a cap.
     pub safe_wal_seconds: Option<f64>,
+    /// The median and the 99th percentile of the time from commit to acknowledgement in the last minute. Each is the upper bound of a
+    /// bucket of the metric, and at most 300. Null if nothing was published.
+    pub latency_p50_seconds: Option<f64>,
+    pub latency_p99_seconds: Option<f64>,
     pub history: History,
     /// How many topics were published to.
     pub topic_count: usize,
@@ -91,6 +101,7 @@ struct Sample {
     lag_bytes: Option<u64>,
     retained_wal_bytes: Option<u64>,
     safe_wal_bytes: Option<i64>,
+    is_ready: bool,
 }
 
 /// The samples of the last ten minutes.
@@ -111,6 +122,7 @@ impl Samples {
             lag_bytes: status.lag_bytes.filter(|_| seen),
             retained_wal_bytes: status.slot.retained_wal_bytes.filter(|_| seen),
             safe_wal_bytes: status.slot.safe_wal_bytes.filter(|_| seen),
+            is_ready: status.outbox_state().is_ready(),
         });
         self.topics.push_back((at, topics));
         while self.samples.len() > SAMPLES_MAX {
@@ -123,22 +135,33 @@ impl Samples {
 
     /// All but the events. `topics`: their messages as of now; `failed`: of each topic.
     pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> RecentActivity {
-        let falls = self.rate(LOG_RATE_OVER, |sample| sample.safe_wal_bytes.map(|bytes| -(bytes as f64)));
+        let growth = self.rate(LOG_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64));
         let left = self.samples.back().and_then(|sample| sample.safe_wal_bytes);
         RecentActivity {
             published_per_second: self.rate(RATE_OVER, |sample| Some(sample.published as f64)).map(at_least_zero),
-            retained_wal_bytes_per_second: self
-                .rate(LOG_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64))
-                .map(at_least_zero),
-            safe_wal_seconds: falls
+            retained_wal_bytes_per_second: growth.map(at_least_zero),
+            // The fall of `safe_wal_size` predicts nothing: it falls within each WAL segment, and then jumps back.
+            safe_wal_seconds: growth
                 .zip(left)
-                .filter(|(falls, left)| *falls > 0.0 && *left > 0)
-                .map(|(falls, left)| (left as f64 / falls).round()),
+                .filter(|(growth, left)| *growth > 0.0 && *left > 0 && self.retained_wal_accumulates())
+                .map(|(growth, left)| (left as f64 / growth).round()),
+            latency_p50_seconds: None,
+            latency_p99_seconds: None,
             history: self.history(),
             topic_count: topics.len(),
             topics: self.topics(topics, failed),
             events: Vec::new(),
         }
+    }
+
+    /// Whether the lowest recent value of the retained WAL is above the highest value of up to two minutes ago.
+    fn retained_wal_accumulates(&self) -> bool {
+        let newest_first = self.samples.iter().rev().take(4 * SAWTOOTH_SAMPLES);
+        let retained: Vec<u64> = newest_first.map_while(|sample| sample.retained_wal_bytes).collect();
+        let Some((recent, earlier)) = retained.split_at_checked(SAWTOOTH_SAMPLES) else { return false };
+        let Some(earliest) = earlier.last_chunk::<SAWTOOTH_SAMPLES>() else { return false };
+        let floor = if self.samples.back().is_some_and(|sample| sample.is_ready) { WAL_SEGMENT_BYTES } else { 0 };
+        recent.iter().min() > earliest.iter().max().max(Some(&floor))
     }
 
     /// How much a value has grown a second, over the last `intervals` or as many as there are.
@@ -224,7 +247,8 @@ mod tests {
         for step in 0..30u64 {
             let at = start + SAMPLE_EVERY * u32::try_from(step).unwrap();
             let safe = 1_000_000 - 5_000 * i64::try_from(step).unwrap();
-            samples.add(at, &status(step * 50, step * 5_000, Some(safe)), HashMap::new());
+            let stalled = Status { state: State::Stalled, ..status(step * 50, step * 5_000, Some(safe)) };
+            samples.add(at, &stalled, HashMap::new());
         }
         let recent = samples.recent(HashMap::new(), &BTreeMap::new());
         assert_eq!(recent.published_per_second, Some(10.0));
@@ -238,6 +262,28 @@ mod tests {
         }
         let recent = samples.recent(HashMap::new(), &BTreeMap::new());
         assert_eq!((recent.safe_wal_seconds, recent.retained_wal_bytes_per_second), (None, Some(0.0)));
+    }
+
+    /// Whether any time is predicted within an hour of streaming. The server is idle for `idle_steps`, and then writes
+    /// `bytes_per_step`, of which the relay confirms `percent_confirmed`. `restart_lsn` advances in every fifth step.
+    fn predicts(idle_steps: u64, bytes_per_step: u64, percent_confirmed: u64) -> bool {
+        let (mut samples, start) = (Samples::default(), Instant::now());
+        let written = |step: u64| step.saturating_sub(idle_steps) * bytes_per_step;
+        (0..720).any(|step| {
+            let restart = written(step - step % 5) * percent_confirmed / 100;
+            let safe = (64 << 30) + restart - restart % WAL_SEGMENT_BYTES - written(step);
+            let status = status(0, written(step) - restart, i64::try_from(safe).ok());
+            samples.add(start + SAMPLE_EVERY * u32::try_from(step).unwrap(), &status, HashMap::new());
+            samples.recent(HashMap::new(), &BTreeMap::new()).safe_wal_seconds.is_some()
+        })
+    }
+
+    #[test]
+    fn the_sawtooth_of_a_healthy_relay_predicts_no_loss_of_the_slot() {
+        assert!(!predicts(0, 35_000, 100));
+        assert!(!predicts(30, 35_000, 100), "when the load begins");
+        assert!(!predicts(30, 50 << 20, 100), "under a heavy load");
+        assert!(predicts(0, 5 << 20, 50), "a relay that keeps falling behind");
     }
 
     #[test]

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::recent::SAMPLE_EVERY;
-use super::{ProcessStatus, json_text, page};
+use super::{ProcessStatus, json_text, page, runbook};
 use crate::config::Http;
 use connection::BoundedListener;
 use guard::AccessGuard;
@@ -145,7 +145,10 @@ fn router(process: Arc<ProcessStatus>, guard: AccessGuard) -> Router {
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .route("/status", get(status))
-        .fallback(async || plain(StatusCode::NOT_FOUND, "there are /, /livez, /readyz, /metrics and /status\n"))
+        .route("/runbook", get(async || document(runbook::PAGE.clone())))
+        .fallback(async || {
+            plain(StatusCode::NOT_FOUND, "there are /, /livez, /readyz, /metrics, /status and /runbook\n")
+        })
         .method_not_allowed_fallback(move || async move { plain(StatusCode::METHOD_NOT_ALLOWED, read_only) })
         .with_state(process)
         .layer(middleware::from_fn_with_state(Arc::new(guard), admit))
@@ -177,8 +180,11 @@ async fn admit(Shared(guard): Shared<Arc<AccessGuard>>, request: Request, next: 
 }
 
 async fn root(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
-    let page = answer(StatusCode::OK, HTML, page::render(&process.status()));
-    ([(header::CONTENT_SECURITY_POLICY, page::POLICY.as_str())], page).into_response()
+    document(page::render(&process.status()))
+}
+
+fn document(html: String) -> Response {
+    ([(header::CONTENT_SECURITY_POLICY, page::POLICY.as_str())], answer(StatusCode::OK, HTML, html)).into_response()
 }
 
 async fn livez(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {

@@ -2,6 +2,7 @@
 
 use super::describe::or_unknown;
 use super::health::{State, Status, WalStatus};
+use super::metrics::LATENCY_BUCKETS;
 use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
 /// Less time than this until the slot is invalidated is alarming.
@@ -44,9 +45,18 @@ pub fn severity(state: State) -> Severity {
     }
 }
 
-/// Whether the state is ready, and whether it needs the operator.
-pub fn readiness(state: State) -> &'static str {
-    match state {
+/// Which outbox the relay serves, so that two deployments do not look alike.
+pub fn outbox_title(status: &Status) -> String {
+    let slot = Some(status.slot.name.as_deref().unwrap_or("not known yet"));
+    let parts = [("database", status.database.as_deref()), ("table", status.table.as_deref()), ("slot", slot)];
+    let parts = parts.into_iter().filter_map(|(label, name)| Some(format!("{label} {}", name?)));
+    parts.collect::<Vec<_>>().join(", ")
+}
+
+/// Whether the relay is ready, and whether it or its leader needs the operator.
+pub fn readiness(status: &Status) -> &'static str {
+    match status.state {
+        state if state.is_ready() && !status.outbox_state().is_ready() => "ready, but the leader is not",
         state if state.needs_decision() => "not ready: manual decision required",
         state if state.is_ready() => "ready",
         _ => "not ready",
@@ -55,7 +65,7 @@ pub fn readiness(state: State) -> &'static str {
 
 /// The key figures, the most important first.
 pub fn summaries(status: &Status) -> Vec<Summary> {
-    vec![lag(status), published(status), in_flight(status), parked(status), room(status), connections(status)]
+    [lag, latency, published, in_flight, parked, room, connections].map(|summary| summary(status)).into()
 }
 
 fn normal(label: &'static str, value: String, detail: String) -> Summary {
@@ -65,11 +75,28 @@ fn normal(label: &'static str, value: String, detail: String) -> Summary {
 fn lag(status: &Status) -> Summary {
     let detail = match (status.in_flight.messages, status.oldest_unconfirmed_seconds) {
         _ if status.lag_bytes.is_none() => String::new(),
+        _ if !status.reads_rows() => "whether rows wait is unknown".to_owned(),
         (Some(0), _) => "no row waits".to_owned(),
         (_, Some(seconds)) => format!("of log; a row waits for {}", human_seconds(seconds)),
         _ => String::new(),
     };
     normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), status.staleness().map_or(detail, str::to_owned))
+}
+
+fn latency(status: &Status) -> Summary {
+    const LABEL: &str = "Latency";
+    let Some(recent) = status.recent.as_ref().filter(|_| status.reads_rows()) else {
+        return normal(LABEL, "unknown".to_owned(), String::new());
+    };
+    let Some((median, p99)) = recent.latency_p50_seconds.zip(recent.latency_p99_seconds) else {
+        return normal(LABEL, "unknown".to_owned(), "no rows in the last minute".to_owned());
+    };
+    let bound = |seconds: f64| match seconds {
+        ..1.0 => format!("< {} ms", seconds * 1000.0),
+        _ if LATENCY_BUCKETS.last() == Some(&seconds) => "minutes".to_owned(),
+        _ => format!("< {seconds} s"),
+    };
+    normal(LABEL, bound(median), format!("median; 99th percentile {}", bound(p99)))
 }
 
 fn published(status: &Status) -> Summary {
@@ -114,7 +141,7 @@ fn room(status: &Status) -> Summary {
                     detail: format!("until {bytes} are used up, as it goes now"),
                     alarming: seconds < ROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
                 },
-                None => normal(LABEL, bytes, "and not getting less".to_owned()),
+                None => normal(LABEL, bytes, "retained WAL is not accumulating".to_owned()),
             }
         }
         (None, None) => normal(LABEL, "unknown".to_owned(), String::new()),
@@ -175,6 +202,14 @@ mod tests {
         assert!(room(&status).2);
         status.slot.safe_wal_bytes = Some(-1);
         assert_eq!((room(&status).0.as_str(), room(&status).2), ("none", true));
+    }
+
+    #[test]
+    fn the_latency_is_shown_as_bounds() {
+        let recent =
+            RecentActivity { latency_p50_seconds: Some(0.0025), latency_p99_seconds: Some(2.5), ..Default::default() };
+        let status = Status { recent: Some(recent), ..Status::of(State::Streaming) };
+        assert_eq!(answer(&status, "Latency"), ("< 2.5 ms".into(), "median; 99th percentile < 2.5 s".into(), false));
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub mod definition;
 mod earlier_rows;
 pub mod epoch;
 pub mod first_rows;
+pub mod leader;
 pub mod parked;
 pub mod shards;
 pub mod steps;

@@ -21,6 +21,7 @@ mod after_publish;
 mod certificates;
 pub mod connection;
 pub mod kafka;
+mod leader;
 mod placement;
 pub mod publication;
 pub mod rights;
@@ -149,7 +150,8 @@ async fn inspect(
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
     // The script knows nothing of shards, and fails with columns that cannot be published.
     let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
-    checks.extend(publication::checks(&publication::PublicationInput {
+    let misnamed = inspection.misnamed_publication(session, config).await?;
+    let publication_checks = publication::checks(&publication::PublicationInput {
         name: &config.postgres.publication,
         publication: inspection.publication.as_ref(),
         table,
@@ -158,7 +160,18 @@ async fn inspect(
         is_shard,
         wants_filter: !config.route.row_filter.is_empty(),
         is_changed,
-    }));
+    });
+    match misnamed.clone() {
+        Some(problem) => {
+            checks.push(Check::of(
+                Outcome::Fail,
+                "publication.exists",
+                "Postgres sends only what is published",
+                problem,
+            ));
+        }
+        None => checks.extend(publication_checks),
+    }
     // The judgement of `run` itself, so that doctor never passes what `run` refuses.
     if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != Outcome::Fail) {
         let conflict = store::shards::conflict(config).filter(|_| is_shard);
@@ -168,11 +181,14 @@ async fn inspect(
     }
     let mut history = inspection.slot_history(config, None);
     // As for `run`, a table that is not found is a mistake in the settings and no change of the publication.
-    history.fingerprint.take_if(|_| table.is_none());
+    history.fingerprint.take_if(|_| table.is_none() || misnamed.is_some());
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     if let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) {
         let followers = &catalog::server::followers(session).await?;
         checks.extend(standby::checks(&standby::StandbyInput { server, slot, followers }));
+    }
+    if inspection.checkpoint_error.is_none() {
+        checks.extend(store::leader::read(session, slot).await?.map(|found| leader::check(&found)));
     }
     checks.extend(unpublished(session, config, table).await);
     checks.extend(after_publish::check(session, config).await);

@@ -1,5 +1,6 @@
 //! The result of each check, and the report as text and as JSON.
 
+use std::collections::HashSet;
 use std::io::Write;
 
 use serde::Serialize;
@@ -109,20 +110,26 @@ impl Report {
         serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
     }
 
-    /// For people: one line a check, and below it, where something is to be done, why and what.
+    /// For people: the checks that passed, and then the problems, with failures last so that they stay on the screen.
     pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-        self.lines(out)?;
+        let mut sorted = self.clone();
+        let order = [Outcome::Ok, Outcome::Skip, Outcome::Warn, Outcome::Fail];
+        sorted.checks.sort_by_key(|check| order.iter().position(|outcome| *outcome == check.outcome));
+        sorted.lines(out)?;
         let [ok, warn, fail, skip] = [Outcome::Ok, Outcome::Warn, Outcome::Fail, Outcome::Skip].map(|o| self.count(o));
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
     }
 
-    /// The same without the last line, which counts them.
+    /// One line for each check, followed by the reason and the remedy. A problem that was found several times, such as for each topic,
+    /// is printed once with all its findings.
     pub fn lines(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let width = self.checks.iter().map(|check| check.name.len()).max().unwrap_or(0);
-        for check in &self.checks {
-            let (outcome, saw) = (check.outcome.as_str(), indented(&check.saw, width + 8));
-            writeln!(out, "{outcome:<4}  {:<width$}  {saw}", check.name)?;
-            for (label, text) in [("why", &check.why), ("do", &check.remedy)] {
+        for group in self.groups() {
+            let Check { name, outcome, why, .. } = group[0];
+            let saw = distinct_lines(group.iter().map(|check| check.saw.as_str()));
+            let remedy = distinct_lines(group.iter().map(|check| check.remedy.as_str()));
+            writeln!(out, "{:<4}  {name:<width$}  {}", outcome.as_str(), indented(&saw, width + 8))?;
+            for (label, text) in [("why", why), ("do", &remedy)] {
                 if !text.is_empty() {
                     writeln!(out, "      {:<width$}  {label}: {}", "", indented(text, width + 10 + label.len()))?;
                 }
@@ -130,6 +137,25 @@ impl Report {
         }
         Ok(())
     }
+
+    /// No group is empty.
+    fn groups(&self) -> Vec<Vec<&Check>> {
+        let mut groups: Vec<Vec<&Check>> = Vec::new();
+        for check in &self.checks {
+            let is_same =
+                |other: &Check| (other.name, other.outcome, &other.why) == (check.name, check.outcome, &check.why);
+            match groups.iter_mut().find(|group| check.outcome != Outcome::Ok && is_same(group[0])) {
+                Some(group) => group.push(check),
+                None => groups.push(vec![check]),
+            }
+        }
+        groups
+    }
+}
+
+fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {
+    let mut seen = HashSet::new();
+    texts.filter(|text| seen.insert(*text)).collect::<Vec<_>>().join("\n")
 }
 
 /// The lines after the first, as far in as the first.
@@ -159,15 +185,34 @@ mod tests {
         let text = String::from_utf8(out).unwrap();
         let expected = "\
 ok    server.version  PostgreSQL 17.11
+skip  slot            not checked
+                      why: no slot
 warn  server.wal_cap  no bound
                       why: the disk may fill
                       do: ALTER SYSTEM
                           SET x
-skip  slot            not checked
-                      why: no slot
 1 ok, 1 warning, 0 failed, 1 skipped
 ";
         assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn a_problem_of_several_topics_is_printed_once_and_failures_come_last() {
+        let replicas = |topic| Check::warn("topic", topic, "a disk may fail", "add replicas");
+        let checks =
+            vec![Check::fail("slot", "lost", "", ""), replicas("a"), Check::ok("table", "found"), replicas("b")];
+        let mut out = Vec::new();
+        Report { checks }.text(&mut out).unwrap();
+        let expected = "\
+ok    table  found
+warn  topic  a
+             b
+             why: a disk may fail
+             do: add replicas
+fail  slot   lost
+1 ok, 2 warnings, 1 failed, 0 skipped
+";
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
     #[test]

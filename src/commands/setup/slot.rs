@@ -1,11 +1,12 @@
 //! Creates the replication slot.
 
 use super::{APPLICATION_NAME, Setup};
-use crate::catalog::server::ServerFacts;
+use crate::catalog::server::{self, ServerFacts};
 use crate::catalog::{Inspection, slot};
-use crate::commands::CommandResult;
 use crate::commands::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
+use crate::commands::{CommandError, CommandResult};
 use crate::config::Config;
+use crate::names::quote_ident;
 use crate::postgres::Connector;
 use crate::store::backlog::PreSlotRows;
 use crate::table::reader::TableReader;
@@ -43,8 +44,17 @@ impl Setup<'_> {
         };
         let observer = connector.sql(APPLICATION_NAME).await.ok();
         let report = |line| drop(writeln!(out, "{line}"));
-        let (lsn, backlog) =
-            wait_for_creation(name, creation, observer.as_deref(), None, CREATION_TIMEOUT, report).await??;
+        let created = wait_for_creation(name, creation, observer.as_deref(), None, CREATION_TIMEOUT, report).await?;
+        let (lsn, backlog) = match created {
+            // insufficient_privilege
+            Err(error) if error.sqlstate() == Some("42501") => {
+                let role = server::role(client, None).await?.name;
+                return Err(
+                    CommandError::from(error).with_remedy(replication_remedy(&role, self.args.grants.as_deref()))
+                );
+            }
+            created => created?,
+        };
         writeln!(
             out,
             "slot {name}: created; it streams what commits from {lsn} on. Rows that are in {table} already are not published"
@@ -56,6 +66,17 @@ impl Setup<'_> {
         writeln!(out, "note: while the relay or Kafka is down, the slot retains WAL, {limit}")?;
         Ok(backlog)
     }
+}
+
+/// What to do if `role` may not create a slot. `relay` is the role that `--grants` names.
+fn replication_remedy(role: &str, relay: Option<&str>) -> String {
+    let role = quote_ident(role);
+    let relay = relay.map_or_else(|| "the relay's role".to_owned(), |relay| format!("role {}", quote_ident(relay)));
+    format!(
+        "role {role} lacks the REPLICATION attribute. Everything except the slot exists now: run `walpost setup` again with the \
+         connection string of {relay}. Alternatively, have a superuser run ALTER ROLE {role} REPLICATION (Amazon RDS: GRANT \
+         rds_replication TO {role}), and repeat this command"
+    )
 }
 
 /// Only a replication connection tells which rows had committed before the slot.

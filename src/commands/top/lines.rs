@@ -1,7 +1,7 @@
 //! What `walpost top` shows, as lines for a terminal of any size. Pure.
 
 use crate::status::client::{RequestError, StatusResponse};
-use crate::status::{RecentActivity, Severity, Status, readiness, severity, state_title, summaries};
+use crate::status::{RecentActivity, Severity, Status, outbox_title, readiness, severity, state_title, summaries};
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
 /// The result of one status request.
@@ -78,28 +78,36 @@ impl Page {
 
     /// As many lines as it takes.
     fn wrapped(&mut self, text: &str) {
-        let mut line = String::new();
+        self.hanging(LineStyle::Plain, "", text);
+    }
+
+    /// `text` after `prefix`, wrapped at spaces. Later lines are indented like the first, unless the terminal is too narrow for that.
+    fn hanging(&mut self, style: LineStyle, prefix: &str, text: &str) {
+        let (width, mut line) = (self.terminal.width.max(1), prefix.chars().collect::<Vec<_>>());
+        let indent = if line.len() <= width / 2 { line.len() } else { 0 };
+        let mut separator = None;
         for word in text.split_whitespace() {
-            if !line.is_empty() && line.chars().count() + 1 + word.chars().count() > self.terminal.width {
-                self.add(LineStyle::Plain, &std::mem::take(&mut line));
+            // Only a word that is longer than a whole line is split.
+            for piece in word.chars().collect::<Vec<_>>().chunks(width - indent) {
+                if line.len() + usize::from(separator.is_some()) + piece.len() > width {
+                    self.add(style, &String::from_iter(std::mem::replace(&mut line, vec![' '; indent])));
+                    separator = None;
+                }
+                line.extend(separator.replace(' ').iter().chain(piece));
             }
-            if !line.is_empty() {
-                line.push(' ');
-            }
-            line.push_str(word);
         }
-        self.add(LineStyle::Plain, &line);
+        self.add(style, &String::from_iter(line));
     }
 
     fn relay(&mut self, status: &Status, from: &str) {
-        let style = match severity(status.state) {
+        let style = match severity(status.outbox_state()) {
             Severity::Good => LineStyle::Good,
             Severity::Busy => LineStyle::Busy,
             Severity::Bad => LineStyle::Bad,
         };
-        let slot = status.slot.name.as_deref().unwrap_or("no slot yet");
-        self.add(LineStyle::Plain, &format!("walpost, slot {slot}, at {from}"));
-        self.add(style, &format!("{} ({})", state_title(status.state), readiness(status.state)));
+        self.add(LineStyle::Plain, &format!("walpost at {from}"));
+        self.add(style, &format!("{} ({})", state_title(status.state), readiness(status)));
+        self.wrapped(&outbox_title(status));
         self.wrapped(status.reason());
         if let Some(remedy) = &status.remedy {
             self.wrapped(&format!("What to do: {remedy}"));
@@ -108,7 +116,7 @@ impl Page {
         for answer in summaries(status) {
             let style = if answer.alarming { LineStyle::Bad } else { LineStyle::Plain };
             let (mark, detail) = (if answer.alarming { "! " } else { "  " }, answer.detail.replace('`', ""));
-            self.add(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} {detail}", answer.label, answer.value));
+            self.hanging(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} ", answer.label, answer.value), &detail);
         }
         if let Some(recent) = &status.recent {
             self.charts(status, recent);
@@ -170,10 +178,8 @@ impl Page {
         self.heading("Lately");
         for event in &recent.events {
             let times = if event.times > 1 { format!("({} times) ", event.times) } else { String::new() };
-            self.add(
-                LineStyle::Plain,
-                &format!("  {:>10}  {:7}  {times}{}", ago(event.age_seconds), event.level, event.text),
-            );
+            let prefix = format!("  {:>10}  {:7}  ", ago(event.age_seconds), event.level);
+            self.hanging(LineStyle::Plain, &prefix, &format!("{times}{}", event.text));
         }
     }
 }
@@ -229,6 +235,16 @@ mod tests {
             assert!(text.contains(part), "{part} in\n{text}");
         }
         assert!(!text.contains('\u{1b}'));
+    }
+
+    #[test]
+    fn a_long_error_is_wrapped_between_words_and_keeps_its_cause() {
+        let error = format!("{}because the broker refused the login", "the producer could not be replaced ".repeat(4));
+        let mut latest = answer();
+        latest.as_mut().unwrap().status.recent.as_mut().unwrap().events[0].text.clone_from(&error);
+        let lines = shown(Some(&latest), 80, 50, true);
+        let words: Vec<&str> = lines.iter().flat_map(|line| line.split_whitespace()).collect();
+        assert!(words.join(" ").contains(&error), "{lines:#?}");
     }
 
     #[test]

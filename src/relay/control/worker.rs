@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{APPLICATION_NAME, Checkpointing, ControlDuties, ControlEvent, ControlRequest, TableWatch};
+use super::{APPLICATION_NAME, Checkpointing, ControlDuties, ControlEvent, ControlRequest, StatusWriter, TableWatch};
 use crate::catalog::fingerprint::difference;
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
@@ -41,6 +41,7 @@ pub(super) struct ControlWorker {
     store: Option<ParkedStore>,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
+    status: StatusWriter,
     requests: mpsc::UnboundedReceiver<ControlRequest>,
     events: mpsc::UnboundedSender<ControlEvent>,
     /// Requested and not committed.
@@ -75,7 +76,7 @@ impl ControlWorker {
         requests: mpsc::UnboundedReceiver<ControlRequest>,
         events: mpsc::UnboundedSender<ControlEvent>,
     ) -> ControlWorker {
-        let ControlDuties { config, server, table_oid, checkpointing, parked, receipts, tables } = duties;
+        let ControlDuties { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
         ControlWorker {
             connector,
             slot: config.postgres.slot.clone(),
@@ -88,6 +89,7 @@ impl ControlWorker {
             store: parked,
             receipts,
             tables,
+            status,
             requests,
             events,
             wanted: None,
@@ -350,6 +352,9 @@ impl ControlWorker {
         self.emit(ControlEvent::Slot(facts.map(Box::new)));
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
         self.emit(ControlEvent::Rows(rows));
+        if let Checkpointing::Enabled(_) = &self.checkpointing {
+            within(self.status.poll(session, &self.slot)).await?;
+        }
         Ok(within(self.tables.poll(session, &self.config)).await?)
     }
 }

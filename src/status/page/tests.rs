@@ -8,12 +8,14 @@ fn shows_state_reason_remedy_and_numbers() {
     status.remedy = Some("start a broker".into());
     status.slot.name = Some("orders".into());
     status.lag_bytes = Some(3 << 20);
+    (status.database, status.table) = (Some("db:5432/shop".into()), Some("events".into()));
     let page = render(&status);
-    for part in ["Stalled", "not ready", "no broker answers", "start a broker", "orders", "3.0 MiB"] {
+    let outbox = "database db:5432/shop, table events, slot orders";
+    for part in ["Stalled", "not ready", "no broker answers", "start a broker", outbox, "3.0 MiB", "Latency"] {
         assert!(page.contains(part), "{part} in {page}");
     }
-    assert!(page.contains("docs/alerts.md#state-stalled"), "{page}");
-    assert!(!render(&Status::of(State::Streaming)).contains("alerts.md"));
+    assert!(page.contains("href=\"runbook#state-stalled\""), "{page}");
+    assert!(!render(&Status::of(State::Streaming)).contains("runbook#"));
     assert!(!page.contains("{{"), "{page}");
 }
 
@@ -32,6 +34,7 @@ fn a_text_is_shown_and_not_run() {
     let mut status = Status::of(State::Starting);
     (status.reason, status.remedy) = (Some(evil.into()), Some(evil.into()));
     status.slot.name = Some(evil.into());
+    (status.database, status.table) = (Some(evil.into()), Some(evil.into()));
     status.kafka = ConnectionStatus::failed(evil);
     let mut shard = ShardStatus::of(status.clone());
     shard.state = State::Lost;

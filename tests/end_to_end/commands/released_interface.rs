@@ -108,7 +108,7 @@ fn running_relay(kafka: &Kafka, postgres: &Postgres, offered: &mut BTreeSet<Stri
     // The history has no fields before its second sample.
     relay.wait_status(seconds(30), "a history", |status| status["recent"]["history"]["lag_bytes"].get(0).map(drop));
     relay.wait_streaming();
-    for path in ["/", "/livez", "/readyz", "/metrics", "/status"] {
+    for path in ["/", "/livez", "/readyz", "/metrics", "/status", "/runbook"] {
         let (code, _) = relay.get(path).expect("an answer");
         offered.insert(format!("route {path} {code}"));
     }

@@ -1,6 +1,7 @@
 //! Probes, status, metrics, traces and the status page.
 
 mod endpoints;
+mod leader;
 mod pictures;
 mod status_page;
 mod traces;

@@ -170,3 +170,16 @@ fn a_slot_in_use_is_named_and_not_torn_down() {
     assert!(first.is_running() && first.state() == "streaming");
     first.stop();
 }
+
+#[test]
+fn a_misspelt_publication_points_to_the_setting_and_needs_no_recovery() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let misspelt = |arguments| fixture.walpost(arguments).env("WALPOST_PUBLICATION", "walpots").output(seconds(60));
+    let (run, doctor) = (misspelt("run --until-caught-up"), misspelt("doctor"));
+    assert_eq!((run.code, doctor.code), (78, 1), "{run:?}\n{doctor:?}");
+    for text in [run.stderr, doctor.stdout] {
+        assert!(text.contains("set postgres.publication") && !text.contains("walpost recover"), "{text}");
+    }
+    fixture.catch_up(seconds(60));
+}

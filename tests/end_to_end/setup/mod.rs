@@ -1,6 +1,7 @@
 //! Installing walpost, `setup`, `doctor`, and the errors that a new user meets first.
 
 mod first_errors;
+mod guide;
 mod installed;
 mod poolers;
 mod preconditions;

@@ -1,0 +1,27 @@
+//! Does the relay that holds the slot publish? Only that relay knows what blocks it, such as a topic that a row names.
+
+use super::Check;
+use crate::status::LeaderStatus;
+
+const NAME: &str = "slot.leader";
+
+pub(super) fn check(leader: &LeaderStatus) -> Check {
+    if leader.blocked_state().is_some() {
+        let remedy = leader.remedy.clone().unwrap_or_else(|| format!("run `walpost status` at {}", leader.name));
+        return Check::fail(
+            NAME,
+            leader.to_string(),
+            "rows are not published, and a standby does not take over",
+            remedy,
+        );
+    }
+    match leader.state {
+        Some(_) => Check::ok(NAME, leader.to_string()),
+        None => Check::skip(
+            NAME,
+            format!(
+                "{leader}: it has just started, is of an earlier release, or `walpost setup` has not run since the upgrade"
+            ),
+        ),
+    }
+}

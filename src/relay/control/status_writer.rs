@@ -1,0 +1,51 @@
+//! Writes the leader's state to the checkpoint when it changes, for standbys and `doctor`.
+
+use std::sync::Arc;
+
+use crate::catalog;
+use crate::postgres::{Client, QueryError};
+use crate::status::{State, Telemetry};
+use crate::store::leader::{self, LeaderReport};
+
+/// See the module.
+pub struct StatusWriter {
+    telemetry: Arc<Telemetry>,
+    holder: String,
+    written: Option<LeaderReport>,
+    /// A write failed for lack of the column, which `walpost setup` may add at any time.
+    lacks_column: bool,
+}
+
+impl StatusWriter {
+    pub fn new(telemetry: Arc<Telemetry>, holder: &str) -> StatusWriter {
+        StatusWriter { telemetry, holder: holder.to_owned(), written: None, lacks_column: false }
+    }
+
+    pub(super) async fn poll(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
+        let status = self.telemetry.status();
+        let state = status.state;
+        let report = LeaderReport { state: state.as_str(), reason: status.reason().to_owned(), remedy: status.remedy };
+        // These two states remain from before the session, until its loop first reports.
+        if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
+            return Ok(());
+        }
+        if self.lacks_column && !catalog::has_leader_status(client).await? {
+            return Ok(());
+        }
+        match leader::write(client, slot, &self.holder, &report).await {
+            // undefined_column
+            Err(error) if error.sqlstate() == Some("42703") => {
+                self.lacks_column = true;
+                return Ok(());
+            }
+            // data_exception: the database's encoding cannot hold the text, so a retry would fail too.
+            Err(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
+                let report = LeaderReport { reason: state.meaning().to_owned(), remedy: None, ..report.clone() };
+                leader::write(client, slot, &self.holder, &report).await?;
+            }
+            result => result?,
+        }
+        self.written = Some(report);
+        Ok(())
+    }
+}

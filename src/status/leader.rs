@@ -1,0 +1,60 @@
+//! What a standby reports about the relay that holds the slot.
+
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::health::State;
+
+/// The field `leader` of the status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeaderStatus {
+    /// Its host name and process id.
+    pub name: String,
+    /// None: it has not written a state that this version knows.
+    #[serde(deserialize_with = "known_state")]
+    pub state: Option<State>,
+    pub reason: Option<String>,
+    pub remedy: Option<String>,
+}
+
+impl LeaderStatus {
+    /// The leader's state, if it publishes nothing in that state. A leader that is draining is about to hand over, which is normal.
+    pub fn blocked_state(&self) -> Option<State> {
+        self.state.filter(|state| !state.is_ready() && *state != State::Draining)
+    }
+}
+
+/// During an upgrade, the leader may be of a later release that has more states.
+fn known_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<State>, D::Error> {
+    let word = Option::<String>::deserialize(deserializer)?;
+    Ok(State::ALL.into_iter().find(|state| Some(state.as_str()) == word.as_deref()))
+}
+
+impl fmt::Display for LeaderStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.name;
+        match (self.state, self.blocked_state()) {
+            (_, Some(state)) => {
+                let reason = self.reason.as_deref().unwrap_or(state.meaning());
+                write!(f, "the leader ({name}) is not ready, in state {state}: {reason}")
+            }
+            (Some(state), None) => write!(f, "the leader ({name}) is in state {state}"),
+            (None, None) => write!(f, "the leader ({name}) has not reported its state"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_state_that_publishes_nothing_counts_as_blocked() {
+        for (state, is_blocked) in [("stalled", true), ("streaming", false), ("draining", false), ("new", false)] {
+            let leader: LeaderStatus = serde_json::from_value(serde_json::json!({ "state": state })).unwrap();
+            assert_eq!(leader.blocked_state().is_some(), is_blocked, "{state}");
+        }
+    }
+}

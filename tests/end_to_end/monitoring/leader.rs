@@ -1,0 +1,71 @@
+//! Whichever replica an operator asks, the answer says whether rows are published.
+
+use crate::kit::*;
+
+fn status_of(fixture: &OutboxFixture, relay: &Walpost, arguments: &str) -> Output {
+    fixture.walpost(arguments).env("WALPOST_HTTP", format!("127.0.0.1:{}", relay.port)).output(seconds(30))
+}
+
+fn wait_leader_state(standby: &Walpost, state: &str) {
+    standby.wait_status(seconds(40), "the leader's state", |status| {
+        (status["leader"]["state"] == state && status["reason"].as_str()?.contains(state)).then_some(())
+    });
+}
+
+#[test]
+fn a_standby_and_doctor_report_what_blocks_the_leader() {
+    let (kafka, postgres) = (Kafka::shared_without_auto_create(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    let start = || fixture.walpost("run").env("WALPOST_TOPICS_CREATE", "never").spawn();
+    let leader = start();
+    leader.wait_streaming();
+    let standby = start();
+    let aggregate = format!("missing{}", unique());
+    fixture.sql().execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{aggregate}', '1', 'E', '{{}}')"
+    ));
+    let topic = format!("outbox.event.{aggregate}");
+    wait_leader_state(&standby, "waiting_for_topic");
+
+    let (is_ready, answer) = standby.readyz();
+    assert!(is_ready && answer.contains(&topic), "a rollout may continue: {answer}");
+    let status = status_of(&fixture, &standby, "status --check");
+    assert_eq!(status.code, 1, "{status:?}");
+    for part in [&topic, &format!("pid {})", leader.pid()), "oldest row  unknown", "/runbook#state-waiting_for_topic"] {
+        assert!(status.stdout.contains(part), "{part} in\n{}", status.stdout);
+    }
+    assert_eq!(status_of(&fixture, &standby, "status").code, 0);
+    assert_eq!(status_of(&fixture, &leader, "status --check").code, 1);
+    let (_, page) = standby.get("/").expect("the page");
+    assert!(page.contains(&topic) && page.contains("state bad") && !page.contains("no row waits"), "{page}");
+    assert!(standby.get("/runbook").expect("the runbook").1.contains("id=\"state-waiting_for_topic\""));
+    let doctor = fixture.walpost("doctor --json").output(seconds(60));
+    let check = doctor.check("slot.leader");
+    assert!(doctor.code == 1 && check.outcome == "fail" && check.saw.contains(&topic), "{check:?}");
+
+    kafka.create_topic(&topic, 1, &[]);
+    wait_leader_state(&standby, "streaming");
+    assert_eq!(status_of(&fixture, &standby, "status --check").code, 0);
+    leader.stop();
+    standby.wait_streaming();
+    assert!(standby.status()["leader"].is_null());
+}
+
+#[test]
+fn with_an_earlier_schema_the_leader_is_named_and_setup_adds_its_state() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
+    fixture.sql().execute("alter table walpost.checkpoint drop column leader_status");
+    let leader = fixture.walpost("run").spawn();
+    leader.wait_streaming();
+    wait_for(seconds(30), "an attempt to write the state", || postgres.log().contains("\"leader_status\" of relation"));
+    let standby = fixture.walpost("run").spawn();
+    standby.wait_state("standby", seconds(30));
+    let seen = standby.status()["leader"].take();
+    let name = seen["name"].as_str().unwrap_or_default();
+    assert!(name.ends_with(&format!(" pid {}", leader.pid())) && seen["state"].is_null(), "{seen}");
+    assert!(!leader.log().contains("leader_status"), "{}", leader.log_tail());
+
+    fixture.walpost("setup").succeeds(seconds(30));
+    wait_leader_state(&standby, "streaming");
+}
