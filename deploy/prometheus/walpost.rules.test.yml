@@ -38,6 +38,42 @@ tests:
       - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 37m, exp_samples: []}
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[100m])', eval_time: 100m, exp_samples: []}
 
+  - name: a healthy relay with a limit of 128 MB, whose safe_wal_size falls within each WAL segment and then jumps back
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x100"}
+      - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="a:9464"}', values: "2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4 2e4 8e4 5e4 3e4 7e4"}
+      - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "1.5e8-6e5x27 1.5e8-6e5x27 1.5e8-6e5x27 1.5e8-6e5x27"}
+    promql_expr_test: *nothing_ever
+
+  - name: a healthy relay whose load increases suddenly, and then retains several WAL segments
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x100"}
+      - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="a:9464"}', values: "1e4x30 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4 1e8+3e7x4"}
+      - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "1e9x30 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4"}
+    promql_expr_test: *nothing_ever
+
+  - name: the runbook's address is that of a relay that answers
+    interval: 1m
+    input_series:
+      - *b
+      - {series: 'up{job="walpost", instance="a:9464"}', values: "0x10"}
+    alert_rule_test:
+      - alertname: WalpostDown
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: walpost, instance: "a:9464"}
+            exp_annotations:
+              summary: The relay a:9464 does not answer
+              description: >-
+                It has ended, hangs, or Prometheus cannot reach it. Another replica may do its work; if none does, WalpostNoLeader or
+                WalpostAbsent fires as well.
+              runbook: docs/alerts.md#walpostdown
+              runbook_url: http://b:9464/runbook#walpostdown
+
   - name: an idle outbox on a busy server, whose settings delete nothing
     interval: 1m
     input_series:

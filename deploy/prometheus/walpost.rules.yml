@@ -3,6 +3,9 @@
 # The scrape job's name must contain "walpost". `critical` is for waking somebody, `warning` for the next morning, `info` to know.
 # Replicas of one outbox may fire the same alert: let Alertmanager group by alertname and job.
 # Thresholds that depend on your servers: the 20 GiB of WalpostWalUnbounded and the 10 s of WalpostSlow.
+#
+# Each runbook_url leads to the page /runbook of a relay. If your browser reaches the relays at another address, or you publish
+# docs/alerts.md yourself, replace the part before the `#`.
 groups:
   - name: walpost
     rules:
@@ -18,6 +21,7 @@ groups:
             What committed since then is in the outbox table and not in Kafka, and only a person can end this. Delete no rows from the
             table. `walpost recover --dry-run` shows what is missing, `walpost recover` publishes it and goes on.
           runbook: docs/alerts.md#walpostslotlost
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslotlost'
 
       - alert: WalpostSlotAtRisk
         expr: walpost_slot_wal_status{status="unreserved"} == 1 unless ignoring (status, state) walpost_state{state="standby"} == 1
@@ -28,6 +32,7 @@ groups:
             The slot holds more log than max_slot_wal_keep_size allows. The next checkpoint may remove it, in minutes: then the slot is
             lost. Raise the limit now if the disk has room, then look for what holds the relay up.
           runbook: docs/alerts.md#walpostslotatrisk
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslotatrisk'
 
       - alert: WalpostWalRoomLow
         expr: >-
@@ -41,11 +46,16 @@ groups:
             At 0 Postgres gives the replication slot up, and events have to be recovered from the table. Something holds the relay up:
             its /readyz says what. More room: max_slot_wal_keep_size.
           runbook: docs/alerts.md#walpostwalroomlow
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalroomlow'
 
       # The value is the time that is left, in seconds. One NaN, as from a relay that has just started, would make the slope NaN.
+      # walpost_slot_safe_wal_bytes falls within each WAL segment even for a healthy relay, so the rate comes from the retained WAL.
+      # That rises and falls too. It must exceed one segment, and its recent minimum must exceed its earlier maximum.
       - alert: WalpostWalRoomRunsOut
         expr: >-
-          -walpost_slot_safe_wal_bytes / (deriv((walpost_slot_safe_wal_bytes > -Inf)[15m:1m]) < 0) < 4 * 3600
+          walpost_slot_safe_wal_bytes / (deriv((walpost_slot_retained_wal_bytes > -Inf)[15m:1m]) > 0) < 4 * 3600
+          and walpost_slot_retained_wal_bytes > 16 * 2^20
+          unless min_over_time(walpost_slot_retained_wal_bytes[5m]) <= max_over_time(walpost_slot_retained_wal_bytes[5m] offset 10m)
           unless ignoring (state) walpost_state{state="standby"} == 1
         for: 10m
         labels: {severity: critical}
@@ -55,6 +65,7 @@ groups:
             The log that is kept for the slot grows, and reaches max_slot_wal_keep_size by then. Something holds the relay up: its /readyz
             says what. More room: max_slot_wal_keep_size.
           runbook: docs/alerts.md#walpostwalroomrunsout
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalroomrunsout'
 
       # Without max_slot_wal_keep_size the room is NaN. A third of the free disk is a good threshold.
       - alert: WalpostWalUnbounded
@@ -69,6 +80,7 @@ groups:
             A full disk stops the application's database. See how much room the disk of Postgres has, then what holds the relay up: its
             /readyz says it.
           runbook: docs/alerts.md#walpostwalunbounded
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalunbounded'
 
       # --- Events do not flow
 
@@ -87,6 +99,7 @@ groups:
             Relays answer, and none of them streams. /readyz of each says why: Postgres or Kafka cannot be reached, something is missing,
             or another program holds the slot. Postgres keeps the log meanwhile.
           runbook: docs/alerts.md#walpostnoleader
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostnoleader'
 
       # After a day without it an outbox counts as retired, and an alert without its name goes on if no relay is left at all.
       - alert: WalpostAbsent
@@ -103,6 +116,7 @@ groups:
           description: >-
             Prometheus gets no metrics from any replica. While none runs Postgres keeps the log, and nobody watches how much. Start one.
           runbook: docs/alerts.md#walpostabsent
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostabsent'
 
       - alert: WalpostDown
         expr: up{job=~".*walpost.*"} == 0
@@ -114,6 +128,7 @@ groups:
             It has ended, hangs, or Prometheus cannot reach it. Another replica may do its work; if none does, WalpostNoLeader or
             WalpostAbsent fires as well.
           runbook: docs/alerts.md#walpostdown
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostdown'
 
       - alert: WalpostDecisionNeeded
         expr: walpost_state{state=~"gap|publication_changed|stopped"} == 1
@@ -125,6 +140,7 @@ groups:
             Going on by itself could lose events. /readyz says what has happened and the one command that ends it. Delete no rows from the
             outbox table until then.
           runbook: docs/alerts.md#walpostdecisionneeded
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostdecisionneeded'
 
       - alert: WalpostRecovering
         expr: walpost_state{state="recovering"} == 1
@@ -136,6 +152,7 @@ groups:
             `walpost recover` or `walpost backfill` is still at work, or was cut off. No relay streams until it is done: run it again if
             nobody does.
           runbook: docs/alerts.md#walpostrecovering
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostrecovering'
 
       # A relay that is `stopped` has its own alert.
       - alert: WalpostStalled
@@ -148,6 +165,7 @@ groups:
             Kafka has not confirmed it: brokers are away, a topic refuses, or a backlog is being worked off. /readyz names the topic and
             the error. Nothing is lost while Postgres keeps the log.
           runbook: docs/alerts.md#walpoststalled
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpoststalled'
 
       - alert: WalpostPostgresSilent
         expr: walpost_state{state="stalled"} == 1 unless ignoring (state) walpost_oldest_unconfirmed_age_seconds > 0
@@ -159,6 +177,7 @@ groups:
             The connection stands and no events come: the walsender hangs, waits for a standby, or fails at the same place again and
             again. /readyz says which, and what to do.
           runbook: docs/alerts.md#walpostpostgressilent
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpostgressilent'
 
       # --- Some events do not arrive, or late
 
@@ -172,6 +191,7 @@ groups:
             They could not be sent as they are, or come after one of the same key that could not. Other keys go on. `walpost parked list`
             shows the reasons.
           runbook: docs/alerts.md#walpostparked
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostparked'
 
       - alert: WalpostMessagesFail
         expr: >-
@@ -185,6 +205,7 @@ groups:
             They are too large, have no key, or name a topic that cannot be. The log names each, and `on_poison` says what becomes of them.
             A release of the application is the usual cause.
           runbook: docs/alerts.md#walpostmessagesfail
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostmessagesfail'
 
       - alert: WalpostSlow
         expr: >-
@@ -196,6 +217,7 @@ groups:
           description: >-
             From commit to Kafka's confirmation, for ten minutes now. Events arrive, but late.
           runbook: docs/alerts.md#walpostslow
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslow'
 
       - alert: WalpostUnsteady
         expr: sum without (reason) (increase(walpost_retries_total[15m])) > 15
@@ -207,6 +229,7 @@ groups:
             {{ $value | humanize }} times within 15 minutes. Each time events wait, and some may repeat. The reasons are in the log, and in
             the label `reason` of walpost_retries_total.
           runbook: docs/alerts.md#walpostunsteady
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostunsteady'
 
       # --- Around it
 
@@ -222,6 +245,7 @@ groups:
           description: >-
             Events flow, but walpost.checkpoint cannot be written. A restart now would end in the state `gap`. The log says why it cannot.
           runbook: docs/alerts.md#walpostpositionnotrecorded
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpositionnotrecorded'
 
       # The replica that deletes need not be the one that streams. Rows are an estimate, which Postgres renews after a tenth more.
       - alert: WalpostOutboxNotPruned
@@ -239,6 +263,7 @@ groups:
           description: >-
             The settings ask the relay to delete published rows, and it cannot: usually it lacks the right. Events flow all the same.
           runbook: docs/alerts.md#walpostoutboxnotpruned
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostoutboxnotpruned'
 
       - alert: WalpostCleanupFailing
         expr: >-
@@ -252,6 +277,7 @@ groups:
           description: >-
             The settings ask the relay to mark or delete published rows, and every attempt fails. Events are still published.
           runbook: docs/alerts.md#walpostcleanupfailing
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostcleanupfailing'
 
       # Those that are short-lived are renewed late by design, so a share of their time counts, too.
       - alert: WalpostCertificateEnds
@@ -265,6 +291,7 @@ groups:
           description: >-
             It should have been renewed by now. When it has ended, no new connection to that end is let in.
           runbook: docs/alerts.md#walpostcertificateends
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostcertificateends'
 
       - alert: WalpostClockSkew
         expr: abs(walpost_clock_skew_seconds) > 1
@@ -275,3 +302,4 @@ groups:
           description: >-
             Latencies from commit to Kafka are wrong by as much. Nothing else depends on it.
           runbook: docs/alerts.md#walpostclockskew
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostclockskew'

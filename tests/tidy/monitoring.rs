@@ -143,6 +143,10 @@ fn each_alert_has_all_that_the_woken_need_and_a_test() {
         if !rule.contains(&format!("runbook: {RUNBOOK}#{}\n", name.to_lowercase())) {
             violations.push(format!("{name} does not name its section of {RUNBOOK}"));
         }
+        let url = rule.lines().find_map(|line| line.trim().strip_prefix("runbook_url: 'http://"));
+        if !url.is_some_and(|url| url.ends_with(&format!("/runbook#{}'", name.to_lowercase()))) {
+            violations.push(format!("{name} has no runbook_url that leads to its section"));
+        }
         if !tests.contains(&format!("alertname=\"{name}\"")) {
             violations.push(format!("{name} is fired by no test"));
         }
