@@ -14,8 +14,13 @@ use serde_json::Value;
 use super::{output, repository, said, walpost};
 
 /// Everything that can be switched on.
-const ALL_OF_IT: &str = r#"
-image: {repository: registry.example/walpost, tag: "1.2.3", pullPolicy: Always}
+pub const ALL_OF_IT: &str = r#"
+fullnameOverride: relay
+image:
+  repository: registry.example/walpost
+  tag: 20261225
+  digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+  pullPolicy: Always
 imagePullSecrets: [{name: registry}]
 replicas: 3
 args: [run, --setup]
@@ -37,6 +42,18 @@ volumeMounts: [{name: authority, mountPath: /etc/kafka-ca}]
 http: {address: "[::]", port: 9000}
 shutdownTimeoutSeconds: 100
 serviceAccountName: relay
+serviceAccount: {create: true, annotations: {example.org/role: relay}}
+podSecurityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}
+envFrom: [{configMapRef: {name: more}}]
+initContainers:
+  - name: proxy
+    image: registry.example/proxy:1
+    restartPolicy: Always
+    securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+topologySpreadConstraints: [{topologyKey: rack, maxSkew: 2, whenUnsatisfiable: DoNotSchedule}]
+strategy: {type: Recreate}
+prometheusRule: {enabled: true, runbookUrl: "https://wiki.example/walpost"}
+dashboard: {enabled: true}
 podAnnotations: {example.org/a: "b"}
 podLabels: {team: orders}
 priorityClassName: high
@@ -66,7 +83,7 @@ fn tool(name: &str) -> Command {
     Command::new(FOLDER.join(name))
 }
 
-fn chart() -> PathBuf {
+pub fn chart() -> PathBuf {
     repository().join("deploy/helm/walpost")
 }
 
@@ -74,10 +91,11 @@ fn chart() -> PathBuf {
 fn template() -> Command {
     let mut helm = tool("helm");
     helm.args(["template", "orders", "--kube-version", "1.27.0"]).arg(chart());
+    helm.args(["--set", "image.repository=registry.example/walpost"]);
     helm
 }
 
-/// The manifests by their kind, after helm and Kubernetes' types have accepted them.
+/// The manifests by their kind (`Dashboard` for that ConfigMap), after helm and Kubernetes' types have accepted them.
 #[track_caller]
 fn render(values: &str) -> HashMap<String, Value> {
     let folder = tempfile::tempdir().expect("a folder");
@@ -91,7 +109,11 @@ fn render(values: &str) -> HashMap<String, Value> {
     assert!(checked.status.success(), "Kubernetes would not take it");
     let lines = String::from_utf8(checked.stdout).expect("JSON");
     let manifest = |line: &str| serde_json::from_str::<Value>(line).expect("JSON");
-    lines.lines().map(manifest).map(|one| (one["kind"].as_str().expect("a kind").to_owned(), one)).collect()
+    let kind = |one: &Value| match one["data"].get("walpost.json") {
+        Some(_) => "Dashboard".to_owned(),
+        None => one["kind"].as_str().expect("a kind").to_owned(),
+    };
+    lines.lines().map(manifest).map(|one| (kind(&one), one)).collect()
 }
 
 /// Starts nothing: asks the binary whether it accepts the file and the variables that the pod would have.
@@ -153,11 +175,22 @@ fn as_it_is_the_chart_runs_a_relay_and_a_standby() {
 #[ignore = "builds helm: make packaging"]
 fn everything_that_can_be_set_arrives() {
     let manifests = render(ALL_OF_IT);
-    assert_eq!(manifests.len(), 5, "{:?}", manifests.keys());
+    assert_eq!(manifests.len(), 8, "{:?}", manifests.keys());
     assert_accepted(&manifests);
     let pod = &manifests["Deployment"]["spec"]["template"]["spec"];
     assert_eq!(pod["terminationGracePeriodSeconds"], 120);
-    assert_eq!(pod["containers"][0]["image"], "registry.example/walpost:1.2.3");
+    let image = format!("registry.example/walpost:20261225@sha256:{}", "0123456789abcdef".repeat(4));
+    assert_eq!(pod["containers"][0]["image"], image);
+    assert_eq!(pod["containers"][0]["envFrom"][0]["configMapRef"]["name"], "more");
+    assert_eq!(pod["initContainers"][0]["name"], "proxy");
+    assert_eq!(pod["topologySpreadConstraints"][0]["labelSelector"], manifests["Deployment"]["spec"]["selector"]);
+    assert_eq!(manifests["ServiceAccount"]["metadata"]["name"], pod["serviceAccountName"]);
+    let job = &manifests["PodMonitor"]["spec"]["podMetricsEndpoints"][0]["relabelings"][0];
+    assert_eq!((&job["targetLabel"], &job["replacement"]), (&"job".into(), &"shop/relay-walpost".into()));
+    let rule = &manifests["PrometheusRule"]["spec"]["groups"][0]["rules"][0];
+    assert_eq!(rule["annotations"]["runbook_url"], "https://wiki.example/walpost#walpostslotlost");
+    let dashboard = fs::read_to_string(repository().join("deploy/grafana/walpost.json")).expect("the dashboard");
+    assert_eq!(manifests["Dashboard"]["data"]["walpost.json"], dashboard);
     assert_eq!(pod["containers"][0]["ports"][0]["containerPort"], 9000);
     assert_eq!(manifests["PodMonitor"]["metadata"]["labels"]["release"], "prometheus");
     assert_eq!(manifests["NetworkPolicy"]["spec"]["policyTypes"], serde_json::json!(["Ingress", "Egress"]));
@@ -166,6 +199,24 @@ fn everything_that_can_be_set_arrives() {
     assert_accepted(&manifests);
     assert!(!manifests.contains_key("PodDisruptionBudget"));
     assert_eq!(manifests["NetworkPolicy"]["spec"]["policyTypes"], serde_json::json!(["Ingress"]));
+}
+
+#[test]
+#[ignore = "builds helm: make packaging"]
+fn tls_and_a_token_switch_the_probes_and_the_pod_monitor_however_they_are_set() {
+    let by_values = "http: {token: {secretName: a}, tls: {secretName: b, serverName: c}}";
+    let by_settings =
+        "secret: {files: {WALPOST_HTTP_TOKEN: token}}\nconfig: |\n  [http]\n  tls_certificate = '/tls.crt'";
+    let commented_out = "config: |\n  [http]\n  # tls_certificate = '/tls.crt'";
+    for (values, is_secured) in [(by_values, true), (by_settings, true), (commented_out, false)] {
+        let manifests = render(&format!("podMonitor: {{enabled: true}}\n{values}"));
+        let endpoint = &manifests["PodMonitor"]["spec"]["podMetricsEndpoints"][0];
+        for probe in ["livenessProbe", "readinessProbe"] {
+            assert_eq!(container(&manifests)[probe]["httpGet"]["scheme"] == "HTTPS", is_secured, "{values}");
+        }
+        assert_eq!(endpoint["scheme"] == "https", is_secured, "{values}");
+        assert_eq!(endpoint["authorization"]["credentials"]["key"] == "token", is_secured, "{values}");
+    }
 }
 
 #[test]

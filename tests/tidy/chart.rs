@@ -31,11 +31,12 @@ fn its_version_is_walpost_s() {
 #[test]
 fn templates_values_and_schema_know_the_same_names() {
     let values = top_level(&read("values.yaml"));
-    let used: BTreeSet<String> = files(&[&format!("{CHART}/templates")], &[])
+    let mut used: BTreeSet<String> = files(&[&format!("{CHART}/templates")], &[])
         .iter()
         .flat_map(|file| file.text.split(".Values.").skip(1).map(str::to_owned).collect::<Vec<_>>())
         .map(|rest| rest.chars().take_while(|character| character.is_alphanumeric()).collect())
         .collect();
+    assert!(used.insert("enabled".to_owned()), "only the condition in a parent chart reads it");
     assert_eq!(used, values);
     let schema: serde_json::Value = serde_json::from_str(&read("values.schema.json")).expect("JSON");
     let mut known: BTreeSet<String> = schema["properties"].as_object().expect("the values").keys().cloned().collect();
@@ -59,4 +60,13 @@ fn walpost_accepts_the_settings_that_it_begins_with() {
         .output()
         .expect("the built binary");
     assert!(check.status.success(), "{settings}\n{}", String::from_utf8_lossy(&check.stdout));
+}
+
+/// A chart cannot read files outside its folder, and a symbolic link would break when the folder is copied.
+#[test]
+fn its_rules_and_its_dashboard_are_current_copies() {
+    for original in ["deploy/prometheus/walpost.rules.yml", "deploy/grafana/walpost.json"] {
+        let name = original.rsplit('/').next().expect("a file name");
+        assert!(read(&format!("files/{name}")) == File::read(original).text, "run: cp {original} {CHART}/files");
+    }
 }

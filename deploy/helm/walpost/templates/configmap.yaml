@@ -1,7 +1,8 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "walpost.fullname" . }}
+  namespace: {{ .Release.Namespace }}
   labels:
     {{- include "walpost.labels" . | nindent 4 }}
 data:

@@ -1,23 +1,41 @@
+{{- $fullname := include "walpost.fullname" . }}
+{{- $shards := int (.Values.shards | default 0) }}
+{{- $token := (.Values.http.token).secretName }}
+{{- $tls := (.Values.http.tls).secretName }}
+{{- $scheme := ternary "HTTPS" "HTTP" (ne (include "walpost.usesTls" .) "") }}
+{{- $selector := include "walpost.selector" . }}
+{{- $labels := include "walpost.labels" . }}
+{{- /* One Deployment for each shard gives every shard its own standby and its own rolling update. */}}
+{{- range $shard := until (max $shards 1 | int) }}
+{{- $shardLabel := ternary (printf "\nwalpost/shard: \"%d\"" $shard) "" (gt $shards 0) }}
+{{- with $ }}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $fullname }}{{ if $shards }}-shard-{{ $shard }}{{ end }}
+  namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "walpost.labels" . | nindent 4 }}
+    {{- print $labels $shardLabel | nindent 4 }}
 spec:
   replicas: {{ .Values.replicas }}
   selector:
     matchLabels:
-      {{- include "walpost.selector" . | nindent 6 }}
+      {{- print $selector $shardLabel | nindent 6 }}
   strategy:
+    {{- if .Values.strategy }}
+    {{- toYaml .Values.strategy | nindent 4 }}
+    {{- else }}
+    # An old pod is removed only after a new one is ready, so wrong settings cannot stop the relay.
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 1
-      maxSurge: 0
+      maxUnavailable: 0
+      maxSurge: 1
+    {{- end }}
   template:
     metadata:
       labels:
-        {{- include "walpost.labels" . | nindent 8 }}
+        {{- print $labels $shardLabel | nindent 8 }}
         {{- with .Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -32,7 +50,7 @@ spec:
       automountServiceAccountToken: false
       # Of a Service called walpost they would make variables that walpost takes for misspelt settings.
       enableServiceLinks: false
-      {{- with .Values.serviceAccountName }}
+      {{- with include "walpost.serviceAccountName" . }}
       serviceAccountName: {{ . }}
       {{- end }}
       {{- with .Values.priorityClassName }}
@@ -43,15 +61,23 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       securityContext:
+        {{- if hasKey .Values "podSecurityContext" }}
+        {{- toYaml .Values.podSecurityContext | nindent 8 }}
+        {{- else }}
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile:
           type: RuntimeDefault
+        {{- end }}
+      {{- with .Values.initContainers }}
+      initContainers:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: walpost
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "walpost.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             {{- toYaml .Values.args | nindent 12 }}
@@ -68,9 +94,27 @@ spec:
               value: /run/secrets/walpost/{{ $key }}
             {{- end }}
             {{- end }}
+            {{- if $token }}
+            - name: WALPOST_HTTP_TOKEN_FILE
+              value: /run/secrets/walpost-http-token/{{ .Values.http.token.key | default "token" }}
+            {{- end }}
+            {{- if $tls }}
+            - name: WALPOST_HTTP_TLS_CERTIFICATE
+              value: /run/secrets/walpost-http-tls/tls.crt
+            - name: WALPOST_HTTP_TLS_KEY
+              value: /run/secrets/walpost-http-tls/tls.key
+            {{- end }}
+            {{- if $shards }}
+            - name: WALPOST_SHARD
+              value: "{{ $shard }}"
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.envFrom }}
+          envFrom:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - name: http
               containerPort: {{ .Values.http.port }}
@@ -79,6 +123,7 @@ spec:
             httpGet:
               path: /livez
               port: http
+              scheme: {{ $scheme }}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
@@ -87,6 +132,7 @@ spec:
             httpGet:
               path: /readyz
               port: http
+              scheme: {{ $scheme }}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
@@ -106,32 +152,52 @@ spec:
               mountPath: /run/secrets/walpost
               readOnly: true
             {{- end }}
+            {{- if $token }}
+            - name: http-token
+              mountPath: /run/secrets/walpost-http-token
+              readOnly: true
+            {{- end }}
+            {{- if $tls }}
+            - name: http-tls
+              mountPath: /run/secrets/walpost-http-tls
+              readOnly: true
+            {{- end }}
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         - name: config
           configMap:
-            name: {{ .Release.Name }}
+            name: {{ $fullname }}
         {{- with .Values.secret.name }}
         - name: secret
           secret:
             secretName: {{ . }}
             defaultMode: 0440
         {{- end }}
+        {{- range $volume, $secret := dict "http-token" $token "http-tls" $tls }}
+        {{- if $secret }}
+        - name: {{ $volume }}
+          secret:
+            secretName: {{ $secret | quote }}
+            defaultMode: 0440
+        {{- end }}
+        {{- end }}
         {{- with .Values.volumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      # A standby beside the relay it stands by for helps little.
       topologySpreadConstraints:
+        {{- /* A standby helps little if it runs beside its leader. */}}
+        {{- $constraints := .Values.topologySpreadConstraints }}
+        {{- if not $constraints }}
+        {{- $constraints = list }}
         {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-        - topologyKey: {{ . }}
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          matchLabelKeys: [pod-template-hash]
-          labelSelector:
-            matchLabels:
-              {{- include "walpost.selector" $ | nindent 14 }}
+        {{- $constraints = append $constraints (dict "topologyKey" . "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" "matchLabelKeys" (list "pod-template-hash")) }}
+        {{- end }}
+        {{- end }}
+        {{- range $constraints }}
+        {{- $ownPods := dict "matchLabels" (print $selector $shardLabel | fromYaml) }}
+        {{- set (deepCopy .) "labelSelector" (.labelSelector | default $ownPods) | list | toYaml | nindent 8 }}
         {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector:
@@ -145,3 +211,5 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+{{- end }}
+{{- end }}

@@ -2,7 +2,8 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "walpost.fullname" . }}
+  namespace: {{ .Release.Namespace }}
   labels:
     {{- include "walpost.labels" . | nindent 4 }}
 spec:

@@ -2,7 +2,8 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "walpost.fullname" . }}
+  namespace: {{ .Release.Namespace }}
   labels:
     {{- include "walpost.labels" . | nindent 4 }}
 spec:
