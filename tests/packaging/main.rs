@@ -5,9 +5,12 @@
 
 mod binary;
 mod chart;
+mod cluster;
 mod container;
 mod deb;
+mod deps;
 mod image;
+mod kubernetes;
 mod release;
 mod shell;
 #[path = "../support/skip.rs"]
