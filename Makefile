@@ -78,9 +78,12 @@ end-to-end: programs ## the end-to-end tests, or those whose name contains a tex
 	$(nextest) --test end_to_end $(only)
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-packaging: ## every way to install, with the binary as it is handed out, and the Helm chart; builds for minutes the first time
+packaging: programs ## every way to install, the image, the chart, macOS and arm64; needs root and micromamba, and builds for long the first time
+	@scripts/deps packaging
+	"$$(scripts/tools actionlint)/actionlint"
+	scripts/cross macos
 	cargo test --locked --no-default-features --features vendored --test packaging -- --include-ignored
-	cargo test --locked --no-default-features --features vendored --test end_to_end -- --include-ignored installed::
+	cargo test --locked --no-default-features --features vendored --test end_to_end -- --include-ignored --test-threads 1 installed::
 
 # Everything that reads bytes from outside, and every rule that is stated as a property.
 cases ?= 1000000

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use super::container::Container;
-use super::{package, said, skip, there_is};
+use super::{package, said, skip, there_is, walpost};
 
 #[test]
 fn the_package_installs_without_starting_and_purges_completely() {
@@ -28,6 +28,7 @@ fn the_package_installs_without_starting_and_purges_completely() {
         "/usr/share/zsh/vendor-completions/_walpost",
         "/usr/share/fish/vendor_completions.d/walpost.fish",
         "/usr/share/doc/walpost/copyright",
+        "/usr/share/doc/walpost/docs/alerts.md",
         "/usr/share/doc/walpost/third-party-notices.txt.gz",
         "/etc/walpost/walpost.toml",
     ] {
@@ -48,7 +49,7 @@ fn the_package_installs_without_starting_and_purges_completely() {
     let before = run(traces);
     container.write("/tmp/walpost.deb", &fs::read(deb).expect("the package"));
     run("dpkg --no-triggers --install /tmp/walpost.deb && rm /tmp/walpost.deb");
-    assert_eq!(run("walpost version"), format!("walpost {version}"));
+    assert_eq!(run("walpost version"), said(walpost().arg("version")).trim());
     assert_eq!(run("systemctl is-enabled walpost || systemctl is-active walpost || true"), "disabled\ninactive");
 
     // Neither Postgres nor Kafka is there: the service works all the same, and says what it waits for.

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{package, said};
+use super::{output, package, repository, said, walpost};
 
 #[test]
 fn the_archive_is_whole_and_says_what_is_in_it() {
@@ -16,7 +16,10 @@ fn the_archive_is_whole_and_says_what_is_in_it() {
 
     said(Command::new("tar").arg("-xzf").arg(archive).args(["--strip-components=1", "-C"]).arg(folder.path()));
     let version = said(Command::new(folder.path().join("bin/walpost")).arg("version"));
-    assert_eq!(version.trim(), format!("walpost {}", env!("CARGO_PKG_VERSION")));
+    assert_eq!(version, said(walpost().arg("version")));
+    let status = said(Command::new(folder.path().join("bin/walpost")).args(["status", "--http", "off"]).env_clear());
+    let runbook = folder.path().join("share/doc/walpost/docs/alerts.md");
+    assert!(status.contains(&format!("{}#state-not_running", runbook.display())), "{status}");
     for file in [
         "share/man/man1/walpost-run.1",
         "share/zsh/site-functions/_walpost",
@@ -47,4 +50,14 @@ fn the_archive_is_whole_and_says_what_is_in_it() {
     assert_eq!(tokio["licenses"][0]["expression"], "MIT");
     assert_eq!(tokio["hashes"][0]["content"].as_str().map(str::len), Some(64));
     assert!(find("proptest").is_none(), "what only tests use is not in the binary");
+}
+
+#[test]
+fn only_the_tag_of_the_current_version_is_released() {
+    let release = |arguments: &[&str]| output(Command::new(repository().join("scripts/release")).args(arguments));
+    let accepted = release(&["check", concat!("v", env!("CARGO_PKG_VERSION"))]);
+    assert!(accepted.status.success(), "{accepted:?}");
+    assert_eq!(release(&["check", "v0.0.1"]).status.code(), Some(1));
+    let notes = String::from_utf8(release(&["notes"]).stdout).expect("text");
+    assert!(notes.contains("\n### ") && !notes.contains("\n## "), "{notes}");
 }

@@ -1,7 +1,11 @@
 //! The installed binary publishes rows without the repository.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use yaml_rust2::YamlLoader;
 
 use crate::kit::*;
 
@@ -36,6 +40,87 @@ fn the_binary_from_cargo_install_publishes_the_first_row() {
     install.env("CARGO_BUILD_BUILD_DIR", build_dir).env("CARGO_TARGET_DIR", folder.path().join("target"));
     run(install.current_dir(folder.path()));
     assert_publishes(folder.path().join("bin/walpost"));
+}
+
+/// The emulator reports pages of 64 kB, on which a jemalloc that was built for 4 kB aborts.
+#[test]
+#[ignore = "compiles for minutes: `make packaging`"]
+fn the_arm64_binary_publishes_the_first_row_under_emulation() {
+    let binary = run(Command::new(repository().join("scripts/cross")).arg("arm64"));
+    let emulated = wrapper(&format!("qemu-aarch64 -p 65536 -L /usr/aarch64-linux-gnu '{}'", binary.trim()));
+    let version = walpost("version --json").installed_at(&emulated).succeeds(seconds(60)).json();
+    assert_eq!(version["platform"], "aarch64-linux");
+    assert_publishes(emulated);
+}
+
+#[test]
+#[ignore = "compiles for minutes, and needs root: `make packaging`"]
+fn the_image_publishes_the_first_row_and_is_rebuilt_without_its_dependencies() {
+    let release = tempfile::tempdir().expect("a folder");
+    let script = |name: &str| Command::new(repository().join("scripts").join(name));
+    run(script("release").arg("build").arg(release.path()));
+    run(script("release").arg("finish").arg(release.path()));
+    let checked = run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(release.path()));
+    for file in [".deb", "-linux.tar.gz", ".cdx.json", "-image-", ".tgz"] {
+        assert!(checked.contains(file), "the release lacks {file}:\n{checked}");
+    }
+    let version = run(script("image").args(["run", "--", "version"]));
+    let commit = run(Command::new("git").args(["rev-parse", "HEAD"]).current_dir(repository()));
+    assert_eq!(version, format!("walpost {} ({})\n", env!("CARGO_PKG_VERSION"), &commit[..12]));
+    assert_image_publishes_with_the_settings_of_compose();
+
+    let sources = tempfile::tempdir().expect("a folder");
+    let copy = r#"git ls-files -z | xargs -0 cp -p --parents -t "$0" && echo "// $0" >>"$0/src/main.rs""#;
+    run(Command::new("sh").args(["-c", copy]).arg(sources.path()).current_dir(repository()));
+    let rebuilt = script("image").arg("build").arg(sources.path()).output().expect("the script starts");
+    let log = String::from_utf8_lossy(&rebuilt.stderr);
+    let compiled: Vec<&str> = log.lines().filter_map(|line| line.trim().strip_prefix("Compiling ")).collect();
+    assert!(rebuilt.status.success() && matches!(compiled[..], [only] if only.starts_with("walpost ")), "{log}");
+}
+
+/// Only the addresses differ from `docker-compose.yml`, because all servers are on loopback here.
+fn assert_image_publishes_with_the_settings_of_compose() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let read = |path: &str| fs::read_to_string(repository().join(path)).expect("a file of the repository");
+    let services = &YamlLoader::load_from_str(&read("docker-compose.yml")).expect("YAML")[0]["services"];
+    let text = |value: &yaml_rust2::Yaml| value.as_str().expect("a string").to_owned();
+    let [user, password, database] = ["POSTGRES_USER", "POSTGRES_PASSWORD", "POSTGRES_DB"]
+        .map(|name| text(&services["postgres"]["environment"][name]));
+    let sql = postgres.create_database(&database);
+    sql.execute(&format!("create role {user} superuser login password '{password}'"));
+    sql.execute(&read("sql/001_outbox_table.sql"));
+
+    let mut command = format!("'{}' run", repository().join("scripts/image").display());
+    for (name, value) in services["walpost"]["environment"].as_hash().expect("variables") {
+        let value = (text(value).replace("@postgres:5432", &format!("@localhost:{}", postgres.port)))
+            .replace("kafka:9092", &kafka.bootstrap())
+            .replace("0.0.0.0:9464", "$WALPOST_HTTP");
+        command += &format!(" \"{}={value}\"", text(name));
+    }
+    // The kit does not pass on the variables by which the script finds the image.
+    let cache =
+        ["WALPOST_CACHE", "XDG_CACHE_HOME"].map(|name| format!("{name}='{}'", std::env::var(name).unwrap_or_default()));
+    let cache = cache.join(" ");
+    let arguments: Vec<String> = services["walpost"]["command"].as_vec().expect("a list").iter().map(text).collect();
+    let relay = walpost(&arguments.join(" ")).installed_at(wrapper(&format!("env {cache} {command} --"))).spawn();
+    relay.wait_streaming();
+    let aggregate = format!("image{}", unique());
+    sql.execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{aggregate}', '1', 'E', '[7]')"
+    ));
+    relay.wait_published(1, seconds(30));
+    assert_eq!(relay.get("/runbook").expect("an answer").0, 200);
+    relay.stop();
+    let records = kafka.read(&[&format!("outbox.event.{aggregate}")]);
+    assert_eq!(records.into_iter().map(|record| record.value).collect::<Vec<_>>(), [Some(b"[7]".to_vec())]);
+}
+
+/// A script that runs `command` with the script's arguments.
+fn wrapper(command: &str) -> PathBuf {
+    let path = new_dir("wrapper").join("walpost");
+    fs::write(&path, format!("#!/bin/sh\nexec {command} \"$@\"\n")).expect("a file");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("an executable file");
+    path
 }
 
 fn run(command: &mut Command) -> String {

@@ -1,0 +1,54 @@
+# The steps are in scripts/release, where they can be run by hand.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
+  build:
+    strategy:
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-24.04}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: scripts/release check "$GITHUB_REF_NAME"
+      - run: command -v buildah || { sudo apt-get update && sudo apt-get install -y buildah; }
+      - run: .ci/as-root scripts/release build dist --pull
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.architecture }}
+          path: dist
+          if-no-files-found: error
+
+  publish:
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          path: dist
+          merge-multiple: true
+      - run: scripts/release finish dist
+      - run: scripts/release notes | gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file -
+        shell: bash
+        env:
+          GH_TOKEN: ${{ github.token }}
