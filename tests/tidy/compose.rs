@@ -141,10 +141,11 @@ fn the_files_that_the_dockerfile_copies_are_enough_for_cargo() {
         copy.args(["-R", "--parents"]).args(sources.split(' ')).arg(folder.path()).current_dir(root());
         assert!(copy.status().expect("cp").success(), "COPY {line}");
     }
-    let mut metadata = Command::new(env!("CARGO"));
-    metadata.args(["metadata", "--format-version=1", "--no-deps", "--offline"]).current_dir(folder.path());
-    let metadata = metadata.output().expect("cargo");
-    assert!(metadata.status.success(), "{}", String::from_utf8_lossy(&metadata.stderr));
+    // `cargo metadata` accepts a manifest whose targets are missing. Checking one small dependency does not.
+    let (mut check, target) = (Command::new(env!("CARGO")), folder.path().join("target"));
+    check.args(["check", "--locked", "--offline", "--package", "strsim"]).current_dir(folder.path());
+    let check = check.env("CARGO_TARGET_DIR", &target).env("CARGO_BUILD_BUILD_DIR", &target).output().expect("cargo");
+    assert!(check.status.success(), "{}", String::from_utf8_lossy(&check.stderr));
     for needed in ["build.rs", "Cargo.lock", ".cargo/config.toml"] {
         assert!(folder.path().join(needed).exists(), "the Dockerfile does not copy {needed}");
     }
