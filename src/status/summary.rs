@@ -96,7 +96,7 @@ fn latency(status: &Status) -> Summary {
         _ if LATENCY_BUCKETS.last() == Some(&seconds) => "minutes".to_owned(),
         _ => format!("< {seconds} s"),
     };
-    normal(LABEL, bound(median), format!("median; 99th percentile {}", bound(p99)))
+    normal(LABEL, bound(median), format!("median; p99 {}", bound(p99)))
 }
 
 fn published(status: &Status) -> Summary {
@@ -209,7 +209,7 @@ mod tests {
         let recent =
             RecentActivity { latency_p50_seconds: Some(0.0025), latency_p99_seconds: Some(2.5), ..Default::default() };
         let status = Status { recent: Some(recent), ..Status::of(State::Streaming) };
-        assert_eq!(answer(&status, "Latency"), ("< 2.5 ms".into(), "median; 99th percentile < 2.5 s".into(), false));
+        assert_eq!(answer(&status, "Latency"), ("< 2.5 ms".into(), "median; p99 < 2.5 s".into(), false));
     }
 
     #[test]
