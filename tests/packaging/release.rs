@@ -17,7 +17,8 @@ fn the_archive_is_whole_and_says_what_is_in_it() {
     said(Command::new("tar").arg("-xzf").arg(archive).args(["--strip-components=1", "-C"]).arg(folder.path()));
     let version = said(Command::new(folder.path().join("bin/walpost")).arg("version"));
     assert_eq!(version, said(walpost().arg("version")));
-    let status = said(Command::new(folder.path().join("bin/walpost")).args(["status", "--http", "off"]).env_clear());
+    let mut status = Command::new(folder.path().join("bin/walpost"));
+    let status = said(status.args(["status", "--http", "off", "--database-url", "postgres://127.0.0.1:1/app"]));
     let runbook = folder.path().join("share/doc/walpost/docs/alerts.md");
     assert!(status.contains(&format!("{}#state-not_running", runbook.display())), "{status}");
     for file in [

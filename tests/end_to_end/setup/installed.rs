@@ -42,15 +42,17 @@ fn the_binary_from_cargo_install_publishes_the_first_row() {
     assert_publishes(folder.path().join("bin/walpost"));
 }
 
-/// The emulator reports pages of 64 kB, on which a jemalloc that was built for 4 kB aborts.
+/// jemalloc aborts at the start if pages are larger than it was built for. Rows are relayed with pages of 16 kB, because with 64 kB
+/// QEMU 7.2 treats only a part of the dynamic loader's last page as mapped, and the relay faults there.
 #[test]
 #[ignore = "compiles for minutes: `make packaging`"]
 fn the_arm64_binary_publishes_the_first_row_under_emulation() {
     let binary = run(Command::new(repository().join("scripts/cross")).arg("arm64"));
-    let emulated = wrapper(&format!("qemu-aarch64 -p 65536 -L /usr/aarch64-linux-gnu '{}'", binary.trim()));
-    let version = walpost("version --json").installed_at(&emulated).succeeds(seconds(60)).json();
+    let emulated =
+        |page: u32| wrapper(&format!("qemu-aarch64 -p {page} -L /usr/aarch64-linux-gnu '{}'", binary.trim()));
+    let version = walpost("version --json").installed_at(emulated(65_536)).succeeds(seconds(60)).json();
     assert_eq!(version["platform"], "aarch64-linux");
-    assert_publishes(emulated);
+    assert_publishes(emulated(16_384));
 }
 
 #[test]
