@@ -254,6 +254,7 @@ fn a_relay_with_another_publication_does_not_stop_the_one_that_streams() {
     let relay = outbox.fixture.walpost("run").spawn();
     outbox.insert([1]);
     outbox.wait_arrived(&[1]);
+    outbox.fixture.sql().execute("create publication another for table outbox_messages");
     let other = outbox.fixture.walpost("run").env("WALPOST_PUBLICATION", "another").spawn();
     other.wait_state("publication_changed", seconds(40));
     outbox.insert([2]);
