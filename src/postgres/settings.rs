@@ -363,12 +363,10 @@ fn truth(text: &str) -> Option<bool> {
 
 /// The name of the operating system's user, as Postgres' own programs take it.
 pub(super) fn os_user(environment: Environment) -> Option<String> {
-    #[cfg(unix)]
-    if let (Ok(ours), Ok(users)) =
-        (std::fs::metadata("/proc/self"), read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX))
-    {
+    if let Ok(users) = read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX) {
         let users = String::from_utf8_lossy(&users);
-        let uid = std::os::unix::fs::MetadataExt::uid(&ours).to_string();
+        // SAFETY: geteuid has no arguments and cannot fail.
+        let uid = unsafe { libc::geteuid() }.to_string();
         let line = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
         if let Some(name) = line.and_then(|line| line.split(':').next()) {
             return Some(name.to_owned());

@@ -164,6 +164,10 @@ impl Import<'_> {
             {
                 self.refuse(key, format!("walpost cannot write what {} writes", word(&value)));
             }
+            "sasl.mechanism" if value == "AWS_MSK_IAM" => self.set("kafka.aws_iam", true, &[key]),
+            "sasl.jaas.config" | "sasl.client.callback.handler.class" if value.contains("software.amazon.msk") => {
+                self.out.step(format!("Give walpost the AWS credentials of {name}, as docs/providers.md describes."));
+            }
             "sasl.mechanism" if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&value.as_str()) => {
                 self.out.step(format!("Configure the login to Kafka as docs/providers.md describes ({name})."));
             }
