@@ -296,24 +296,43 @@ impl Router {
         }
         let topic = topic_name(binding, &self.template, &mut self.topics, &mut self.scratch, message, row)?;
         let headers = self.own.write(binding, &mut self.header_names, message, row, read)?;
-        let (key, value) = (message.aggregate_id.clone(), message.payload.clone());
-        let mut record = Record { topic, key, value, headers, partition_hash: 0, timestamp: None };
         if let Some(connect) = &binding.connect {
-            connect.convert(&mut record, message, row)?;
+            let (key, value) = (message.aggregate_id.clone(), message.payload.clone());
+            let record = Record { topic, key, value, headers, partition_hash: 0, timestamp: None };
+            return self.converted(connect, record, message, row).map(RouteResult::Publish);
         }
-        record.partition_hash = match (&message.partition, &record.key) {
+        let partition_hash = match &message.partition {
+            None => self.partition_hash(message.aggregate_id.as_ref(), &message.message_id),
             // The partition is the hash modulo the number of partitions, so a number below that is its own.
+            Some(number) => partition_number(number)?,
+        };
+        Ok(RouteResult::Publish(Record {
+            topic,
+            key: message.aggregate_id.clone(),
+            value: framed(message.payload.as_ref(), message.schema_id.as_ref())?,
+            headers,
+            partition_hash,
+            timestamp: None,
+        }))
+    }
+
+    /// Completes a record whose parts the settings `connect.*` convert.
+    #[inline(never)]
+    fn converted(
+        &self,
+        connect: &ConnectBinding,
+        mut record: Record,
+        message: &OutboxMessage,
+        row: &Row,
+    ) -> Result<Record, Poison> {
+        connect.convert(&mut record, message, row)?;
+        record.partition_hash = match (&message.partition, &record.key) {
             (Some(number), _) => partition_number(number)?,
             // Java's producer hashes an empty key like any other.
-            (None, Some(key)) if binding.connect.as_ref().is_some_and(|connect| connect.converts_key()) => {
-                partition::hash(self.partitioner, key)
-            }
+            (None, Some(key)) if connect.converts_key() => partition::hash(self.partitioner, key),
             (None, key) => self.partition_hash(key.as_ref(), &message.message_id),
         };
-        if let (Some(value), Some(schema_id)) = (&record.value, &message.schema_id) {
-            record.value = Some(framed(value, schema_id)?);
-        }
-        Ok(RouteResult::Publish(record))
+        Ok(Record { value: framed(record.value.as_ref(), message.schema_id.as_ref())?, ..record })
     }
 
     /// The key that the message's record has, or would have if the rest of the row could be sent.
@@ -393,7 +412,9 @@ impl Router {
 
 /// The payload, with the frame of a schema registry where the row names a schema: a zero byte and the schema's number, four bytes with the
 /// highest first (Confluent's wire format).
-fn framed(payload: &[u8], schema_id: &[u8]) -> Result<Bytes, Poison> {
+#[inline]
+fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<Bytes>, Poison> {
+    let (Some(payload), Some(schema_id)) = (payload, schema_id) else { return Ok(payload.cloned()) };
     let number = std::str::from_utf8(schema_id).ok().and_then(|text| text.parse::<u32>().ok());
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
         return Err(Poison::new(
@@ -405,7 +426,7 @@ fn framed(payload: &[u8], schema_id: &[u8]) -> Result<Bytes, Poison> {
     value.put_u8(0);
     value.put_u32(number);
     value.put_slice(payload);
-    Ok(value.freeze())
+    Ok(Some(value.freeze()))
 }
 
 /// A partition that the row itself names.

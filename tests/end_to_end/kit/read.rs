@@ -49,6 +49,8 @@ impl Kafka {
         let mut config = self.client_config();
         config.set("group.id", "walpost-tests").set("enable.auto.commit", "false");
         config.set("allow.auto.create.topics", "false").set("fetch.wait.max.ms", "50");
+        // A broker that was frozen is fenced for a moment, and its partitions have no leader until it is back.
+        config.set("topic.metadata.refresh.interval.ms", "1000");
         let consumer: BaseConsumer = config.create().expect("a consumer");
         let mut ends: HashMap<(String, i32), i64> = HashMap::new();
         let mut assignment = TopicPartitionList::new();
