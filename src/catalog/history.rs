@@ -313,5 +313,4 @@ pub fn is_streamed_log(
 }
 
 #[cfg(test)]
-#[path = "history_tests.rs"]
 mod tests;

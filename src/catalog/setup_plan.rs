@@ -360,5 +360,4 @@ pub fn preset_table(preset: Preset) -> TableFacts {
 }
 
 #[cfg(test)]
-#[path = "setup_plan_tests.rs"]
 mod tests;

@@ -41,7 +41,7 @@ const GROUPS: &[(&str, &[&str])] = &[
 const PROPERTIES: &str = "
 ## Properties of librdkafka
 
-Any other of [its properties](https://github.com/confluentinc/librdkafka/blob/v2.12.1/CONFIGURATION.md) is passed on, by its own name: `-X linger.ms=5`,
+Any other of [its properties](https://github.com/confluentinc/librdkafka/blob/v2.16.0/CONFIGURATION.md) is passed on, by its own name: `-X linger.ms=5`,
 `WALPOST_KAFKA_LINGER_MS=5`, or in the file
 
 ```toml

@@ -184,5 +184,4 @@ impl Address {
 }
 
 #[cfg(test)]
-#[path = "address_tests.rs"]
 mod tests;

@@ -414,5 +414,4 @@ impl StreamError {
 }
 
 #[cfg(test)]
-#[path = "error_tests.rs"]
 mod tests;

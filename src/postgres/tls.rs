@@ -437,5 +437,4 @@ fn fits(pattern: &str, host: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "tls_tests.rs"]
 mod tests;

@@ -269,5 +269,4 @@ pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
 }
 
 #[cfg(test)]
-#[path = "recovery_tests.rs"]
 mod tests;

@@ -172,5 +172,4 @@ impl Cleaner {
 }
 
 #[cfg(test)]
-#[path = "sweep_tests.rs"]
 mod tests;

@@ -8,11 +8,11 @@ const LAYERS: &str = "injected_bug diagnosis units files subprocess sql names co
 
 /// Crates that may be named only under these paths.
 const DRIVERS: &[(&str, &[&str])] = &[
-    ("tokio_postgres", &["src/postgres/", "src/catalog/", "src/store/", "src/table/"]),
-    ("postgres_protocol", &["src/postgres/"]),
-    ("tokio_openssl", &["src/postgres/", "src/status/"]),
-    ("rdkafka", &["src/kafka/"]),
-    ("rdkafka_sys", &["src/kafka/"]),
+    ("tokio_postgres", &["src/postgres", "src/catalog", "src/store", "src/table"]),
+    ("postgres_protocol", &["src/postgres"]),
+    ("tokio_openssl", &["src/postgres", "src/status"]),
+    ("rdkafka", &["src/kafka"]),
+    ("rdkafka_sys", &["src/kafka"]),
 ];
 
 /// A module, and lower modules that it must not import.
@@ -81,7 +81,7 @@ fn kafka_clients_are_created_with_the_current_credentials() {
 
 /// `src/pgoutput/decoder.rs` is `pgoutput::decoder`.
 fn module(path: &str) -> String {
-    let path = path.trim_start_matches("src/").trim_end_matches(".rs").trim_end_matches("/mod");
+    let path = path.trim_start_matches("src/").trim_end_matches(".rs");
     path.replace('/', "::")
 }
 

@@ -200,5 +200,4 @@ fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Che
 }
 
 #[cfg(test)]
-#[path = "publication_tests.rs"]
 mod tests;

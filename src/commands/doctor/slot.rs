@@ -167,5 +167,4 @@ fn catalog(slot: &SlotFacts) -> Option<Check> {
 }
 
 #[cfg(test)]
-#[path = "slot_tests.rs"]
 mod tests;

@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn tokens_equal_those_of_the_signers_that_aws_publishes() {
         let recorded: Vec<serde_json::Value> =
-            serde_json::from_str(include_str!("../../../tests/fixtures/aws/tokens.json")).unwrap();
+            serde_json::from_str(include_str!("../../tests/fixtures/aws/tokens.json")).unwrap();
         assert_eq!(recorded.len(), 4);
         for case in recorded {
             let text = |field: &str| case[field].as_str().map(str::to_owned);
