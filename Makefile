@@ -98,7 +98,7 @@ examples: programs ## every example, also those that take minutes to build
 	WALPOST_TEST_EXAMPLES=python,node,go,java,spring,laravel,rust \
 	  cargo test --locked --test end_to_end -- --nocapture --test-threads=1 examples::
 
-pictures: programs ## the page in every state, into docs/states; needs Chromium
+pictures: programs ## the pictures of the status page, into docs/states; needs Chromium
 	cargo test --locked --test end_to_end -- --ignored pictures::
 
 combinations: programs ## clean-up with features in random combination (range=1..100); about 20 s for each seed
