@@ -1,4 +1,4 @@
-//! Each direct dependency has its reason in docs/dependencies.md. `make deny` checks where crates come from, and their licences.
+//! docs/architecture.md gives the reason for each direct dependency. `make deny` checks their sources and licenses.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{File, none, root};
 
-const DOCUMENT: &str = "docs/dependencies.md";
+const DOCUMENT: &str = "docs/architecture.md";
 
 fn toml(path: &str) -> toml::Table {
     File::read(path).text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -27,10 +27,11 @@ fn packages() -> Vec<Value> {
     metadata["packages"].as_array().expect("packages").clone()
 }
 
-/// The names in the first column of the document's tables.
+/// The names in the first column of the tables in the section "Dependencies".
 fn described() -> BTreeSet<String> {
     let text = File::read(DOCUMENT).text;
-    let firsts = text.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let section = text.split("\n## ").find(|section| section.starts_with("Dependencies\n")).expect("the section");
+    let firsts = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let names = firsts.flat_map(|cell| cell.split(", ")).filter_map(|name| name.strip_prefix('`')?.strip_suffix('`'));
     names.map(str::to_owned).collect()
 }

@@ -180,15 +180,18 @@ fn shell_words(line: &str) -> Vec<String> {
     words
 }
 
-/// The decisions are read one by one, when somebody asks why.
+/// Files in subdirectories, such as the decisions, are linked from the pages instead.
 #[test]
-fn the_table_of_contents_names_every_page() {
-    let contents = File::read("docs/README.md").text;
+fn the_readme_lists_every_page_once() {
+    let readme = File::read("README.md").text;
+    let rows_with = |page: &str| {
+        let link = format!("](docs/{page}) |");
+        readme.lines().filter(|line| line.starts_with("| [") && line.contains(&link)).count()
+    };
     let pages =
         files(&["docs"], &[".md"]).into_iter().filter_map(|page| Some(page.path.strip_prefix("docs/")?.to_owned()));
-    let missing =
-        pages.filter(|page| page != "README.md" && !page.contains('/') && !contents.contains(&format!("]({page}")));
-    none("docs/README.md names every page:", missing.collect());
+    let wrong = pages.filter(|page| !page.contains('/') && rows_with(page) != 1);
+    none("the table in README.md has one row for each page:", wrong.collect());
 }
 
 #[test]
@@ -207,10 +210,10 @@ fn the_documents_name_files_that_exist() {
 /// Granting by hand gives what `setup --grants` gives.
 #[test]
 fn the_documented_grants_are_those_of_setup() {
-    let (document, statements) = (File::read("docs/rights.md").text, File::read("sql/003_grants.sql").text);
+    let (document, statements) = (File::read("docs/security.md").text, File::read("sql/003_grants.sql").text);
     let grants = statements.lines().filter(|line| line.starts_with("GRANT"));
     let missing = grants.filter_map(|line| line.split(" -- ").next()).filter(|line| !document.contains(line));
-    none("docs/rights.md has each grant:", missing.map(str::to_owned).collect());
+    none("docs/security.md has each grant:", missing.map(str::to_owned).collect());
 }
 
 #[test]

@@ -194,7 +194,7 @@ fn links_between_documents_lead_somewhere() {
         kept.collect::<String>().to_lowercase().replace(' ', "-")
     };
     let mut violations = Vec::new();
-    for file in files(&["README.md", "CONTRIBUTING.md", "docs", "deploy", "examples"], &[".md"]) {
+    for file in files(&["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs", "deploy", "examples"], &[".md"]) {
         let folder = root().join(&file.path).parent().expect("a folder").to_owned();
         for link in file.text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let (path, place) = link.split_once('#').unwrap_or((link, ""));

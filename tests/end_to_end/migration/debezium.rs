@@ -105,7 +105,7 @@ fn the_same_row_through_debezium_and_walpost_is_the_same_record() {
     }
 }
 
-/// All of a record but for what docs/migrate-from-debezium.md says to differ.
+/// All of a record but for what docs/migrating.md says to differ.
 fn comparable(record: &ConsumedRecord) -> String {
     let bytes = |value: &Option<Vec<u8>>| match value {
         Some(value) => format!("'{}'", value.escape_ascii()),
@@ -123,7 +123,7 @@ fn comparable(record: &ConsumedRecord) -> String {
 /// Rows of one transaction, at most.
 const LARGEST: u64 = 5;
 
-/// The way that docs/migrate-from-debezium.md describes: each goes on where the other's slot stands.
+/// The way that docs/migrating.md describes: each goes on where the other's slot stands.
 #[test]
 fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));

@@ -1,4 +1,4 @@
-//! The privileges and ACLs in `docs/rights.md` are sufficient for the whole life of a relay, whose role owns nothing.
+//! The privileges and ACLs in `docs/security.md` are sufficient for the whole life of a relay, whose role owns nothing.
 //! If an ACL is missing, walpost names it with the command that grants it.
 
 use std::fs;
@@ -9,7 +9,7 @@ use crate::kit::*;
 
 /// The command lines of the document that begin with this, continued ones joined.
 fn documented(start: &str) -> Vec<String> {
-    let text = fs::read_to_string(repository().join("docs/rights.md")).expect("a readable document");
+    let text = fs::read_to_string(repository().join("docs/security.md")).expect("a readable document");
     let text = text.replace("\\\n", " ");
     text.lines().filter_map(|line| line.strip_prefix(start)).map(str::to_owned).collect()
 }
