@@ -1,13 +1,14 @@
-# When each alert fires, and when it does not: promtool test rules deploy/prometheus/walpost.rules.test.yml
-# `ALERTS` is asked for as a whole, so nothing else may fire beside what is expected. One value a minute; `1x5` is six times 1.
+# Tests of the alert rules. Run them with: promtool test rules deploy/prometheus/walpost.rules.test.yml
+# Each test queries all of `ALERTS`, so an unexpected alert fails it. Series have one sample per minute, and `1x5`
+# stands for six samples with the value 1.
 rule_files: [walpost.rules.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: a relay and its standby at work, on a busy server, change places in a rolling restart
+  - name: a leader and its standby on a busy server swap roles in a rolling restart
     interval: 1m
     input_series:
-      # a is replaced from minute 30 on, then b; each is away for two minutes, and the other one takes over.
+      # From minute 30, a and then b are replaced. Each is down for two minutes while the other takes over.
       - {series: 'up{job="walpost", instance="a:9464"}', values: "1x29 0x1 1x70"}
       - {series: 'up{job="walpost", instance="b:9464"}', values: "1x34 0x1 1x65"}
       - &a {series: 'walpost_relay_info{job="walpost", instance="a:9464", slot="walpost", database="db:5432/shop"}', values: "1x130"}
@@ -56,7 +57,7 @@ tests:
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "1e9x30 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4 9e8-3e7x4"}
     promql_expr_test: *nothing_ever
 
-  - name: the runbook's address is that of a relay that answers
+  - name: the runbook's address is that of a reachable relay
     interval: 1m
     input_series:
       - *b
@@ -67,10 +68,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: walpost, instance: "a:9464"}
             exp_annotations:
-              summary: The relay a:9464 does not answer
+              summary: The relay a:9464 is not responding
               description: >-
-                It has ended, hangs, or Prometheus cannot reach it. Another replica may do its work; if none does, WalpostNoLeader or
-                WalpostAbsent fires as well.
+                The process has exited or hangs, or Prometheus cannot reach it. Another replica may have taken over. If
+                none has, WalpostNoLeader or WalpostAbsent also fires.
               runbook: docs/alerts.md#walpostdown
               runbook_url: http://b:9464/runbook#walpostdown
 
@@ -92,7 +93,7 @@ tests:
       - {series: 'walpost_last_prune_timestamp_seconds{job="walpost", instance="a:9464"}', values: "NaN+0x100"}
     promql_expr_test: *nothing_ever
 
-  - name: brokers are away for four minutes, and the backlog is gone a minute later
+  - name: brokers are unavailable for four minutes, and the backlog drains within a minute
     interval: 1m
     input_series:
       - *a
@@ -105,11 +106,11 @@ tests:
       - {series: 'walpost_retries_total{job="walpost", instance="a:9464", target="kafka", reason="stalled"}', values: "0x30 1+1x3 4x65"}
     promql_expr_test: *nothing_ever
 
-  - name: brokers are away, nobody comes, and in the end the slot is lost
+  - name: brokers stay unavailable until the slot is lost
     interval: 1m
     input_series:
       - *a
-      # From minute 11 on the server writes 500 MB a minute, and may keep 50 GB.
+      # From minute 11, the server writes 500 MB per minute. The slot may retain 50 GB.
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x114 0x20"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="stalled"}', values: "0x10 1x103 0x20"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="lost"}', values: "0x114 1x20"}
@@ -118,7 +119,7 @@ tests:
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "NaN 5e10x9 4.95e10-5e8x103 NaN+0x20"}
       - {series: 'walpost_slot_wal_status{job="walpost", instance="a:9464", status="unreserved"}', values: "0x110 1x3 0x20"}
       - {series: 'walpost_slot_wal_status{job="walpost", instance="a:9464", status="lost"}', values: "0x114 1x20"}
-      # The standby sees the same slot, and does not alarm a second time.
+      # The standby reports the same slot, and must not fire a second alert.
       - *b
       - {series: 'walpost_state{job="walpost", instance="b:9464", state="standby"}', values: "1x120"}
       - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="b:9464"}', values: "1e8x10 5e8+5e8x103"}
@@ -147,14 +148,14 @@ tests:
         eval_time: 120m
         exp_samples: [{labels: '{alertname="WalpostSlotLost"}', value: 1}]
 
-  - name: without a limit the log of a long outage is alarmed by its size
+  - name: without a limit, a long outage fires an alert on the size of the WAL
     interval: 1m
     input_series:
       - *a
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x100"}
       - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="a:9464"}', values: "0+5e8x100"}
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="a:9464"}', values: "NaN+0x100"}
-      # This one has a limit, and most of it left.
+      # This slot has a limit and is far from it.
       - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="c:9464"}', values: "3e10x100"}
       - {series: 'walpost_slot_safe_wal_bytes{job="walpost", instance="c:9464"}', values: "2e11x100"}
     promql_expr_test:
@@ -163,7 +164,7 @@ tests:
         eval_time: 1h
         exp_samples: [{labels: '{alertname="WalpostWalUnbounded", instance="a:9464"}', value: 1}]
 
-  - name: of two outboxes in one job, one has relays and none that streams
+  - name: of two outboxes in one job, one has no leader
     interval: 1m
     input_series:
       - *a
@@ -173,7 +174,7 @@ tests:
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="starting"}', values: "0x9 1x60"}
       - {series: 'walpost_relay_info{job="walpost", instance="c:9464", slot="walpost", database="db:5432/billing"}', values: "1x70"}
       - {series: 'walpost_leader{job="walpost", instance="c:9464"}', values: "1x70"}
-      # A third one is divided, and one of its shards has lost its slot: that is said by another alert.
+      # A third outbox has shards, one of which has lost its slot. A different alert reports that.
       - {series: 'walpost_relay_info{job="walpost", instance="d:9464", slot="walpost", database="db:5432/mail"}', values: "1x70"}
       - {series: 'walpost_leader{job="walpost", instance="d:9464", shard="0"}', values: "1x70"}
       - {series: 'walpost_leader{job="walpost", instance="d:9464", shard="1"}', values: "0x70"}
@@ -186,7 +187,7 @@ tests:
           - {labels: '{alertname="WalpostNoLeader", database="db:5432/shop", slot="walpost"}', value: 1}
           - {labels: '{alertname="WalpostSlotLost", instance="d:9464", shard="1"}', value: 1}
 
-  - name: no relay was ever there
+  - name: no relay has ever been scraped
     interval: 1m
     input_series:
       - {series: 'up{job="another", instance="c:80"}', values: "1x20"}
@@ -195,7 +196,7 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="WalpostAbsent"}', value: 1}]
 
-  - name: one replica does not answer, then none does
+  - name: one replica is down, and then all are
     interval: 5m
     input_series:
       - {series: 'up{job="monitoring/walpost", instance="a:9464"}', values: "1x11 0x40"}
@@ -215,7 +216,7 @@ tests:
           - {labels: '{alertname="WalpostDown"}', value: 2}
           - {labels: '{alertname="WalpostAbsent", slot="walpost"}', value: 1}
 
-  - name: states that only a person ends
+  - name: states that need an operator
     interval: 1m
     input_series:
       - *a
@@ -224,7 +225,7 @@ tests:
       - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "0x120"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="gap"}', values: "1x30 0x90"}
       - {series: 'walpost_state{job="walpost", instance="b:9464", state="publication_changed"}', values: "1x30 0x90"}
-      # Somebody recovers, and is cut off.
+      # A recovery starts and is interrupted.
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "0x30 1x90"}
       - {series: 'walpost_state{job="walpost", instance="b:9464", state="recovering"}', values: "0x30 1x90"}
     promql_expr_test:
@@ -250,7 +251,7 @@ tests:
       - {series: 'walpost_relay_info{job="walpost", instance="d:9464", slot="walpost", database="db:5432/billing"}', values: "1x60"}
       - {series: 'walpost_leader{job="walpost", instance="c:9464"}', values: "1x30 0x29"}
       - {series: 'walpost_leader{job="walpost", instance="d:9464"}', values: "0x30 1x29"}
-      # What c says of parked messages is old once it has handed over.
+      # The count of parked messages on c is stale after c has handed over.
       - {series: 'walpost_parked_messages{job="walpost", instance="c:9464"}', values: "0x5 2x54"}
       - {series: 'walpost_parked_messages{job="walpost", instance="d:9464"}', values: "0x60"}
     promql_expr_test:
@@ -263,7 +264,7 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{alertname="WalpostDecisionNeeded", instance="a:9464"}', value: 1}]
 
-  - name: a walsender hangs, and a standby is not waited for any more after three minutes
+  - name: one walsender hangs, and another waits for a standby for three minutes
     interval: 1m
     input_series:
       - *a
@@ -276,17 +277,17 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{alertname="WalpostPostgresSilent"}', value: 1}]
 
-  - name: events fail, are late, and connections are cut, each at a relay of its own
+  - name: failed events, late events and reconnections, each on a different relay
     interval: 1m
     input_series:
       - *a
-      # One in fifty; one in a thousand.
+      # One message in fifty fails on one relay, and one in a thousand on another.
       - {series: 'walpost_messages_published_total{job="walpost", instance="a:9464"}', values: "0+4900x60"}
       - {series: 'walpost_messages_failed_total{job="walpost", instance="a:9464", reason="too_large"}', values: "0+60x60"}
       - {series: 'walpost_messages_failed_total{job="walpost", instance="a:9464", reason="null_key"}', values: "0+40x60"}
       - {series: 'walpost_messages_published_total{job="walpost", instance="b:9464"}', values: "0+9990x60"}
       - {series: 'walpost_messages_failed_total{job="walpost", instance="b:9464", reason="too_large"}', values: "0+10x60"}
-      # Two in a hundred take up to half a minute, of both topics together; five in a thousand do.
+      # Across both topics, 2% of the events take up to 30 seconds on one relay, and 0.5% on another.
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="orders", le="10"}', values: "0+900x60"}
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="orders", le="30"}', values: "0+920x60"}
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="orders", le="+Inf"}', values: "0+920x60"}
@@ -295,7 +296,7 @@ tests:
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="c:9464", topic="mail", le="+Inf"}', values: "0+80x60"}
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="d:9464", topic="mail", le="10"}', values: "0+995x60"}
       - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="d:9464", topic="mail", le="+Inf"}', values: "0+1000x60"}
-      # Twice a minute; ten times within a failover.
+      # One relay reconnects twice a minute, and another ten times during a failover.
       - {series: 'walpost_retries_total{job="walpost", instance="e:9464", target="postgres", reason="session"}', values: "0+1x60"}
       - {series: 'walpost_retries_total{job="walpost", instance="e:9464", target="postgres", reason="unreachable"}', values: "0+1x60"}
       - {series: 'walpost_retries_total{job="walpost", instance="e:9464", target="kafka", reason="stalled"}', values: "0x60"}
@@ -308,7 +309,7 @@ tests:
           - {labels: '{alertname="WalpostSlow", instance="c:9464"}', value: 1}
           - {labels: '{alertname="WalpostUnsteady", instance="e:9464", target="postgres"}', value: 1}
 
-  - name: positions are not recorded, here for no reason, there because a large transaction is under way
+  - name: one relay cannot write its checkpoint, and another is publishing a large transaction
     interval: 1m
     input_series:
       - *a
@@ -328,10 +329,11 @@ tests:
           - {labels: '{alertname="WalpostPositionNotRecorded", instance="a:9464"}', value: 1}
           - {labels: '{alertname="WalpostClockSkew", instance="a:9464"}', value: 1}
 
-  - name: rows are to be deleted, by whichever replica, and are not
+  - name: pruning is configured, but no replica deletes rows
     interval: 10m
     input_series:
-      # b streams; a deletes, until it may not any more. Before that b has not deleted anything for long, and need not.
+      # b is the leader, and a deletes rows until it loses the privilege. b has not deleted any rows for a long time,
+      # which is normal.
       - *a
       - *b
       - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "1x60"}
@@ -339,7 +341,7 @@ tests:
       - {series: 'walpost_outbox_rows{job="walpost", instance="b:9464"}', values: "1000+10x60"}
       - {series: 'walpost_last_prune_timestamp_seconds{job="walpost", instance="a:9464"}', values: "0+600x6 3600x20"}
       - {series: 'walpost_last_prune_timestamp_seconds{job="walpost", instance="b:9464"}', values: "0x60"}
-      # It deletes nothing either, but there is nothing: the table does not grow.
+      # This relay deletes nothing either, but its table is not growing.
       - {series: 'walpost_relay_info{job="walpost", instance="c:9464", slot="walpost", database="db:5432/billing"}', values: "1x60"}
       - {series: 'walpost_outbox_rows{job="walpost", instance="c:9464"}', values: "1000x60"}
       - {series: 'walpost_last_prune_timestamp_seconds{job="walpost", instance="c:9464"}', values: "0x60"}
@@ -349,7 +351,7 @@ tests:
         eval_time: 200m
         exp_samples: [{labels: '{alertname="WalpostOutboxNotPruned", database="db:5432/shop"}', value: 1}]
 
-  - name: clean-up fails for five minutes, and later for good, while the other replica does none
+  - name: cleanup fails for five minutes and later permanently, on one of two replicas
     interval: 1m
     input_series:
       - *a
@@ -363,7 +365,7 @@ tests:
         eval_time: 50m
         exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
 
-  - name: certificates have three days left, or 23 hours of 24, or were renewed half an hour ago; and there is none
+  - name: certificates have three days left, or 23 hours of 24, were just renewed, or do not exist
     interval: 1m
     input_series:
       - *a

@@ -1,25 +1,26 @@
-# Alerts on walpost's own metrics. Each has its section in docs/alerts.md; walpost.rules.test.yml shows when it fires and when not.
+# Alert rules for walpost. docs/alerts.md has a section for each alert, and walpost.rules.test.yml tests when it fires.
 #
-# The scrape job's name must contain "walpost". `critical` is for waking somebody, `warning` for the next morning, `info` to know.
-# Replicas of one outbox may fire the same alert: let Alertmanager group by alertname and job.
-# Thresholds that depend on your servers: the 20 GiB of WalpostWalUnbounded and the 10 s of WalpostSlow.
+# The name of the scrape job must contain "walpost". A `critical` alert should page the operator on call, a `warning`
+# can wait until the next working day, and `info` needs no immediate action. Several replicas can fire the same alert,
+# so let Alertmanager group by alertname and job. Adjust two thresholds to your servers: 20 GiB in WalpostWalUnbounded
+# and 10 seconds in WalpostSlow.
 #
-# Each runbook_url leads to the page /runbook of a relay. If your browser reaches the relays at another address, or you publish
-# docs/alerts.md yourself, replace the part before the `#`.
+# Each runbook_url points to the page /runbook of a relay. If your browser reaches the relays at another address, or if
+# you publish docs/alerts.md yourself, replace the part before the `#`.
 groups:
   - name: walpost
     rules:
-      # --- The slot, and the log that Postgres keeps for it. A standby sees the same slot, and is left out.
+      # --- The slot and its retained WAL. Standbys report the same slot, so the WAL alerts exclude them.
 
       - alert: WalpostSlotLost
         expr: walpost_state{state="lost"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The replication slot of {{ $labels.instance }} is lost: no events are relayed"
+          summary: "The replication slot of {{ $labels.instance }} is lost, and no events are published"
           description: >-
-            What committed since then is in the outbox table and not in Kafka, and only a person can end this. Delete no rows from the
-            table. `walpost recover --dry-run` shows what is missing, `walpost recover` publishes it and goes on.
+            Events that were committed since the loss are in the outbox table but not in Kafka. Do not delete rows from
+            the table. Run `walpost recover --dry-run` to see what is missing, and then `walpost recover` to publish it.
           runbook: docs/alerts.md#walpostslotlost
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslotlost'
 
@@ -27,10 +28,11 @@ groups:
         expr: walpost_slot_wal_status{status="unreserved"} == 1 unless ignoring (status, state) walpost_state{state="standby"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "Postgres is about to give up the replication slot of {{ $labels.instance }}"
+          summary: "Postgres is about to invalidate the replication slot of {{ $labels.instance }}"
           description: >-
-            The slot holds more log than max_slot_wal_keep_size allows. The next checkpoint may remove it, in minutes: then the slot is
-            lost. Raise the limit now if the disk has room, then look for what holds the relay up.
+            The slot retains more WAL than max_slot_wal_keep_size allows, so the next Postgres checkpoint may invalidate
+            it within minutes. Raise the limit now if the disk has free space, and then find out why the relay is
+            behind.
           runbook: docs/alerts.md#walpostslotatrisk
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslotatrisk'
 
@@ -41,16 +43,17 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the log that Postgres may keep for {{ $labels.instance }} is left"
+          summary: "The slot of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its WAL limit left"
           description: >-
-            At 0 Postgres gives the replication slot up, and events have to be recovered from the table. Something holds the relay up:
-            its /readyz says what. More room: max_slot_wal_keep_size.
+            When the limit is reached, Postgres invalidates the slot, and events must be recovered from the table. Check
+            the relay's /readyz to see why it is behind. To gain time, raise max_slot_wal_keep_size.
           runbook: docs/alerts.md#walpostwalroomlow
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalroomlow'
 
-      # The value is the time that is left, in seconds. One NaN, as from a relay that has just started, would make the slope NaN.
-      # walpost_slot_safe_wal_bytes falls within each WAL segment even for a healthy relay, so the rate comes from the retained WAL.
-      # That rises and falls too. It must exceed one segment, and its recent minimum must exceed its earlier maximum.
+      # The value is the remaining time in seconds. NaN samples, as from a relay that has just started, are removed
+      # because they would make the slope NaN. The rate comes from the retained WAL, because walpost_slot_safe_wal_bytes
+      # falls within each WAL segment even for a healthy relay. The retained WAL fluctuates too, so it must exceed one
+      # segment, and its recent minimum must exceed its earlier maximum.
       - alert: WalpostWalRoomRunsOut
         expr: >-
           walpost_slot_safe_wal_bytes / (deriv((walpost_slot_retained_wal_bytes > -Inf)[15m:1m]) > 0) < 4 * 3600
@@ -60,14 +63,15 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "Postgres gives up the replication slot of {{ $labels.instance }} in {{ $value | humanizeDuration }}, if this goes on"
+          summary: "The slot of {{ $labels.instance }} will reach its WAL limit in {{ $value | humanizeDuration }}"
           description: >-
-            The log that is kept for the slot grows, and reaches max_slot_wal_keep_size by then. Something holds the relay up: its /readyz
-            says what. More room: max_slot_wal_keep_size.
+            The WAL that the slot retains is growing, and Postgres invalidates the slot when it reaches
+            max_slot_wal_keep_size. Check the relay's /readyz to see why it is behind. To gain time, raise the limit.
           runbook: docs/alerts.md#walpostwalroomrunsout
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalroomrunsout'
 
-      # Without max_slot_wal_keep_size the room is NaN. A third of the free disk is a good threshold.
+      # Without max_slot_wal_keep_size, walpost_slot_safe_wal_bytes is NaN. A good threshold is a third of the free disk
+      # space.
       - alert: WalpostWalUnbounded
         expr: >-
           walpost_slot_retained_wal_bytes > 20 * 2^30 unless walpost_slot_safe_wal_bytes > -Inf
@@ -75,16 +79,16 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Postgres keeps {{ $value | humanize1024 }}B of log for {{ $labels.instance }}, and nothing bounds it but the disk"
+          summary: "The slot of {{ $labels.instance }} retains {{ $value | humanize1024 }}B of WAL and has no limit"
           description: >-
-            A full disk stops the application's database. See how much room the disk of Postgres has, then what holds the relay up: its
-            /readyz says it.
+            If the WAL fills the disk, the application's database stops. Check the free space on the Postgres server,
+            and then check the relay's /readyz to see why it is behind.
           runbook: docs/alerts.md#walpostwalunbounded
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostwalunbounded'
 
-      # --- Events do not flow
+      # --- No events are published.
 
-      # Each outbox by itself, whichever of its replicas answers. What stands still in these states has an alert of its own.
+      # The rule is evaluated for each outbox, across its replicas. The excluded states have their own alerts.
       - alert: WalpostNoLeader
         expr: >-
           max by (cluster, namespace, job, database, slot, shard) (
@@ -94,14 +98,16 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "No relay of {{ $labels.job }} holds the slot {{ $labels.slot }} of {{ $labels.database }}: no events are relayed"
+          summary: "No relay of {{ $labels.job }} holds the slot {{ $labels.slot }} of {{ $labels.database }}"
           description: >-
-            Relays answer, and none of them streams. /readyz of each says why: Postgres or Kafka cannot be reached, something is missing,
-            or another program holds the slot. Postgres keeps the log meanwhile.
+            The relays are running, but none of them is publishing events, and Postgres is retaining WAL. Check /readyz
+            on each relay. The usual causes are an unreachable server, a missing database object, or another program
+            that holds the slot.
           runbook: docs/alerts.md#walpostnoleader
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostnoleader'
 
-      # After a day without it an outbox counts as retired, and an alert without its name goes on if no relay is left at all.
+      # An outbox counts as retired after a day without metrics. If no relay remains at all, the alert continues to fire
+      # without the labels of an outbox.
       - alert: WalpostAbsent
         expr: >-
           (
@@ -112,9 +118,11 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "No relay answers{{ with $labels.slot }} for the slot {{ . }} of {{ $labels.database }}{{ end }}: no events are relayed"
+          summary: >-
+            No relay is reachable{{ with $labels.slot }} for the slot {{ . }} of {{ $labels.database }}{{ end }}
           description: >-
-            Prometheus gets no metrics from any replica. While none runs Postgres keeps the log, and nobody watches how much. Start one.
+            Prometheus receives no metrics from any replica. While no relay is running, no events are published, and
+            Postgres retains WAL without any alert on its size. Start a relay.
           runbook: docs/alerts.md#walpostabsent
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostabsent'
 
@@ -123,10 +131,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The relay {{ $labels.instance }} does not answer"
+          summary: "The relay {{ $labels.instance }} is not responding"
           description: >-
-            It has ended, hangs, or Prometheus cannot reach it. Another replica may do its work; if none does, WalpostNoLeader or
-            WalpostAbsent fires as well.
+            The process has exited or hangs, or Prometheus cannot reach it. Another replica may have taken over. If none
+            has, WalpostNoLeader or WalpostAbsent also fires.
           runbook: docs/alerts.md#walpostdown
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostdown'
 
@@ -135,10 +143,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} stands still ({{ $labels.state }}) until a person decides"
+          summary: "{{ $labels.instance }} is blocked in the state {{ $labels.state }} and needs an operator"
           description: >-
-            Going on by itself could lose events. /readyz says what has happened and the one command that ends it. Delete no rows from the
-            outbox table until then.
+            The relay has stopped publishing because continuing could lose events. Its /readyz gives the cause and the
+            command that resolves it. Do not delete rows from the outbox table until then.
           runbook: docs/alerts.md#walpostdecisionneeded
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostdecisionneeded'
 
@@ -147,23 +155,24 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has waited for the end of a recovery for an hour"
+          summary: "{{ $labels.instance }} has been waiting an hour for a recovery to finish"
           description: >-
-            `walpost recover` or `walpost backfill` is still at work, or was cut off. No relay streams until it is done: run it again if
-            nobody does.
+            `walpost recover` or `walpost backfill` is still running or was interrupted. No relay streams until the
+            command has finished. If it is no longer running, run it again.
           runbook: docs/alerts.md#walpostrecovering
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostrecovering'
 
-      # A relay that is `stopped` has its own alert.
+      # WalpostDecisionNeeded covers the state `stopped`.
       - alert: WalpostStalled
         expr: walpost_oldest_unconfirmed_age_seconds > 300 unless ignoring (state) walpost_state{state="stopped"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "An event has waited {{ $value | humanizeDuration }} for Kafka at {{ $labels.instance }}"
+          summary: "An event at {{ $labels.instance }} has been waiting {{ $value | humanizeDuration }} for Kafka"
           description: >-
-            Kafka has not confirmed it: brokers are away, a topic refuses, or a backlog is being worked off. /readyz names the topic and
-            the error. Nothing is lost while Postgres keeps the log.
+            Kafka has not acknowledged the event because brokers are unavailable, a topic rejects records, or the relay
+            is draining a backlog. The relay's /readyz names the topic and the error. No event is lost as long as
+            Postgres retains the WAL.
           runbook: docs/alerts.md#walpoststalled
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpoststalled'
 
@@ -172,24 +181,24 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Postgres sends nothing to {{ $labels.instance }}, though it should"
+          summary: "Postgres has stopped sending changes to {{ $labels.instance }}"
           description: >-
-            The connection stands and no events come: the walsender hangs, waits for a standby, or fails at the same place again and
-            again. /readyz says which, and what to do.
+            No events arrive because the walsender hangs, waits for a standby, or repeatedly fails at the same position.
+            The relay's /readyz gives the cause and the remedy.
           runbook: docs/alerts.md#walpostpostgressilent
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpostgressilent'
 
-      # --- Some events do not arrive, or late
+      # --- Some events fail or are late.
 
       - alert: WalpostParked
         expr: walpost_parked_messages > 0 and walpost_leader == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} events are parked at {{ $labels.instance }} and wait for a decision"
+          summary: "{{ $value }} events are parked at {{ $labels.instance }}"
           description: >-
-            They could not be sent as they are, or come after one of the same key that could not. Other keys go on. `walpost parked list`
-            shows the reasons.
+            These events could not be sent, or are waiting behind such an event with the same key. Other keys are not
+            affected. Run `walpost parked list` to see the reasons, and then retry or discard the events.
           runbook: docs/alerts.md#walpostparked
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostparked'
 
@@ -200,10 +209,10 @@ groups:
           > 0.01
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the events at {{ $labels.instance }} cannot be sent as they are"
+          summary: "{{ $value | humanizePercentage }} of the events at {{ $labels.instance }} cannot be sent"
           description: >-
-            They are too large, have no key, or name a topic that cannot be. The log names each, and `on_poison` says what becomes of them.
-            A release of the application is the usual cause.
+            The events are too large, lack a key, or have an invalid topic name, for example. The relay logs each of
+            them and handles it according to `on_poison`. The usual cause is a new release of the application.
           runbook: docs/alerts.md#walpostmessagesfail
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostmessagesfail'
 
@@ -213,9 +222,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "1 % of the events at {{ $labels.instance }} take longer than {{ $value | humanizeDuration }} to Kafka"
+          summary: "The 99th percentile latency at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: >-
-            From commit to Kafka's confirmation, for ten minutes now. Events arrive, but late.
+            Events are being published, but the time from their commit to Kafka's acknowledgement has been high for ten
+            minutes.
           runbook: docs/alerts.md#walpostslow
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostslow'
 
@@ -224,16 +234,16 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} starts over with {{ $labels.target }} again and again"
+          summary: "{{ $labels.instance }} repeatedly reconnects to {{ $labels.target }}"
           description: >-
-            {{ $value | humanize }} times within 15 minutes. Each time events wait, and some may repeat. The reasons are in the log, and in
-            the label `reason` of walpost_retries_total.
+            The relay has reconnected {{ $value | humanize }} times in 15 minutes. Each reconnection delays events and
+            can cause duplicates. The causes are in the relay's log and in the label `reason` of walpost_retries_total.
           runbook: docs/alerts.md#walpostunsteady
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostunsteady'
 
-      # --- Around it
+      # --- Checkpoint, cleanup, certificates and clocks.
 
-      # With nothing unconfirmed, so that there is something to record.
+      # The rule excludes a relay that is waiting for Kafka, because it has no new position to record.
       - alert: WalpostPositionNotRecorded
         expr: >-
           walpost_confirmed_flush_age_seconds > 300 and walpost_leader == 1
@@ -241,13 +251,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has recorded no position for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} has not written its checkpoint for {{ $value | humanizeDuration }}"
           description: >-
-            Events flow, but walpost.checkpoint cannot be written. A restart now would end in the state `gap`. The log says why it cannot.
+            Events are being published, but the relay cannot write to walpost.checkpoint. If it restarted now, it would
+            stop in the state `gap`. The relay's log gives the cause.
           runbook: docs/alerts.md#walpostpositionnotrecorded
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpositionnotrecorded'
 
-      # The replica that deletes need not be the one that streams. Rows are an estimate, which Postgres renews after a tenth more.
+      # The replica that deletes rows need not be the leader. The row count is an estimate, which Postgres updates after
+      # about a tenth of the rows have changed.
       - alert: WalpostOutboxNotPruned
         expr: >-
           time() - max by (cluster, namespace, job, database, slot) (
@@ -259,9 +271,12 @@ groups:
           )
         labels: {severity: warning}
         annotations:
-          summary: "The outbox of {{ $labels.slot }} at {{ $labels.database }} grows: nothing was deleted for {{ $value | humanizeDuration }}"
+          summary: >-
+            The outbox of {{ $labels.slot }} in {{ $labels.database }} has not been pruned for
+            {{ $value | humanizeDuration }}
           description: >-
-            The settings ask the relay to delete published rows, and it cannot: usually it lacks the right. Events flow all the same.
+            The table is growing, although the relay is configured to delete published rows. The usual cause is a
+            missing privilege. Events are still being published.
           runbook: docs/alerts.md#walpostoutboxnotpruned
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostoutboxnotpruned'
 
@@ -273,13 +288,14 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Published rows of {{ $labels.slot }} at {{ $labels.database }} are not marked or deleted"
+          summary: "Cleanup of the outbox of {{ $labels.slot }} in {{ $labels.database }} is failing"
           description: >-
-            The settings ask the relay to mark or delete published rows, and every attempt fails. Events are still published.
+            The relay is configured to mark or delete published rows, but every attempt fails. Events are still being
+            published.
           runbook: docs/alerts.md#walpostcleanupfailing
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostcleanupfailing'
 
-      # Those that are short-lived are renewed late by design, so a share of their time counts, too.
+      # Short-lived certificates are renewed late by design, so less than a fifth of the lifetime must remain too.
       - alert: WalpostCertificateEnds
         expr: >-
           walpost_certificate_not_after_timestamp_seconds - time() < 7 * 86400
@@ -287,9 +303,11 @@ groups:
           < 0.2 * (walpost_certificate_not_after_timestamp_seconds - walpost_certificate_not_before_timestamp_seconds)
         labels: {severity: warning}
         annotations:
-          summary: "The certificate that {{ $labels.instance }} shows to {{ $labels.shown_to }} ends in {{ $value | humanizeDuration }}"
+          summary: >-
+            The certificate that {{ $labels.instance }} presents to {{ $labels.shown_to }} expires in
+            {{ $value | humanizeDuration }}
           description: >-
-            It should have been renewed by now. When it has ended, no new connection to that end is let in.
+            The certificate should have been renewed by now. After it expires, new connections that use it will fail.
           runbook: docs/alerts.md#walpostcertificateends
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostcertificateends'
 
@@ -300,6 +318,6 @@ groups:
         annotations:
           summary: "The clocks of {{ $labels.instance }} and its database differ by {{ $value | humanizeDuration }}"
           description: >-
-            Latencies from commit to Kafka are wrong by as much. Nothing else depends on it.
+            The reported latencies from commit to Kafka are wrong by the same amount. Delivery is not affected.
           runbook: docs/alerts.md#walpostclockskew
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostclockskew'

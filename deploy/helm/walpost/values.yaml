@@ -1,77 +1,80 @@
-# What can be set. `helm install` refuses anything else (values.schema.json).
+# The values of the walpost chart. Helm rejects any value that is not listed here (values.schema.json).
 
-# For `condition: walpost.enabled` in a parent chart. This chart itself ignores it.
+# A parent chart can use this value as `condition: walpost.enabled`. This chart ignores it.
 enabled: true
 
-# Objects are named RELEASE-walpost, or RELEASE-ALIAS in a subchart. An installation of chart 0.1.0 keeps the name RELEASE.
+# Objects are named RELEASE-walpost, or RELEASE-ALIAS in a subchart. An installation that was created with version 0.1.0
+# of the chart keeps the name RELEASE.
 nameOverride: ""
 fullnameOverride: ""
 
 image:
-  # Required. There is no public image: push the image to a registry of yours.
+  # This value is required. There is no public image, so build one and push it to your registry.
   repository: ""
-  # Empty: the chart's appVersion.
+  # The default is the chart's appVersion.
   tag: ""
-  # `sha256:...`. It takes precedence over the tag.
+  # A digest such as `sha256:...` takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# One relays, the others are standbys that take over within seconds.
+# One replica is the leader. The others are standbys, which take over within seconds.
 replicas: 2
 
-# 0: each pod relays all shards of the outbox, if it has any. N: each of N shards gets a Deployment with `replicas` pods.
-# The outbox must not have more shards than this (`walpost setup --shards N`), or the others are not relayed.
+# With 0, each pod relays all shards of the outbox. With N, each of N shards gets its own Deployment with `replicas`
+# pods. If the outbox has more than N shards (`walpost setup --shards`), the additional shards are not relayed.
 shards: 0
 
-# As in a Deployment. Empty: a rolling update that removes an old pod only after a new one is ready.
+# The Deployment's update strategy. By default, an old pod is removed only after a new one is ready.
 strategy: {}
 
-# `[run, --setup]` also makes what is missing in the database, if the role may.
+# With `[run, --setup]`, the relay also creates missing database objects, if its role has the privileges.
 args: [run]
 
-# The file walpost.toml, without secrets; `walpost config template` lists all settings. The chart itself sets
-# http.listen and shutdown.timeout.
+# The content of walpost.toml, without secrets. `walpost config template` lists all settings. The chart sets http.listen
+# and shutdown.timeout itself.
 config: |
   [kafka]
   brokers = "kafka:9092"
 
-# A Secret of the same namespace. Each key is mounted as a file, and walpost gets its path: the variable's name with
-# _FILE.
+# A Secret in the release's namespace. `files` maps environment variables to keys of the Secret. Each key is mounted as
+# a file, and its path is passed in the variable with the suffix _FILE.
 secret:
-  # Empty: none.
+  # Set this to an empty string to use no Secret.
   name: walpost
   files:
     WALPOST_DATABASE_URL: database-url
     # WALPOST_KAFKA_SASL_PASSWORD: kafka-password
 
-# Further variables, volumes and mounts, such as the certificate of an authority; as in a pod.
+# Additional environment variables, volumes and mounts, for example for a CA certificate. They have the same format as
+# in a pod specification.
 env: []
 envFrom: []
 volumes: []
 volumeMounts: []
-# With `restartPolicy: Always`, an entry is a sidecar, such as a database proxy (Kubernetes 1.29 and later).
+# An entry with `restartPolicy: Always` is a sidecar, such as a database proxy (Kubernetes 1.29 and later).
 initContainers: []
 
-# Of the probes, the metrics and the status page. An address of IPv6 goes in brackets.
+# The admin server, which serves the probes, the metrics and the status page. Put an IPv6 address in brackets.
 http:
   address: "0.0.0.0"
   port: 9464
-  # A Secret with the token that the metrics and the status require. The PodMonitor sends it. Probes need none.
+  # A Secret with the token that protects the metrics and the status. The PodMonitor sends this token, and the probes do
+  # not need it.
   token:
     secretName: ""
     key: token
   # A Secret with the keys tls.crt and tls.key. The probes and the PodMonitor then use HTTPS.
   tls:
     secretName: ""
-    # For the PodMonitor: a name in the certificate, and the key of the Secret that holds the CA certificate.
+    # The PodMonitor needs a host name from the certificate, and the Secret's key for the CA certificate.
     serverName: ""
     caKey: ca.crt
 
-# How long SIGTERM may take to deliver what was read; the pod is killed 20 s later.
+# The time that a terminating pod has to deliver the rows that it has read. It is killed 20 seconds after that.
 shutdownTimeoutSeconds: 25
 
-# Memory is bounded by the window and librdkafka's queue, not by the size of a transaction.
+# Memory use is bounded by the window and librdkafka's queue, regardless of the size of a transaction.
 resources:
   requests:
     cpu: 100m
@@ -79,11 +82,13 @@ resources:
   limits:
     memory: 512Mi
 
-# Empty: the namespace's default account. Its token is not mounted: walpost does not talk to Kubernetes.
+# The default is the namespace's default service account. The account's token is not mounted, because walpost does not
+# use the Kubernetes API.
 serviceAccountName: ""
 serviceAccount:
   create: false
-  # It takes precedence over serviceAccountName. If both are empty, a created account is named like the other objects.
+  # This name takes precedence over serviceAccountName. If both are empty, a created account has the same name as the
+  # other objects.
   name: ""
   annotations: {}
 
@@ -102,37 +107,42 @@ priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}
-# Empty: prefer different zones and nodes. An entry without a labelSelector selects the pods of its Deployment.
+# By default, pods prefer different zones and nodes. An entry without a labelSelector selects the pods of its own
+# Deployment.
 topologySpreadConstraints: []
 
 podDisruptionBudget:
   enabled: true
 
-# For the Prometheus operator.
+# A PodMonitor for the Prometheus operator.
 podMonitor:
   enabled: false
   interval: 15s
-  # Labels by which your Prometheus chooses its monitors.
+  # The labels by which your Prometheus selects its monitors.
   labels: {}
-  # As in a PodMonitor. Empty: derived from http.tls.
+  # The tlsConfig of the PodMonitor's endpoint. By default, it is derived from http.tls.
   tlsConfig: {}
 
-# The alert rules, for the Prometheus operator. They cover every relay that Prometheus scrapes, so enable them only once.
+# The alert rules for the Prometheus operator. They cover every relay that Prometheus scrapes, so enable them in only
+# one release.
 prometheusRule:
   enabled: false
   labels: {}
-  # The address at which people can open the runbook: a relay's /runbook, or your copy of docs/alerts.md. Empty: a pod's address.
+  # The URL of the runbook, which is a relay's /runbook or your copy of docs/alerts.md. By default, alerts link to a
+  # pod's address.
   runbookUrl: ""
 
 # The dashboard, as a ConfigMap for Grafana's sidecar.
 dashboard:
   enabled: false
-  # Empty: grafana_dashboard: "1".
+  # The default is the label grafana_dashboard: "1".
   labels: {}
 
 networkPolicy:
   enabled: false
-  # Who may reach the probes, metrics and status; empty: everybody. As `from` in a NetworkPolicy.
+  # The clients that may reach the admin server, in the format of `from` in a NetworkPolicy. If the list is empty, all
+  # clients are allowed.
   from: []
-  # Where walpost may connect to: Postgres, Kafka and DNS; empty: anywhere. As `egress` in a NetworkPolicy.
+  # The destinations that walpost may connect to, in the format of `egress` in a NetworkPolicy. Include Postgres, Kafka
+  # and DNS. If the list is empty, all destinations are allowed.
   egress: []

@@ -40,7 +40,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # Settings are read at the start.
+        # walpost reads its settings only at startup, so a change must replace the pods.
         checksum/config: {{ .Values.config | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -48,7 +48,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 20 }}
       automountServiceAccountToken: false
-      # Of a Service called walpost they would make variables that walpost takes for misspelt settings.
+      # A Service named walpost would create WALPOST_* variables, which walpost reports as unknown settings.
       enableServiceLinks: false
       {{- with include "walpost.serviceAccountName" . }}
       serviceAccountName: {{ . }}
@@ -118,7 +118,7 @@ spec:
           ports:
             - name: http
               containerPort: {{ .Values.http.port }}
-          # Whether the relay's loop turns. Neither Postgres nor Kafka can make it fail.
+          # This probe fails only if the relay's main loop is blocked, not during an outage of Postgres or Kafka.
           livenessProbe:
             httpGet:
               path: /livez
@@ -127,7 +127,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # A standby is ready, so a rolling update goes on. A pod that is not ready waits for Postgres, Kafka or a person.
+          # A standby is ready, so that a rolling update can continue. A pod is not ready while it waits for
+          # Postgres, Kafka or an operator.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -147,7 +148,7 @@ spec:
               mountPath: /etc/walpost
               readOnly: true
             {{- if .Values.secret.name }}
-            # Whole, not by subPath: a secret that is changed is read again with the next connection.
+            # The mount has no subPath, so that walpost sees a changed secret when it next connects.
             - name: secret
               mountPath: /run/secrets/walpost
               readOnly: true

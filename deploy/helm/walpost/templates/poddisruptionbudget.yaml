@@ -8,7 +8,7 @@ metadata:
     {{- include "walpost.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
-  # A relay that waits for a broker must not hold up the draining of its node.
+  # A relay that waits for a broker must not block a drain of its node.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
