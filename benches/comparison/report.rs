@@ -24,7 +24,7 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
     }
     fs::write(folder.join("results.csv"), text)?;
     let mut page = format!(
-        "# Results\n\n[All figures](results.csv), [the method](../performance.md#how-it-is-measured).\n\n{}",
+        "# Results\n\n[All figures](results.csv), [the method](../performance.md#method).\n\n{}",
         machine(results)
     );
     for (file, title) in plot::all(results, &folder)? {
