@@ -1,14 +1,15 @@
--- Made where an outbox is divided, and only there: the shards of each division, with their slots and publications.
+-- The shards of each outbox, with their slots and publications. The table is created only when an outbox is sharded.
 CREATE TABLE IF NOT EXISTS walpost.shards (
     slot_name   text PRIMARY KEY,
-    outbox      text NOT NULL,      -- postgres.slot in the settings: the names of the shards' slots begin with it
+    outbox      text NOT NULL,      -- the setting postgres.slot, which is the prefix of the shards' slot names
     publication text NOT NULL,
-    generation  integer NOT NULL,   -- each division has one of its own
+    generation  integer NOT NULL,   -- increases with each change of the shard layout
     shard       integer NOT NULL,
-    shards      integer NOT NULL,   -- so many the division has
+    shards      integer NOT NULL,   -- the number of shards in this generation
     state       text NOT NULL CHECK (state IN ('prepared', 'open', 'closing', 'closed')),
-    closes_at   pg_lsn,             -- of one that is closing: nothing that committed later passes its publication
+    closes_at   pg_lsn,             -- for a closing shard: its publication passes no later row
     updated_at  timestamptz NOT NULL DEFAULT now()
 );
--- A relay that may not look would go on with a slot that has nothing to send any more. (The schema has a lock of its own.)
+-- A relay that could not read this table would keep reading a slot that has nothing left to send. USAGE on the schema
+-- still restricts access.
 GRANT SELECT ON TABLE walpost.shards TO PUBLIC;

@@ -1,4 +1,4 @@
--- Which rows were in a table before the slot: what had committed in this snapshot the slot never sends.
+-- The rows that were in a table before its slot was created. The slot never sends the rows that this snapshot sees.
 CREATE TABLE IF NOT EXISTS walpost.backlogs (
     slot_name text NOT NULL,
     table_oid oid NOT NULL,

@@ -3,7 +3,7 @@
 -- Each row is a batch of outbox rows whose records Kafka has confirmed, or which the operator has discarded.
 CREATE TABLE IF NOT EXISTS walpost.receipts (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    outbox          text NOT NULL,    -- postgres.slot in the settings
+    outbox          text NOT NULL,    -- the setting postgres.slot
     table_oid       oid NOT NULL,
     key_columns     text[] NOT NULL,
     witness_columns text[] NOT NULL,
@@ -13,7 +13,7 @@ CREATE TABLE IF NOT EXISTS walpost.receipts (
     outcome         text CHECK (outcome IN ('published', 'discarded')), -- null while the message is parked
     stage           text NOT NULL CHECK (stage IN ('parked', 'new', 'waiting', 'marked')),
     parked_as       text,             -- slot, commit LSN, ordinal and message id in walpost.parked_messages
-    outlives_mark   boolean NOT NULL, -- false: the horizon covers these rows too, so pruning does not need the receipt
+    outlives_mark   boolean NOT NULL, -- false if the horizon also covers these rows, so that pruning needs no receipt
     written_by      xid8 NOT NULL DEFAULT pg_current_xact_id(),
     written_at      timestamptz NOT NULL DEFAULT now()
 );
@@ -41,7 +41,7 @@ CREATE TABLE IF NOT EXISTS walpost.definitions (
     PRIMARY KEY (outbox, table_name)
 );
 
--- With these, each batch of a long parked queue is found without reading the others.
+-- These indexes find each batch of a long parked queue without reading the others.
 CREATE INDEX IF NOT EXISTS parked_messages_order
     ON walpost.parked_messages (slot_name, system_identifier, commit_lsn, ordinal, id);
 CREATE INDEX IF NOT EXISTS parked_messages_undecided ON walpost.parked_messages (slot_name) WHERE state = 'parked';

@@ -1,5 +1,5 @@
--- For a schema that an earlier release has created: each role receives the privileges on the tables of 005, 007 and 009 that
--- it has on walpost.checkpoint.
+-- Completes a schema that an earlier release created. Each role receives the same privileges on the tables of 005, 007
+-- and 009 that it has on walpost.checkpoint.
 DO $privileges$
 DECLARE held record;
 BEGIN

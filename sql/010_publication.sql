@@ -1,4 +1,5 @@
--- The publication: the outbox alone, and inserts alone, so that no UPDATE or DELETE of the application needs a replica
--- identity. It must exist before the slot: the slot reads the catalog as of each change. Setup puts the configured
--- names in place of walpost and outbox_messages and, on 15+, adds a column list if that leaves out a large column.
+-- The publication contains only the outbox and only inserts, so the application's updates and deletes need no replica
+-- identity. It must exist before the slot, which sees the catalog as it was at each change. `walpost setup` replaces
+-- walpost and outbox_messages with the configured names. On Postgres 15 and later, it also adds a column list if that
+-- omits a large column.
 CREATE PUBLICATION walpost FOR TABLE outbox_messages WITH (publish = 'insert', publish_via_partition_root = true);

@@ -1,3 +1,3 @@
--- The replication slot, made on its own: not in a transaction that has written anything. It waits for every transaction
--- that is open at that moment. Setup puts the configured name in place of walpost.
+-- Creates the replication slot. This must not run in a transaction that has written anything, and it waits for all open
+-- transactions. `walpost setup` replaces walpost with the configured name.
 SELECT lsn FROM pg_create_logical_replication_slot('walpost', 'pgoutput', false, false);

@@ -1,3 +1,3 @@
--- The same on 17+, as a slot that is copied to standbys, so that a failover keeps it (where the servers synchronise
--- slots; elsewhere the mark changes nothing).
+-- Creates the replication slot as a failover slot, on Postgres 17 and later. If the standby servers synchronize slots,
+-- it survives a failover. Otherwise, the flag has no effect.
 SELECT lsn FROM pg_create_logical_replication_slot('walpost', 'pgoutput', false, false, true);

@@ -2,15 +2,20 @@
 --
 --   SELECT walpost.record('order', '4711', 'OrderPlaced', '{"id": 4711}', strict => true);
 --
--- strict refuses a message that would stand alone: nothing was written in this transaction before it, so either each
--- statement commits by itself, or the change comes later or elsewhere. Record after the change. It sees any write, also
--- one that was rolled back to a savepoint, a row lock, or another message; it cannot tell whether it is the right one.
--- traceparent becomes a header; it wins over a member of headers with the same name, and an empty one counts as none.
+-- With strict, the function fails if the transaction has written nothing before the call. That usually means that each
+-- statement commits by itself, or that the business change comes later or on another connection, so call the function
+-- after the change. Any write satisfies the check, including a row lock, another message, or a write that was rolled
+-- back to a savepoint.
 --
--- The caller needs USAGE on schema walpost and INSERT on the table, hence no RETURNING, which needs SELECT. Where a column is a serial,
--- INSERT takes USAGE on its sequence, too (007 grants it).
--- No SET search_path: it would hold for the table's triggers too. Every name is qualified, the table's by setup.
--- The parameters are named like columns, of which VALUES has none in scope. ON CONFLICT and RETURNING would.
+-- traceparent becomes a header, and takes precedence over a field of headers with the same name. An empty value is
+-- ignored.
+--
+-- The caller needs USAGE on the schema walpost and INSERT on the table. The function avoids RETURNING, which would also
+-- need SELECT. If a column is a serial, the caller also needs USAGE on its sequence.
+--
+-- The function does not set search_path, because that would also apply to the table's triggers. Instead, every name is
+-- qualified. The parameters can be named like the columns, because VALUES has no columns in scope. ON CONFLICT and
+-- RETURNING would make the names ambiguous.
 CREATE OR REPLACE FUNCTION walpost.record(
     aggregate_type text,
     aggregate_id   text,
@@ -29,8 +34,8 @@ BEGIN
     IF strict AND pg_catalog.pg_current_xact_id_if_assigned() IS NULL THEN
         RAISE EXCEPTION USING
             ERRCODE = 'no_active_sql_transaction',
-            MESSAGE = 'the message would stand alone: this transaction has written nothing before it',
-            HINT = 'Call walpost.record() after the change that it tells of, in the same transaction: '
+            MESSAGE = 'the message has no accompanying change: this transaction has written nothing before it',
+            HINT = 'Call walpost.record() after the change that it reports, in the same transaction: '
                    'BEGIN, the change, walpost.record(), COMMIT. Is auto-commit on?';
     END IF;
     headers := COALESCE(headers, '{}');
@@ -38,7 +43,7 @@ BEGIN
         RAISE EXCEPTION USING
             ERRCODE = 'invalid_parameter_value',
             MESSAGE = pg_catalog.format('headers must be a JSON object, not %s', pg_catalog.jsonb_typeof(headers)),
-            HINT = 'Each member becomes a header of the record. PHP encodes an empty array as []: cast it.';
+            HINT = 'Each field becomes a record header. PHP encodes an empty array as [], so cast it to an object.';
     END IF;
     IF traceparent OPERATOR(pg_catalog.<>) '' THEN
         headers := pg_catalog.jsonb_set(headers, '{traceparent}', pg_catalog.to_jsonb(traceparent));

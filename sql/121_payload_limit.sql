@@ -1,10 +1,11 @@
--- A limit for the payload, in bytes as it is printed, which is what Kafka gets. A topic takes 1 MB a record unless its
--- max.message.bytes says otherwise; a larger one can only be parked, with its key waiting behind it. Here the writer
--- gets the error instead (23514, check_violation). 900000 leaves room for the key and the headers.
+-- Limits the payload's size in bytes as text, which is the form that Kafka receives. A topic accepts 1 MB per record
+-- unless its max.message.bytes differs. A larger message can only be parked, which blocks its key. With this
+-- constraint, the writer gets error 23514 (check_violation) instead. 900000 leaves space for the key and the headers.
 --
--- The broker measures after compression, so this refuses some that would fit. text and json know their length; a jsonb
--- is printed once more at each insert, some ten microseconds a kilobyte. For a bytea it must read payload::bytea,
--- because its text is twice as long.
--- NOT VALID: new rows are checked, old ones are not read, so the lock on the table is short.
+-- The broker measures after compression, so the constraint rejects some payloads that would fit. text and json know
+-- their length, but a jsonb is converted to text at each insert, which takes about ten microseconds per kilobyte. For a
+-- bytea, use payload::bytea, because its text is twice as long.
+--
+-- NOT VALID checks only new rows, so the table is locked only briefly.
 ALTER TABLE outbox_messages ADD CONSTRAINT outbox_messages_payload_limit
     CHECK (octet_length(payload::text) <= 900000) NOT VALID;

@@ -1,10 +1,10 @@
--- walpost.emit() publishes an event without a table: it stands in the write-ahead log alone, in the caller's transaction, and comes and
--- goes with it. Returns the message_id.
+-- walpost.emit() publishes an event without a table, and returns its message_id. The event is written only to the WAL,
+-- and is committed or rolled back with the caller's transaction.
 --
 --   SELECT walpost.emit('order', '4711', 'OrderPlaced', '{"id": 4711}');
 --
--- What only the log holds cannot be read again: neither `recover` nor `replay` finds it, and a slot that is lost takes what it had not
--- sent with it. Setup puts the configured prefix in place of message_prefix.
+-- Such an event cannot be read again. Neither `recover` nor `replay` finds it, and if the slot is lost, so are the
+-- events that it had not sent. `walpost setup` replaces message_prefix with the configured prefix.
 --
 -- The caller needs USAGE on schema walpost and EXECUTE on pg_logical_emit_message.
 CREATE OR REPLACE FUNCTION walpost.emit(

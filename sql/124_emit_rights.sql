@@ -1,10 +1,12 @@
--- Anyone who may call the function can publish events. Everybody may, unless that is taken back; then grant it to those who shall:
+-- Any role that may call pg_logical_emit_message can publish events, and by default every role may. This script revokes
+-- that privilege. Afterwards, grant it to the roles that need it:
 --   GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) TO your_application;
--- From version 17 on it has a fourth argument, a boolean.
+-- From Postgres 17 on, the function has a fourth argument of type boolean.
 DO $$
 DECLARE emit text;
 BEGIN
-    FOR emit IN SELECT oid::regprocedure FROM pg_proc WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
+    FOR emit IN SELECT oid::regprocedure FROM pg_proc
+        WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
     LOOP
         EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || emit || ' FROM PUBLIC';
     END LOOP;

@@ -1,13 +1,14 @@
--- For an application's own tests: asserts that a row was written to the outbox, without Kafka and without walpost. Load
--- it into the test database, beside the outbox table. PostgreSQL 14 to 19.
+-- assert_recorded() lets an application's tests assert that a row was written to the outbox, without Kafka or walpost.
+-- Load it into the test database that contains the outbox table. It works on PostgreSQL 14 to 19.
 --
--- At the end of a test, on the connection that the tested code has used; its transaction need not be committed:
+-- Call it at the end of a test, on the connection that the tested code used. The transaction need not be committed:
 --
 --     SELECT assert_recorded('{"event_type": "OrderPaid", "aggregate_id": "4711", "payload": {"total_cents": 1999}}');
 --
--- The members are columns of the table; of the payload those that are named have to be there, others may be. A failure
--- is an error that lists what the outbox holds, and it ends the transaction: let this be the last statement. It goes by
--- all rows that the connection sees, so a test begins with an empty outbox, or rolls back what it writes.
+-- The fields are columns of the table. The payload must contain the given fields, and may contain others. A failure
+-- raises an error that lists the outbox's rows and aborts the transaction, so make this the last statement. The
+-- function counts all rows that the connection sees, so a test must start with an empty outbox, or roll back its
+-- writes.
 --
 --     SELECT assert_recorded('{"event_type": "OrderPaid"}', times => 2);
 --     SELECT assert_recorded('{}', times => 0);  -- nothing at all was recorded
@@ -26,7 +27,7 @@ BEGIN
     IF alike = times THEN
         RETURN;
     END IF;
-    -- By place, which in a test's table is the order of writing, whatever the columns are.
+    -- In a test's table, the physical order is the order of insertion, regardless of the columns.
     EXECUTE format($list$
         SELECT string_agg(E'\n  ' || row, '') FROM (
             SELECT (to_jsonb(o) - '{id,message_id,created_at}'::text[])::text AS row

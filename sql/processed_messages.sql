@@ -1,45 +1,46 @@
--- What a consumer has processed: for the consumer's own database, not for the outbox's. Load it as a migration; it may
--- be loaded twice. PostgreSQL 14 to 19.
+-- Tracks the messages that a consumer has processed. Load it as a migration into the consumer's own database, not the
+-- outbox's. It can be loaded twice, and works on PostgreSQL 14 to 19.
 --
--- First of all in the transaction that does the work:
+-- Call first_time() at the start of the transaction that does the work:
 --
 --     SELECT first_time('billing', '53f6dcd7-3ace-44c9-a1af-81c605b524c6');
 --
--- True: do the work and commit. False: it is done; commit, and go on with the next record. A rollback forgets the
--- message with the work, so that it may come again. 'billing' names the work that must happen once: it stays when the
--- consumer group is renamed, and changes when everything is to be processed again.
+-- If it returns true, do the work and commit. If it returns false, the work was already done, so commit and continue
+-- with the next record. A rollback discards the entry together with the work, so the message can be processed again.
+-- 'billing' names the work that must happen once. Keep the name if you rename the consumer group, and change it to
+-- process everything again.
 --
--- After a rebalance two consumers may hold the same records for a moment. The second one waits here until the first
--- one's transaction has ended, and gets the right answer. At REPEATABLE READ and above it gets error 40001 instead: try
--- again.
+-- After a rebalance, two consumers may briefly hold the same records. The second one waits in the function until the
+-- first one's transaction has ended, and then gets the correct result. At REPEATABLE READ and above, it gets error
+-- 40001 instead, and must retry.
 
--- By id: one row for each message. Nothing is processed twice for as long as its row is kept.
+-- Deduplication by id stores one row for each message. A message is not processed twice as long as its row is kept.
 CREATE TABLE IF NOT EXISTS processed_messages (
-    message_id   uuid NOT NULL,        -- header "id"; text here and below, where the outbox has no uuids
+    message_id   uuid NOT NULL,        -- header "id"; use text here and below if the ids are not UUIDs
     consumer     text NOT NULL,
     processed_at timestamptz NOT NULL DEFAULT now(),
     PRIMARY KEY (message_id, consumer)
 );
 
--- By token: one row for each key, with the last token. Smaller where keys have many messages, and it promises less:
--- what was processed by token is processed again when it comes once more
---   - without a token: `walpost recover` or `replay` published it from the table (header "origin");
---   - with a new token: after a failover, a restore or an accepted gap, or because its row was inserted again by hand.
--- Writing both tables for each message would close that, and processed_messages alone does too: whoever needs it goes
--- by id. Never by token where several outboxes write the same keys to one topic: their tokens do not compare, and
--- messages are lost.
+-- Deduplication by token stores one row for each key, with its last token. That is smaller if keys have many messages,
+-- but guarantees less. A message is processed again if it arrives:
+-- - without a token, because `walpost recover` or `replay` published it from the table (header "origin");
+-- - with a new token, after a failover, a restore or an accepted gap, or because its row was inserted again manually.
+--
+-- If that is not acceptable, deduplicate by id. Never use tokens if several outboxes write the same keys to one topic,
+-- because their tokens are not comparable and messages would be lost.
 CREATE TABLE IF NOT EXISTS processed_tokens (
     consumer     text NOT NULL,
     topic        text NOT NULL,
-    partition    integer NOT NULL,     -- when partitions are added, a key moves, and leaves older records behind
+    partition    integer NOT NULL,     -- adding partitions moves a key, while its older records stay
     key          text NOT NULL,
     token        text COLLATE "C" NOT NULL,
     processed_at timestamptz NOT NULL DEFAULT now(),
     PRIMARY KEY (consumer, topic, partition, key)
-) WITH (fillfactor = 80);              -- room on each page, so that an update leaves the index alone
+) WITH (fillfactor = 80);              -- free space lets an update avoid the index
 
--- Whether this consumer sees the message for the first time; remembers it. With the last four arguments it goes by
--- token, but by id where the record has no token or no key: such records have no place in the order of a key.
+-- Records a message, and returns whether this consumer sees it for the first time. Given the last four arguments, it
+-- deduplicates by token. It uses the id if the record has no token or no key, because such a record is not ordered.
 CREATE OR REPLACE FUNCTION first_time(
     of_consumer  text,
     id           uuid,
@@ -61,9 +62,9 @@ BEGIN
 END
 $$;
 
--- Once a day, say. Keep rows for longer than records stay in the topic (a group may have to read it from the beginning)
--- and than rows stay in the outbox (`walpost recover` may publish them again). A scan a day costs less than an index at
--- every insert.
+-- Delete old rows periodically, for example once a day. Keep them for longer than records stay in the topic, which a
+-- group may have to reread, and for longer than rows stay in the outbox, from which `walpost recover` may republish
+-- them. A daily scan costs less than maintaining an index at every insert.
 --
 --     DELETE FROM processed_messages WHERE processed_at < now() - interval '30 days';
 --     DELETE FROM processed_tokens WHERE processed_at < now() - interval '30 days';

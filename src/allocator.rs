@@ -1,6 +1,6 @@
-//! The memory allocator of the binary, for Rust and C alike. librdkafka allocates each record on the loop's thread and frees it on
-//! its own, which makes the system's allocator a fifth of the relay's CPU. Packages use jemalloc; a build from source uses
-//! mimalloc, which needs more memory but compiles in seconds.
+//! The binary's memory allocator, for both Rust and C. librdkafka allocates each record on the main loop's thread and
+//! frees it on its own thread, which makes the system's allocator cost a fifth of the relay's CPU time. Packages use
+//! jemalloc. A build from source uses mimalloc, which needs more memory but compiles in seconds.
 
 #[cfg(not(feature = "vendored"))]
 #[global_allocator]
@@ -10,7 +10,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// One arena: threads that allocate for each other leave holes in each other's. Read by jemalloc before `main`.
+/// jemalloc reads this configuration before `main`. It selects a single arena, because threads that free each other's
+/// memory would fragment separate ones.
 #[cfg(feature = "vendored")]
 #[allow(non_upper_case_globals, reason = "the name that jemalloc looks for")]
 #[cfg_attr(not(target_vendor = "apple"), unsafe(no_mangle))]
@@ -27,7 +28,8 @@ pub fn configure() {
         libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, 0_usize, 0_usize, 0_usize)
     };
 
-    // By default mimalloc returns freed memory only while the process allocates, and a relay may be idle after a large row.
+    // By default mimalloc returns freed memory only while the process allocates, and a relay may be idle after a large
+    // row.
     #[cfg(not(feature = "vendored"))]
     {
         unsafe extern "C" {

@@ -1,5 +1,6 @@
-//! What a database looks like, and whether a relay can stream from it. [`Inspection`] is the entry point for `setup`, `doctor`, `run`,
-//! `recover` and `teardown`. Only [`slot::create`], [`slot::advance`] and [`slot::drop`] change anything.
+//! Inspects a database, and decides whether a relay can stream from it. [`Inspection`] is the entry point for `setup`,
+//! `doctor`, `run`, `recover` and `teardown`. Only [`slot::create`], [`slot::advance`] and [`slot::drop`] change
+//! anything.
 
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
@@ -25,37 +26,38 @@ pub use inspection::Inspection;
 pub use publication::*;
 pub use table::*;
 
-/// The first version that has column lists, row filters and schemas in publications.
+/// The first Postgres version whose publications support column lists, row filters and schemas.
 pub const COLUMN_LISTS: u32 = 150_000;
-/// The first version that can publish stored generated columns.
+/// The first Postgres version that can publish stored generated columns.
 pub const GENERATED_COLUMNS: u32 = 180_000;
 
-/// The server's version as a number, 170011 for 17.11.
+/// Returns the server's version as a number, such as 170011 for 17.11.
 pub async fn server_version(client: &Client) -> Result<u32, QueryError> {
     let statement = "SELECT current_setting('server_version_num')::int4";
     query::read(client, "the server's version").one(statement, &[]).await.map(i32::unsigned_abs)
 }
 
-/// Which history of LSNs a connection sees. Positions compare only where all of it but the flush LSN is equal.
+/// Identifies the WAL history that a connection sees. Two LSNs are comparable only if their identities are equal in
+/// every field except `flush_lsn`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseIdentity {
     pub system_identifier: String,
-    /// None on a standby, where SQL does not tell it.
+    /// `None` on a standby, where SQL does not expose the timeline.
     pub timeline: Option<u32>,
-    /// What is surely on the server's disk; on a standby, nothing is known.
+    /// The position up to which the WAL is on disk. It is [`Lsn::INVALID`] on a standby.
     pub flush_lsn: Lsn,
     pub database: String,
     pub database_oid: u32,
 }
 
 impl DatabaseIdentity {
-    /// The same cluster and database, whatever the timeline.
+    /// Returns whether both identities have the same cluster and database, regardless of the timeline.
     pub fn same_database(&self, other: &DatabaseIdentity) -> bool {
         self.system_identifier == other.system_identifier && self.database_oid == other.database_oid
     }
 }
 
-/// IDENTIFY_SYSTEM's answer over an ordinary connection.
+/// Reads the equivalent of `IDENTIFY_SYSTEM` over an SQL connection.
 pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
     let (system_identifier, timeline, flush_lsn, database, database_oid): (_, Option<String>, Option<Lsn>, _, _) =
         query::read(client, "the system identifier").one(statement!(catalog, identity), &[]).await?;
@@ -69,12 +71,12 @@ pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
     })
 }
 
-/// Whether schema `walpost` has this table, and the role may see it.
+/// Returns whether the schema `walpost` has this table and the role can see it.
 pub(crate) async fn has_own_table(client: &Client, name: &str) -> Result<bool, QueryError> {
     query::read(client, "the tables of schema walpost").one(statement!(catalog, schema_table), &[&name]).await
 }
 
-/// Whether `walpost.checkpoint` has the column `leader_status`, which version 0.1.0 did not create.
+/// Returns whether `walpost.checkpoint` has the column `leader_status`, which version 0.1.0 did not create.
 pub(crate) async fn has_leader_status(client: &Client) -> Result<bool, QueryError> {
     query::read(client, "the columns of walpost.checkpoint").one(statement!(catalog, leader_status_column), &[]).await
 }

@@ -1,4 +1,5 @@
-//! A row becomes an [`outbox::OutboxMessage`], and that a [`router::Record`]. No I/O, and no input causes a panic.
+//! Converts a row to an [`outbox::OutboxMessage`], and then to a Kafka [`router::Record`]. This module does no I/O, and
+//! no input makes it panic.
 
 pub mod outbox;
 pub mod receipt;

@@ -1,9 +1,9 @@
-//! Names in SQL: reading the table's name as SQL reads it, and writing any name so that Postgres reads it back as it
-//! is. Nothing that a user configures reaches a statement in any other way.
+//! Parses table names as SQL does, and quotes identifiers and literals. Every name that a user configures reaches a
+//! statement through this module.
 
 use std::fmt;
 
-/// Words that Postgres 14 to 19 do not take as a bare table or column name.
+/// The words that Postgres 14 to 19 do not accept as an unquoted table or column name.
 const RESERVED: &[&str] = &[
     "all",
     "analyse",
@@ -108,7 +108,7 @@ const RESERVED: &[&str] = &[
     "with",
 ];
 
-/// A name as it is written in SQL: bare where that means the same, else in double quotes.
+/// Quotes an identifier for SQL, unless it has the same meaning without quotes.
 pub fn quote_ident(name: &str) -> String {
     let mut bytes = name.bytes();
     let bare = bytes.next().is_some_and(|first| first.is_ascii_lowercase() || first == b'_')
@@ -117,27 +117,28 @@ pub fn quote_ident(name: &str) -> String {
     if bare { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
 
-/// A text as it is written in SQL. The `E` form is used where a backslash is in it, so that no setting of
-/// `standard_conforming_strings` changes what is read.
+/// Quotes a string literal for SQL. A string with a backslash uses the `E` form, so that its meaning does not depend on
+/// `standard_conforming_strings`.
 pub fn quote_literal(text: &str) -> String {
     let doubled = text.replace('\'', "''");
     if doubled.contains('\\') { format!("E'{}'", doubled.replace('\\', "\\\\")) } else { format!("'{doubled}'") }
 }
 
-/// A table's name, with or without a schema, each part as the catalog holds it. `Display` quotes it for SQL.
+/// A table's name with an optional schema, each spelled as in the catalog. `Display` quotes it for SQL.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TableName {
     pub schema: Option<String>,
     pub name: String,
 }
 
-/// Why a text is not a table's name.
+/// The reason why a string is not a valid table name.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("it is not a table's name: {0}; write name, schema.name, or quote odd parts: \"Odd Name\"")]
+#[error("it is not a valid table name: {0}; write name or schema.name, and quote any unusual part, as in \"Odd Name\"")]
 pub struct TableNameError(&'static str);
 
 impl TableName {
-    /// Reads a name as SQL does: bare parts fold to lower case, quoted parts stay, a doubled quote is one quote.
+    /// Parses a name as SQL does. Unquoted parts are folded to lower case, and a doubled quote in a quoted part is one
+    /// quote.
     pub fn parse(text: &str) -> Result<TableName, TableNameError> {
         let mut parts = Vec::new();
         let mut rest = text.trim();
@@ -158,16 +159,16 @@ impl TableName {
                 return Err(TableNameError("a part is empty"));
             }
             if part.len() > 63 {
-                return Err(TableNameError("a part is longer than the 63 bytes that Postgres keeps"));
+                return Err(TableNameError("a part is longer than the 63 bytes that Postgres allows"));
             }
             if part.contains('\0') {
-                return Err(TableNameError("a name cannot hold a zero byte"));
+                return Err(TableNameError("a name cannot contain a zero byte"));
             }
             parts.push(part);
             match after.strip_prefix('.') {
                 Some(next) => rest = next,
                 None if after.is_empty() => break,
-                None => return Err(TableNameError("something follows a quoted part")),
+                None => return Err(TableNameError("a quoted part is followed by something other than a dot")),
             }
         }
         let mut parts = parts.into_iter();
@@ -180,13 +181,13 @@ impl TableName {
 }
 
 impl TableName {
-    /// Whether the table that the catalog calls so is meant. Without a schema it may be in any.
+    /// Returns whether this name refers to the given table. A name without a schema matches any schema.
     pub fn is(&self, schema: &str, name: &str) -> bool {
         self.name == name && self.schema.as_ref().is_none_or(|own| own == schema)
     }
 }
 
-/// What a quoted part holds, and what follows its closing quote.
+/// Returns the contents of a quoted part, and the text after its closing quote.
 fn quoted_part(text: &str) -> Option<(String, &str)> {
     let mut part = String::new();
     let mut rest = text;

@@ -1,17 +1,9 @@
-//! Connections to Postgres: one address, one TLS, one set of session settings for the replication connection (in
-//! `replication`) and for SQL.
+//! A general Postgres client, which knows nothing about outboxes. The replication connection and the SQL sessions share
+//! one connection string, one TLS implementation and one set of session settings.
 //!
-//! ```text
-//!  dsn      the text → names and values              (pure)
-//!  keys     the names, in any program's spelling     (pure)
-//!  settings those, PG* and defaults → Address        (pure)
-//!  dial     Address → Socket: hosts, IP addresses, TLS, time-outs
-//!  tls      libpq's six modes on OpenSSL
-//!  token    an access token as the password
-//!  error    what went wrong, and the remedy
-//! ```
-//!
-//! This is a client for any Postgres. It knows nothing of outboxes.
+//! `dsn` splits a connection string into names and values, `keys` recognizes the names, and `settings` combines them
+//! with the `PG*` variables and the defaults into an [`Address`]. `dial` then tries its hosts until one accepts the
+//! login.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -49,16 +41,19 @@ use address::{Address, ChannelBinding, PasswordSource};
 use dial::{Login, LoginContext};
 use socket::Socket;
 
-/// The text forms that rows and answers arrive in, as Postgres' own receiver pins them, and nothing that a role or a database
-/// could have set against us: a session of ours may wait for long, and writes the checkpoint. The last is for [`after_login`].
+/// The settings of every session. They fix the text formats of values, as Postgres' own logical replication does. They
+/// also override timeouts and read-only defaults of the role or the database, because a session may wait for a long
+/// time and must write the checkpoint. The last setting is a marker for [`after_login`].
 const SESSION_OPTIONS: &str = "-c bytea_output=hex -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 \
                                -c timezone=UTC -c statement_timeout=0 -c lock_timeout=0 \
                                -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
                                -c default_transaction_read_only=off -c walpost.session=on";
 
-/// The first statement of a session. It fails, and nothing is set, where the options above did not arrive: a pooler may be told to
-/// pass over them, and what is set there stays for other programs. `transaction_timeout` would end a walsender in the middle of a
-/// long transaction; PostgreSQL 17 and later alone know it, so it cannot be among the options.
+/// Returns the first statement of a session. It fails before setting anything if [`SESSION_OPTIONS`] did not arrive,
+/// because a pooler may be configured to ignore them, and would then pass later settings on to other clients.
+///
+/// `transaction_timeout` would end a WAL sender in the middle of a long transaction. It cannot be among the options,
+/// because it exists only from PostgreSQL 17 on.
 pub(crate) fn after_login(server_version: u32) -> &'static str {
     match server_version {
         170_000.. => "SELECT current_setting('walpost.session'); SET transaction_timeout = 0",
@@ -66,7 +61,7 @@ pub(crate) fn after_login(server_version: u32) -> &'static str {
     }
 }
 
-/// What the failure of [`after_login`] means.
+/// Interprets a failure of [`after_login`].
 pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
     match failure.kind() {
         ErrorKind::UndefinedObject => ConnectionFailure::OptionsLost,
@@ -74,7 +69,7 @@ pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
     }
 }
 
-/// The value of `options` at startup: the user's settings first, so that ours win.
+/// Returns the startup parameter `options`. The user's settings come first, so that walpost's take precedence.
 pub(crate) fn session_options(address: &Address) -> String {
     match &address.options {
         Some(options) => format!("{options} {SESSION_OPTIONS}"),
@@ -82,16 +77,18 @@ pub(crate) fn session_options(address: &Address) -> String {
     }
 }
 
-/// `170011` for "17.11"; 0 for what is no version.
+/// Parses a version such as "17.11" into `170011`. Returns 0 for text that is not a version.
 pub(crate) fn version_number(text: &str) -> u32 {
     let mut numbers = text.split(|c: char| !c.is_ascii_digit()).map(|digits| digits.parse::<u32>().unwrap_or(0));
-    let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    // "18beta1" is no 18.1.
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+    // "18beta1" must not be read as 18.1.
     let minor = if text.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with('.') { minor } else { 0 };
     major.saturating_mul(10_000).saturating_add(minor)
 }
 
-/// Knows how to reach Postgres. Secrets in files, and the password file, are read again at each connect.
+/// Opens connections to the configured Postgres server. Secret files and the password file are read again for each
+/// connection.
 #[derive(Clone, Debug)]
 pub struct Connector {
     postgres: Arc<config::Postgres>,
@@ -100,7 +97,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Reads the address once, to report what is wrong with it before anything starts.
+    /// Creates a connector, and validates the connection string before anything starts.
     pub fn new(postgres: &config::Postgres) -> Result<Connector, AddressError> {
         let mut connector =
             Connector { postgres: Arc::new(postgres.clone()), description: String::new(), place: String::new() };
@@ -109,25 +106,25 @@ impl Connector {
         Ok(connector)
     }
 
-    /// `host:port/database as user`, without a secret.
+    /// Returns `host:port/database as user`, which contains no secret.
     pub fn describe(&self) -> String {
         self.description.clone()
     }
 
-    /// `host:port/database`, the same for every relay with these settings.
+    /// Returns `host:port/database`, which is the same for every relay with these settings.
     pub fn place(&self) -> &str {
         &self.place
     }
 
-    /// The file of the certificate that a server may ask for; it need not be there.
+    /// Returns the path of the client certificate. The file need not exist.
     pub fn client_certificate(&self) -> Option<std::path::PathBuf> {
         let address = self.address().ok()?;
         address.tls.own_certificate(address.home.as_deref())
     }
 
-    /// The address as of now.
+    /// Reads and parses the current connection string.
     pub(crate) fn address(&self) -> Result<Address, AddressError> {
-        let url = read(self.postgres.url.as_ref(), "the Postgres address")?;
+        let url = read(self.postgres.url.as_ref(), "the Postgres connection string")?;
         let mut address = Address::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
         if let Some(method) = self.postgres.token.method() {
             token::require_tls(&mut address)?;
@@ -153,7 +150,7 @@ fn read(source: Option<&SecretSource>, what: &'static str) -> Result<Option<Secr
     secret.map_err(|source| AddressError::File { what, source })
 }
 
-/// An SQL session. Dropping it ends it in good order.
+/// An open SQL connection. Dropping it closes the connection gracefully.
 pub struct Session {
     pub client: Client,
     server_version: u32,
@@ -163,24 +160,24 @@ pub struct Session {
 }
 
 impl Session {
-    /// Resolves when the connection has ended, and says how. Cancel-safe, and may be asked again.
+    /// Waits until the connection has closed, and returns the reason. This is cancel safe, and may be called again.
     pub async fn closed(&mut self) -> CloseReason {
         if self.closed.is_none() {
             let closed = (&mut self.ending).await.unwrap_or_else(|_| CloseReason {
                 server: None,
-                reason: "the task of the SQL session ended with the program".to_owned(),
+                reason: "the task of the SQL session was cancelled because walpost is exiting".to_owned(),
             });
             self.closed = Some(closed);
         }
         self.closed.clone().unwrap_or_else(|| unreachable!("set above"))
     }
 
-    /// `170011` for 17.11.
+    /// Returns the server's version, such as `170011` for 17.11.
     pub fn server_version(&self) -> u32 {
         self.server_version
     }
 
-    /// Host, port and IP address of the server that let us in.
+    /// Returns the host, port and IP address of the connected server.
     pub fn target(&self) -> &str {
         &self.target
     }
@@ -200,6 +197,7 @@ impl std::fmt::Debug for Session {
     }
 }
 
+/// The login of an SQL session, which `tokio_postgres` performs.
 struct SqlLogin<'a> {
     application_name: &'a str,
 }
@@ -220,7 +218,8 @@ impl Login for SqlLogin<'_> {
                 ChannelBinding::Prefer => tokio_postgres::config::ChannelBinding::Prefer,
                 ChannelBinding::Require => tokio_postgres::config::ChannelBinding::Require,
             })
-            // The socket is ready, TLS and all: "direct" makes the client ask for no more than the `EstablishedTls` below.
+            // The socket already has its TLS. Direct negotiation makes the client skip its own request and call
+            // `EstablishedTls`.
             .ssl_mode(SslMode::Require)
             .ssl_negotiation(SslNegotiation::Direct);
         if let Some(password) = &entry.password {
@@ -235,16 +234,16 @@ impl Login for SqlLogin<'_> {
             let closed = loop {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notice(notice))) => {
-                        tracing::debug!(sqlstate = notice.code().code(), "Postgres says: {}", notice.message());
+                        tracing::debug!(sqlstate = notice.code().code(), "notice from Postgres: {}", notice.message());
                     }
                     Some(Ok(_)) => {}
                     Some(Err(error)) => break ended(&error),
                     None => {
-                        break CloseReason { server: None, reason: "the session was closed from this side".to_owned() };
+                        break CloseReason { server: None, reason: "the session was closed by walpost".to_owned() };
                     }
                 }
             };
-            // Nobody may be left to hear it.
+            // The session may already have been dropped.
             let _ = report.send(closed);
         });
         let session = Session { client, server_version, target: entry.target.clone(), ending, closed: None };
@@ -261,7 +260,7 @@ fn ended(error: &tokio_postgres::Error) -> CloseReason {
     }
 }
 
-/// Hands the client the socket as it is, which has its TLS already.
+/// A TLS connector that returns the socket unchanged, because its TLS is already established.
 struct EstablishedTls;
 
 impl tokio_postgres::tls::TlsConnect<Socket> for EstablishedTls {

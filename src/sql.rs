@@ -1,6 +1,8 @@
-//! The statements of `sql/statements/`: one file for each module, and a line `-- name: NAME` before each statement.
+//! Provides the statements in `sql/statements/`, which has one file for each module. A line `-- name: NAME` precedes
+//! each statement.
 
-/// `statement!(checkpoint, read)` is the statement `read` of `sql/statements/checkpoint.sql`. An unknown name fails the build.
+/// `statement!(checkpoint, read)` is the statement `read` of `sql/statements/checkpoint.sql`. An unknown name fails the
+/// build.
 #[macro_export]
 macro_rules! statement {
     ($file:ident, $name:ident) => {{
@@ -12,7 +14,7 @@ macro_rules! statement {
     }};
 }
 
-/// The text between `heading` and the next heading, without the comment lines that open it.
+/// Returns the text between `heading` and the next heading, without its leading comment lines.
 pub const fn named<'a>(file: &'a str, heading: &str) -> &'a str {
     let mut rest = split_before(file, heading).1;
     assert!(!rest.is_empty(), "the file has no statement of this name");
@@ -22,18 +24,20 @@ pub const fn named<'a>(file: &'a str, heading: &str) -> &'a str {
     split_before(rest, "-- name: ").0.trim_ascii()
 }
 
-/// The second part is empty if `needle` does not occur. (`str::find` is not `const`.)
+/// Splits `text` before `needle`, because `str::find` is not `const`. The second part is empty if it does not occur.
 const fn split_before<'a>(text: &'a str, needle: &str) -> (&'a str, &'a str) {
-    let (bytes, needle) = (text.as_bytes(), needle.as_bytes());
-    let (mut at, mut matched) = (0, 0);
+    let bytes = text.as_bytes();
+    let needle = needle.as_bytes();
+    let mut at = 0;
+    let mut matched = 0;
     while matched < needle.len() && at + matched < bytes.len() {
         (at, matched) = if bytes[at + matched] == needle[matched] { (at, matched + 1) } else { (at + 1, 0) };
     }
     text.split_at(if matched == needle.len() { at } else { bytes.len() })
 }
 
-/// Puts values in place of whole words of a statement of `sql/`, in one pass, and leaves its comment lines out: a value
-/// is never searched for words again, and a value with a line break cannot end a comment.
+/// Replaces whole words of a statement with values, and removes its comment lines. It works in one pass, so a value is
+/// never searched for words, and a value with a line break cannot end a comment.
 pub(crate) fn fill(statement: &str, words: &[(&str, &str)]) -> String {
     let code = without_comments(statement);
     let mut filled = String::with_capacity(code.len());
@@ -49,7 +53,7 @@ pub(crate) fn fill(statement: &str, words: &[(&str, &str)]) -> String {
     filled
 }
 
-/// The statement of a file of `sql/` without its comment lines.
+/// Returns the contents of an SQL file without its comment lines.
 pub(crate) fn without_comments(file: &str) -> String {
     file.lines().filter(|line| !line.trim_start().starts_with("--")).collect::<Vec<_>>().join("\n").trim().to_owned()
 }

@@ -1,5 +1,5 @@
-//! What the outside sees of the relay: logs, metrics, probes and the status page. A fact is reported here once, and only this
-//! module decides where it appears. Reporting never waits for a reader and never fails.
+//! Everything that the relay reports: logs, metrics, probes and the status page. The relay reports each fact once, and
+//! this module decides where it appears. Reporting never waits for a reader and never fails.
 //!
 //! ```text
 //!  loop ── set_state, update, in_flight, turned ──▶ Telemetry ──▶ server: /livez /readyz /status /metrics /
@@ -51,14 +51,14 @@ pub use recent::{EventStatus, History, RecentActivity, TopicStatus};
 pub use summary::{Severity, Summary, outbox_title, readiness, severity, state_title, summaries};
 pub use traces::{Traces, TracesError};
 
-/// A state that is not ready is logged again after so long.
+/// The interval at which a state that is not ready is logged again.
 const LOG_AGAIN_EVERY: Duration = Duration::from_secs(60);
 
-/// The relay's status and metrics, shared by the loop that writes them and the server that shows them.
+/// The status and metrics of one relay. Its main loop writes them, and the admin server reads them.
 pub struct Telemetry {
     pub metrics: Metrics,
     started: Instant,
-    /// Milliseconds from `started` to the loop's last turn, plus one; 0 before the first.
+    /// Milliseconds from `started` to the latest iteration of the main loop, plus one. Zero before the first.
     turned: AtomicU64,
     inner: Mutex<ReportedState>,
     traces: OnceLock<Arc<Traces>>,
@@ -67,22 +67,23 @@ pub struct Telemetry {
     events: OnceLock<Events>,
 }
 
+/// The part of [`Telemetry`] that its mutex protects.
 struct ReportedState {
     status: Status,
     /// When the state was last logged.
     state_logged_at: Option<Instant>,
-    /// The outer None: not reported yet.
+    /// When the oldest unacknowledged row was read. The outer `None` means that nothing has been reported yet.
     oldest_unconfirmed: Option<Option<Instant>>,
     confirmed_at: Option<Instant>,
 }
 
 impl Telemetry {
-    /// `version` is the relay's, `details` are further labels of `walpost_build_info`.
+    /// Creates the telemetry of a relay. `version` and `details` become labels of `walpost_build_info`.
     pub fn new(version: &str, details: &[(&str, &str)]) -> Arc<Telemetry> {
         Telemetry::of_shard(version, details, None)
     }
 
-    /// Of one shard of a divided outbox: its metrics carry the label `shard`.
+    /// Creates the telemetry of one shard, whose metrics carry the label `shard`.
     pub fn of_shard(version: &str, details: &[(&str, &str)], shard: Option<u32>) -> Arc<Telemetry> {
         let status = Status { version: Some(version.to_owned()), ..Status::of(State::Starting) };
         Arc::new(Telemetry {
@@ -101,7 +102,7 @@ impl Telemetry {
         })
     }
 
-    /// From now on rows that continue a trace have their spans exported there.
+    /// Starts exporting a span for each row that belongs to a trace.
     pub fn export_traces(&self, traces: Arc<Traces>) {
         let _ = self.traces.set(traces);
     }
@@ -110,18 +111,21 @@ impl Telemetry {
         self.traces.get().cloned()
     }
 
-    /// Enters a state, with one sentence why and what to do about it (empty: nothing). May be called at every turn: a
-    /// line is logged for each change of state or reason, and again each minute while it is not ready. So a reason must hold still: no age, no running count.
+    /// Enters a state. `reason` explains it in one sentence, and `remedy` says what to do. Either may be empty.
+    ///
+    /// The main loop may call this in every iteration. A line is logged when the state or the reason changes, and once
+    /// a minute while the state is not ready. A reason must therefore not contain an age or a running count.
     pub fn set_state(&self, state: State, reason: impl Into<String>, remedy: impl Into<String>) {
         let some = |text: String| (!text.is_empty()).then_some(text);
-        let (reason, remedy) = (some(reason.into()), some(remedy.into()));
+        let reason = some(reason.into());
+        let remedy = some(remedy.into());
         let mut inner = self.lock();
         let previous = inner.status.state;
         let changed = previous != state || inner.status.reason != reason;
         inner.status.state = state;
         inner.status.reason.clone_from(&reason);
         inner.status.remedy.clone_from(&remedy);
-        // Anyone who opens the log later must still find why nothing is published.
+        // The line is repeated so that the end of the log always shows why nothing is published.
         let repeat = !state.is_ready() && inner.state_logged_at.is_some_and(|at| at.elapsed() >= LOG_AGAIN_EVERY);
         if !changed && !repeat {
             return;
@@ -138,18 +142,18 @@ impl Telemetry {
         }
     }
 
-    /// Changes of state are sent to `events` from now on.
+    /// Sends all future changes of state to `events`.
     fn report_to(&self, events: &Events) {
         // Already set if the relay was shown before.
         let _ = self.events.set(events.clone());
     }
 
-    /// Sets any part of the status but the state, which has [`Telemetry::set_state`]. The gauges follow.
+    /// Updates any part of the status except the state, for which there is [`Telemetry::set_state`].
     pub fn update(&self, f: impl FnOnce(&mut Status)) {
         f(&mut self.lock().status);
     }
 
-    /// The status of this moment, with what changes by itself filled in.
+    /// Returns the current status, including the values that are derived from metrics and from the clock.
     pub fn status(&self) -> Status {
         let (mut status, oldest) = {
             let inner = self.lock();
@@ -163,29 +167,29 @@ impl Telemetry {
         status
     }
 
-    /// What is read and not yet confirmed by the broker. Cheap: two stores.
+    /// Reports the rows that were read and that Kafka has not yet acknowledged. This costs two atomic stores.
     pub fn in_flight(&self, messages: u64, bytes: u64) {
         self.metrics.in_flight_messages.set(messages as i64);
         self.metrics.in_flight_bytes.set(bytes as i64);
     }
 
-    /// When the oldest row that is not yet confirmed was read. Its age is worked out whenever somebody asks, so that it
-    /// grows also while the loop stands still.
+    /// Reports when the oldest unacknowledged row was read. Its age is computed on request, so that it keeps growing
+    /// while the main loop is blocked.
     pub fn oldest_unconfirmed(&self, read_at: Option<Instant>) {
         self.lock().oldest_unconfirmed = Some(read_at);
     }
 
-    /// What is parked now.
+    /// Reports the number of parked messages and of the keys that they block.
     pub fn parked(&self, messages: u64, keys: u64) {
         self.update(|status| status.parked = ParkedStatus { messages: Some(messages), keys: Some(keys) });
     }
 
-    /// A position was confirmed to the server.
+    /// Reports that a position was confirmed to Postgres.
     pub fn confirmed_at(&self, at: Instant) {
         self.lock().confirmed_at = Some(at);
     }
 
-    /// Whether a server is connected, and if not, with which error.
+    /// Reports the state of the connection to Postgres or Kafka.
     pub fn connected(&self, target: Target, end: ConnectionStatus) {
         self.update(|status| match target {
             Target::Postgres => status.postgres = end,
@@ -193,23 +197,25 @@ impl Telemetry {
         });
     }
 
-    /// The loop turned. Call it at every turn, at least every few seconds.
+    /// Reports an iteration of the main loop. The loop must call this at least every few seconds.
     pub fn turned(&self) {
         let millis = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
         self.turned.store(millis + 1, Ordering::Relaxed);
     }
 
-    /// Whether `/livez` answers 200.
+    /// Returns whether `/livez` responds with 200.
     pub fn is_live(&self) -> bool {
         health::is_live(self.started.elapsed(), self.since_turn())
     }
 
-    /// The sentence that `/livez` answers with when it is not 200.
+    /// Returns the body of `/livez` for a relay that is not live.
     fn why_not_live(&self) -> String {
         match self.since_turn() {
-            Some(since) => format!("the relay's loop has not turned for {}\n", human_seconds(since.as_secs_f64())),
+            Some(since) => {
+                format!("the relay's main loop has been blocked for {}\n", human_seconds(since.as_secs_f64()))
+            }
             None => {
-                format!("the relay's loop has not begun to turn within {} s\n", health::FIRST_TURN_WITHIN.as_secs())
+                format!("the relay's main loop has not started within {} s\n", health::FIRST_TURN_WITHIN.as_secs())
             }
         }
     }
@@ -219,7 +225,7 @@ impl Telemetry {
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(turned)))
     }
 
-    /// The relay's own metrics as of now.
+    /// Collects the current values of the relay's own metrics.
     fn families(&self) -> Vec<prometheus::proto::MetricFamily> {
         let status = self.status();
         self.metrics.mirror(&status);
@@ -229,18 +235,19 @@ impl Telemetry {
         self.metrics.registry.gather()
     }
 
-    /// No code that holds the lock can leave the status half-written, so a panic elsewhere does not matter here.
+    /// Ignores poisoning, because no code that holds the lock can leave the status partly written.
     fn lock(&self) -> MutexGuard<'_, ReportedState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// In milliseconds: more digits would only be noise in JSON.
+/// Returns the age in seconds, rounded down to milliseconds to keep the JSON short.
 fn age_seconds(since: Option<Instant>) -> f64 {
     since.map_or(0.0, |since| since.elapsed().as_millis() as f64 / 1000.0)
 }
 
-/// An error where a manual decision is required, a warning where rows wait, else information.
+/// Chooses the level at which a state is logged: error if it needs a manual decision, warning if rows are waiting, and
+/// info otherwise.
 fn log_level(state: State, remedy: Option<&str>) -> Level {
     if state.needs_decision() {
         Level::ERROR
@@ -251,9 +258,10 @@ fn log_level(state: State, remedy: Option<&str>) -> Level {
     }
 }
 
-/// One line for a change.
+/// Logs a change of state.
 fn log_state(previous: State, state: State, reason: &str, remedy: Option<&str>) {
-    let (now, was) = (state.as_str(), previous.as_str());
+    let now = state.as_str();
+    let was = previous.as_str();
     match log_level(state, remedy) {
         Level::ERROR => tracing::error!(state = now, previous = was, remedy, "{now}: {reason}"),
         Level::WARN => tracing::warn!(state = now, previous = was, remedy, "{now}: {reason}"),

@@ -1,4 +1,4 @@
-//! walpost's own tables in the schema `walpost`. Every later release must be able to read what is stored here.
+//! walpost's own tables in the schema `walpost`. Every later release must be able to read what is stored in them.
 
 pub mod backlog;
 pub mod checkpoint;

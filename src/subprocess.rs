@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const STDERR_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL_EVERY: Duration = Duration::from_millis(5);
 
-/// Blocks until the program has ended. If it exceeds a limit, it is killed, together with the processes that it started.
+/// Runs the program and blocks until it has exited. If it exceeds a limit, it is killed together with the processes
+/// that it started.
 pub fn output_limited(command: &mut Command) -> io::Result<Output> {
     output_within(command, TIMEOUT)
 }
@@ -34,7 +35,8 @@ fn output_within(command: &mut Command, timeout: Duration) -> io::Result<Output>
 fn collect(child: &mut Child, timeout: Duration) -> io::Result<Output> {
     let until = Instant::now() + timeout;
     let late = || io::Error::new(io::ErrorKind::TimedOut, format!("it did not finish within {} s", timeout.as_secs()));
-    let (stdout, stderr) = (read_in_background(child.stdout.take())?, read_in_background(child.stderr.take())?);
+    let stdout = read_in_background(child.stdout.take())?;
+    let stderr = read_in_background(child.stderr.take())?;
     let stdout = stdout.recv_timeout(timeout).map_err(|_| late())?;
     if stdout.len() as u64 > OUTPUT_BYTES_MAX {
         let text = format!("it printed more than the limit of {}", human_bytes(OUTPUT_BYTES_MAX));
@@ -51,7 +53,8 @@ fn collect(child: &mut Child, timeout: Duration) -> io::Result<Output> {
 
 /// Sends at most one byte more than the limit. The rest is discarded, so that the program never blocks on the pipe.
 fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> io::Result<Receiver<Vec<u8>>> {
-    let (mut pipe, (sender, receiver)) = (pipe.expect("the stream is piped"), mpsc::channel());
+    let mut pipe = pipe.expect("the stream is piped");
+    let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("subprocess".into()).spawn(move || {
         let mut bytes = Vec::new();
         let _ = pipe.by_ref().take(OUTPUT_BYTES_MAX + 1).read_to_end(&mut bytes);

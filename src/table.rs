@@ -1,4 +1,5 @@
-//! Work on the user's outbox table: clean-up, daily partitions, marks, recovery and replay. Streaming needs none of it.
+//! Operations on the user's outbox table: cleanup, daily partitions, marks, recovery and replay. Streaming needs none
+//! of them.
 
 pub mod cleanup;
 pub mod days;

@@ -1,4 +1,4 @@
-//! Short-lived access tokens for Postgres and Kafka: where they come from, and when they are renewed.
+//! Obtains and renews short-lived access tokens for Postgres and Kafka.
 //!
 //! All connections of the process share one [`TokenSource`] for each server, so shards and probes cause no additional
 //! requests. No error and no log line contains a token.
@@ -16,48 +16,50 @@ mod format;
 
 /// The shortest time between two requests, and the interval at which a token file is read.
 pub const RENEWAL_MIN: Duration = Duration::from_secs(1);
-/// For a token that does not say when it expires.
+/// The renewal interval of a token whose expiry is unknown.
 const RENEWAL_DEFAULT: Duration = Duration::from_secs(60);
-/// A token may be revoked before it expires.
+/// The longest renewal interval. A token may be revoked before it expires.
 const RENEWAL_MAX: Duration = Duration::from_secs(3600);
-/// Failed requests are repeated after one second at first, and at most this long after each other.
+/// The longest delay between retries. The delay starts at one second, and grows by a second with each failure.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// A server that refuses every token must not cause a request for each connection attempt.
 const REFUSED_RENEWAL_MIN: Duration = Duration::from_secs(5);
 
+/// An access token and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     pub value: Secret,
-    /// None if the token does not say.
+    /// `None` if the expiry is unknown.
     pub expires_at: Option<SystemTime>,
 }
 
 impl Token {
-    /// None if it has expired.
+    /// Returns the remaining lifetime, or `None` if the token has expired.
     fn time_left(&self) -> Option<Duration> {
         self.expires_at.map_or(Some(Duration::MAX), |at| at.duration_since(SystemTime::now()).ok())
     }
 }
 
-/// The server that a token is for. AWS signs it into the token.
+/// The server that a token is for. An AWS token includes it in its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Audience {
     Postgres { host: String, port: u16, user: String },
     Kafka { brokers: String },
 }
 
-/// A cache of one token.
+/// Provides the token for one server, and caches it until it is due for renewal.
 pub struct TokenSource {
     method: TokenMethod,
     audience: Audience,
-    /// Locked during a request, so that concurrent callers share its result.
-    state: Mutex<State>,
+    /// The lock is held during a request, so that concurrent callers share its result.
+    state: Mutex<TokenCache>,
 }
 
+/// The cached token of a [`TokenSource`], and the result of its last request.
 #[derive(Default)]
-struct State {
+struct TokenCache {
     token: Option<Token>,
-    /// Of the last request.
+    /// The failure of the last request.
     failure: Option<Diagnosis>,
     failures: u32,
     /// When the last request ended, and how long its result is used.
@@ -65,7 +67,7 @@ struct State {
 }
 
 impl TokenSource {
-    /// The source that the process uses for this server. Requests nothing yet.
+    /// Returns the source that the process uses for this server. It does not yet request a token.
     pub fn shared(method: TokenMethod, audience: Audience) -> Arc<TokenSource> {
         static SOURCES: Mutex<Vec<Arc<TokenSource>>> = Mutex::new(Vec::new());
         let mut sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,26 +79,26 @@ impl TokenSource {
         source
     }
 
-    /// The key of the setting that configures it.
+    /// Returns the name of the setting that configures this source.
     pub fn setting(&self) -> String {
         let section = if matches!(self.audience, Audience::Kafka { .. }) { "kafka" } else { "postgres" };
         format!("{section}.{}", self.method.key())
     }
 
-    /// A token that has not expired. Blocks while it is renewed. If the renewal fails, the previous token is used for as long
-    /// as it is valid.
+    /// Returns an unexpired token, and blocks if it must be renewed. If the renewal fails, the previous token is used
+    /// for as long as it is valid.
     pub fn token(&self) -> Result<Token, Diagnosis> {
         self.token_after(Duration::MAX)
     }
 
-    /// Like [`TokenSource::token`], after the server has refused a token: the cached one is not trusted until it is due.
+    /// Like [`TokenSource::token`], but renews the token early because the server has rejected it.
     pub fn token_after_refusal(&self) -> Result<Token, Diagnosis> {
         self.token_after(REFUSED_RENEWAL_MIN)
     }
 
     fn token_after(&self, age_max: Duration) -> Result<Token, Diagnosis> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        // The monotonic clock stops while the machine is suspended, so the expiry is checked too.
+        // The monotonic clock stops while the host is suspended, so the expiry is also checked.
         let has_expired = state.failure.is_none() && state.token.as_ref().is_some_and(|it| it.time_left().is_none());
         if has_expired || state.requested.is_none_or(|(at, used_for)| at.elapsed() >= used_for.min(age_max)) {
             self.renew(&mut state);
@@ -108,20 +110,20 @@ impl TokenSource {
         }
     }
 
-    fn renew(&self, state: &mut State) {
+    fn renew(&self, state: &mut TokenCache) {
         let setting = self.setting();
         let used_for = match self.request() {
             Ok(token) => {
                 if state.failure.take().is_some() {
-                    tracing::info!(setting, "{setting} provides tokens again");
+                    tracing::info!(setting, "{setting} is providing tokens again");
                 }
                 if state.token.as_ref() != Some(&token) {
                     tracing::debug!(setting, "obtained a new token from {setting}");
                 }
                 let used_for = match (&self.method, token.expires_at.and(token.time_left())) {
                     (TokenMethod::File(_), _) => RENEWAL_MIN,
-                    // A broker asks for a new login shortly before the token of a connection expires. By then there must be
-                    // a newer one. A command that caches its token is asked more and more often.
+                    // A broker requires a new login shortly before a connection's token expires, and a newer token must
+                    // exist by then. A command that caches its token is therefore called at ever shorter intervals.
                     (_, Some(left)) => (left / 2).clamp(RENEWAL_MIN, RENEWAL_MAX),
                     (_, None) => RENEWAL_DEFAULT,
                 };
@@ -130,7 +132,7 @@ impl TokenSource {
             }
             Err(Diagnosis { reason, remedy }) => {
                 let failure = Diagnosis::new(format!("{setting} provides no token: {reason}"), remedy);
-                // Without a valid token the caller reports it.
+                // Without a valid token, the caller reports the failure.
                 if state.failure.is_none() && state.token.as_ref().is_some_and(|token| token.time_left().is_some()) {
                     tracing::warn!(setting, "{failure}; the previous token is used until it expires");
                 }
@@ -149,10 +151,13 @@ impl TokenSource {
             TokenMethod::AwsIam => aws::token(&self.audience)?,
             #[cfg(not(feature = "aws"))]
             TokenMethod::AwsIam => {
-                return Err(Diagnosis::new("the Cargo feature `aws` is not built in", "use a released binary"));
+                return Err(Diagnosis::new(
+                    "this binary was built without the Cargo feature `aws`",
+                    "use a released binary",
+                ));
             }
         };
-        let remedy = "check the program that renews it, and the clock of this machine";
+        let remedy = "check the program that renews it, and the clock of this host";
         token.time_left().map(|_| token).ok_or_else(|| Diagnosis::new("the token has already expired", remedy))
     }
 }

@@ -1,6 +1,6 @@
 -- name: backlog
--- Rows first_row to last_row of a measurement's load into its scratch table, rows_per_commit in each transaction. Not
--- durable at once: the log is the same, and it is there sooner.
+-- Inserts rows first_row to last_row into a benchmark's scratch table, rows_per_commit in each transaction.
+-- Asynchronous commits produce the same WAL in less time.
 DO $walpost$
 DECLARE
     n bigint := first_row;
@@ -19,23 +19,22 @@ END
 $walpost$
 
 -- name: row
--- One row of a measurement's steady load into its scratch table. $1 the row's number, $2 how many keys there are, $3 the
--- bytes of its text.
+-- Inserts one row of a benchmark's steady load. $1 the row's number, $2 the number of keys, $3 the size of its text.
 INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type, payload)
 VALUES ('bench', 'key-' || ($1::bigint * 7919 % $2::bigint), 'BenchRow',
     jsonb_build_object('row', $1::bigint, 'text', substr(repeat(md5($1::text), $3::int / 32 + 1), 1, $3::int)))
 
 -- name: left
--- Slots of measurements that were killed and could not clean up.
+-- Lists the slots of benchmarks that were killed before they could clean up.
 SELECT slot_name::text FROM pg_replication_slots
 WHERE slot_name LIKE 'walpost\_bench\_%' AND NOT active AND database = current_database()
 
 -- name: schema
--- Whether schema walpost is there.
+-- Returns whether the schema walpost exists.
 SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'walpost')
 
 -- name: schema_drop
--- Schema walpost, which a measurement made, as long as nobody else has come to use it.
+-- Drops the schema walpost that a benchmark created, unless something else has started to use it.
 DO $walpost$
 BEGIN
     LOCK TABLE walpost.checkpoint, walpost.parked_messages IN ACCESS EXCLUSIVE MODE;
@@ -46,5 +45,5 @@ END
 $walpost$
 
 -- name: log
--- How far the log has been written, also where it is not flushed yet.
+-- Returns the WAL insert position, which includes WAL that is not yet flushed.
 SELECT pg_current_wal_insert_lsn()::text

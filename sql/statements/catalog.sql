@@ -1,9 +1,9 @@
 -- name: table
--- The table of that name, whatever kind of relation it is. $1 schema (null: the search path decides), $2 name.
+-- Describes the relation of that name, of any kind. $1 schema (null: use the search path), $2 name.
 --
--- moving_columns: those by which the table is partitioned and that an UPDATE may change, which then moves the row to another partition.
--- Columns of a partition key belong to their table in pg_depend, also those within expressions. Nobody updates what a row is hashed by, nor a
--- time or the bound of a range that every row has from the beginning.
+-- moving_columns lists the partition key columns that an UPDATE may change, which would move the row to another
+-- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
+-- are assumed never to change, as are times and range keys that every row has from the start.
 SELECT jsonb_build_object(
     'oid', c.oid::int8,
     'schema', n.nspname,
@@ -37,7 +37,8 @@ SELECT jsonb_build_object(
         WITH RECURSIVE heirs AS (
             SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
             UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
-        SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)), '[]')
+        SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)),
+            '[]')
         FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
     'moving_columns', (
         SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
@@ -45,7 +46,8 @@ SELECT jsonb_build_object(
               UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
         JOIN pg_partitioned_table p ON p.partrelid = part.relid
         JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
-            AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0 AND d.deptype = 'i'
+            AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0
+                AND d.deptype = 'i'
         JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
         WHERE p.partstrat <> 'h'
           AND NOT ((p.partstrat = 'r' OR a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype))
@@ -86,7 +88,8 @@ WHERE c.relname = $2::text
 SELECT coalesce(jsonb_agg(jsonb_build_object(
            'schema', n.nspname,
            'name', c.relname,
-           'columns', ARRAY(SELECT a.attname FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped))
+           'columns', ARRAY(SELECT a.attname FROM pg_attribute a
+               WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped))
            ORDER BY n.nspname, c.relname), '[]')::text
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -94,21 +97,22 @@ WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence = 'p
   AND n.nspname NOT IN ('pg_catalog', 'information_schema', 'walpost')
 
 -- name: table_elsewhere
--- Tables of that name in any schema, also in other letter case: for a hint when the search path does not reach it, and for a name that was
--- written without its quotes. $1 name.
+-- Lists the tables of that name in any schema and any letter case. This finds a table outside the search path, and one
+-- whose name was written without its quotes. $1 name.
 SELECT n.nspname, c.relname, has_schema_privilege(n.oid, 'USAGE'), pg_table_is_visible(c.oid)
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE lower(c.relname) = lower($1::text) AND c.relkind IN ('r', 'p')
 ORDER BY n.nspname, c.relname
 
 -- name: publication
--- The publication, and whether and how it carries the table. $1 publication, $2 schema, $3 name and $4 oid of the table
--- (0: there is none). The view's columns attnames and rowfilter exist on 15+, pubgencols on 18.
+-- Describes the publication, and whether and how it contains the table. $1 publication, $2 schema, $3 name and $4 oid
+-- of the table (0 if there is none). The view has the columns attnames and rowfilter from Postgres 15 on, and
+-- pubgencols from 18 on.
 WITH RECURSIVE heirs AS (
     SELECT inhrelid FROM pg_inherits WHERE inhparent = $4::oid
     UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid
 ), family AS MATERIALIZED (
-    -- The table, the partitions below it, the partitioned tables above it, and what inherits from it.
+    -- The table, its partitions, its partitioned ancestors, and the tables that inherit from it.
     SELECT n.nspname, c.relname
     FROM (SELECT $4::oid AS relid
           UNION SELECT relid FROM pg_partition_tree($4::oid)
@@ -132,7 +136,8 @@ SELECT jsonb_build_object(
         WHERE r.prpubid = p.oid AND r.prrelid <> $4::oid),
     'in_schema', {in_schema},
     'has_column_list', EXISTS (
-        SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = $4::oid AND to_jsonb(r) ->> 'prattrs' IS NOT NULL),
+        SELECT FROM pg_publication_rel r
+            WHERE r.prpubid = p.oid AND r.prrelid = $4::oid AND to_jsonb(r) ->> 'prattrs' IS NOT NULL),
     'tables', (
         SELECT coalesce(jsonb_agg(jsonb_build_object('schema', n.nspname, 'name', c.relname)), '[]')
         FROM (SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50) r
@@ -154,13 +159,13 @@ FROM pg_publication p
 WHERE p.pubname = $1::text
 
 -- name: publication_in_schema
--- Whether the publication carries the table's schema, which is possible on 15+.
+-- A condition that is true if the publication contains the table's schema. It needs Postgres 15 or later.
 EXISTS (
         SELECT FROM pg_publication_namespace s JOIN pg_namespace n ON n.oid = s.pnnspid
         WHERE s.pnpubid = p.oid AND n.nspname = $2::text)
 
 -- name: identity
--- Which history of LSNs this connection sees: IDENTIFY_SYSTEM's answer, through SQL.
+-- Identifies the WAL history that this connection sees, as IDENTIFY_SYSTEM does.
 SELECT (SELECT system_identifier::text FROM pg_control_system()),
        CASE WHEN pg_is_in_recovery() THEN NULL ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END,
        CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END,
@@ -168,48 +173,54 @@ SELECT (SELECT system_identifier::text FROM pg_control_system()),
        (SELECT oid FROM pg_database WHERE datname = current_database())
 
 -- name: rows_at_risk
--- Rows that may not have been published: those whose xmin is at or after the horizon, compared by age because 32-bit ids wrap. {table} is
--- the table. $1 horizon.
+-- Counts the rows that may be unpublished, because their xmin is at or after the horizon. It compares ages, because
+-- 32-bit ids wrap around. {table} is the table. $1 horizon.
 --
--- A row keeps its xmin when it is frozen, and its age is negative once 2^31 later transactions have begun. So old rows have ages far below
--- zero; the newest can be slightly below it, where this session took its own id before they were written.
+-- A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions. Old rows therefore have ages
+-- far below zero. The newest rows can have slightly negative ages, if this session took its own id before they were
+-- written.
 SELECT count(*)::int8 FROM {table} WHERE age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
 
 -- name: estimated_rows
--- The planner's estimate of the rows of a table and its partitions; null where nothing was ever analysed. $1 the table's
--- oid.
+-- Returns the planner's estimate of the rows in a table and its partitions, or null if none has been analyzed. $1 the
+-- table's oid.
 SELECT sum(c.reltuples) FILTER (WHERE c.reltuples >= 0)::float8
 FROM pg_class c
 WHERE c.relkind = 'r' AND c.oid IN (SELECT $1::oid UNION ALL SELECT relid FROM pg_partition_tree($1::oid))
 
 -- name: row_activity
--- How many rows were inserted into a table and its partitions since the statistics were reset, and how many were updated. $1 its oid.
-WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+-- Returns the numbers of inserted and updated rows of a table and its partitions since the statistics were reset. $1
+-- its oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid
+    UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
 SELECT sum(pg_stat_get_tuples_inserted(oid))::int8, sum(pg_stat_get_tuples_updated(oid))::int8 FROM tree
 
 -- name: is_replaced
--- Whether another table has this name now. $1 schema, $2 name, $3 the oid of the table that had it.
+-- Returns whether another table now has this name. $1 schema, $2 name, $3 the oid of the table that had it.
 SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                WHERE n.nspname = $1::text AND c.relname = $2::text AND c.oid <> $3::oid)
 
 -- name: hides_rows
--- Whether row security may hide rows of a table from this role. $1 its oid, $2 the command as pg_policy.polcmd names it. No row is
--- hidden if policies pass every row both for that command and for SELECT.
+-- Returns whether row security may hide rows of a table from this role. $1 its oid, $2 the command as in
+-- pg_policy.polcmd. No row is hidden if policies pass every row both for that command and for SELECT.
 SELECT row_security_active($1::oid) AND NOT (
-    SELECT coalesce(bool_or(passes_all AND polcmd IN ('*', 'r')) AND bool_or(passes_all AND polcmd::text IN ('*', $2::text))
+    SELECT coalesce(bool_or(passes_all AND polcmd IN ('*', 'r'))
+        AND bool_or(passes_all AND polcmd::text IN ('*', $2::text))
                     AND bool_and(polpermissive), false)
     FROM (SELECT *, polpermissive AND pg_get_expr(polqual, polrelid) = 'true' AS passes_all FROM pg_policy) policies
-    WHERE polrelid = $1::oid AND EXISTS (SELECT FROM unnest(polroles) grantee WHERE grantee = 0 OR pg_has_role(grantee, 'USAGE')))
+    WHERE polrelid = $1::oid AND EXISTS (SELECT FROM unnest(polroles) grantee
+        WHERE grantee = 0 OR pg_has_role(grantee, 'USAGE')))
 
 -- name: outbox_elsewhere
--- The outbox of which a checkpoint speaks, if it is there still and published by another publication than ours. $1 the table's oid, $2 the oid of
--- its publication, $3 the name of ours.
+-- Returns a checkpoint's table and publication, if the table is still published by a publication other than the
+-- configured one. $1 the table's oid, $2 the oid of its publication, $3 the name of the configured publication.
 SELECT c.oid::regclass::text, p.pubname::text
 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid JOIN pg_class c ON c.oid = r.prrelid
 WHERE r.prrelid = $1::oid AND r.prpubid = $2::text::oid AND p.pubname <> $3::text
 
 -- name: schema_table
--- Whether schema walpost has this table: some are made when they are needed. $1 its name. (to_regclass() would fail for a role that may not use the schema.)
+-- Returns whether the schema walpost has this table, since some tables are created on demand. $1 its name.
+-- to_regclass() would fail for a role without USAGE on the schema.
 SELECT EXISTS (
     SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = 'walpost' AND c.relname = $1::text AND has_schema_privilege(n.oid, 'USAGE'))

@@ -8,22 +8,24 @@ SELECT (to_jsonb(c) || jsonb_build_object(
     'database_oid', database_oid::int8,
     'table_oid', table_oid::int8,
     'horizon', horizon::text::numeric,
-    'pending', CASE WHEN (pending_horizon, pending_lsn) IS NOT NULL THEN jsonb_build_array(pending_horizon::text::numeric, pending_lsn) END,
+    'pending', CASE WHEN (pending_horizon, pending_lsn) IS NOT NULL
+        THEN jsonb_build_array(pending_horizon::text::numeric, pending_lsn) END,
     'age_seconds', extract(epoch FROM clock_timestamp() - updated_at)
 ))::text
 FROM walpost.checkpoint c
 WHERE slot_name = $1::text
 
 -- name: begin
--- A new epoch that begins where the slot stands now. $1 slot, $2 relay, $3 system identifier, $4 timeline, $5 database
--- oid, $6 table oid, $7 Kafka cluster id (null: keep what is known), $8 fingerprint, $9 state, $10 the epoch of the checkpoint that
--- it may replace (null: any, -1: none).
+-- Begins a new epoch at the slot's current position. $1 slot, $2 relay, $3 system identifier, $4 timeline, $5 database
+-- oid, $6 table oid, $7 Kafka cluster id (null: keep the stored one), $8 fingerprint, $9 state, $10 the epoch of the
+-- checkpoint that it may replace (null: any, -1: none).
 --
--- The horizon comes from the slot itself: every transaction that it can still send has an id at or after its
--- catalog_xmin (32 bits, completed here by the server's current id). So it holds also for a slot that was made long
--- ago, and after a failover, where the ids of lost transactions are given out again.
+-- The horizon is the slot's catalog_xmin, extended to 64 bits with the server's current id. Every transaction that the
+-- slot can still send has an id at or after it. That also holds for a slot that was created long ago, and after a
+-- failover, when the ids of lost transactions are reused.
 --
--- A checkpoint that is being recovered is left alone: rows that nobody has published yet hang on its horizon.
+-- A checkpoint that is being recovered is left unchanged, because its horizon identifies rows that are still
+-- unpublished.
 INSERT INTO walpost.checkpoint AS c (
     slot_name, relay_name, system_identifier, timeline, database_oid, table_oid, kafka_cluster_id, fingerprint, epoch,
     confirmed_lsn, horizon, pending_horizon, pending_lsn, state, updated_at)
@@ -54,14 +56,17 @@ WHERE c.state <> 'recovering' AND ($10::int8 IS NULL OR c.epoch = $10::int8)
 RETURNING epoch, confirmed_lsn::text, horizon::text
 
 -- name: record
--- Commits a confirmed LSN, before Postgres hears of it. $1 publication, $2 schema and $3 name of the table, $4 slot,
--- $5 epoch, $6 the LSN. One row comes back: the fingerprint now, whether the checkpoint moved, and the checkpoint as it was.
+-- Commits an LSN before it is confirmed to Postgres. $1 publication, $2 schema and $3 name of the table, $4 slot, $5
+-- epoch, $6 the LSN. Returns one row with the current fingerprint, whether the checkpoint was updated, and its previous
+-- values.
 --
--- The fingerprint is read in this statement, so after the LSN was received: a publication that was changed before it
--- stops the checkpoint. An LSN below the recorded one changes nothing: within an epoch the checkpoint never goes back.
+-- The fingerprint is read in this statement, and therefore after the LSN was received, so any earlier change of the
+-- publication blocks the update. An LSN below the recorded one changes nothing, because the checkpoint never moves back
+-- within an epoch.
 --
--- The horizon: the snapshot of this statement is older than the insert LSN that it takes, so every transaction older
--- than the snapshot's xmin has its commit below that LSN. Once that LSN is confirmed, all of their rows are.
+-- The statement's snapshot is older than the insert LSN that it reads, so every transaction older than the snapshot's
+-- xmin has its commit below that LSN. Once that LSN is confirmed, so are all of their rows, and the xmin becomes the
+-- horizon.
 WITH published AS MATERIALIZED (
     SELECT {fingerprint} AS fingerprint
 ), moved AS (
@@ -85,21 +90,21 @@ SELECT published.fingerprint, EXISTS (SELECT FROM moved), c.fingerprint, c.epoch
 FROM published LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
 
 -- name: sign_on
--- $1 slot, $2 epoch, $3 who streams now, $4 the fingerprint that was looked at (null: any). A checkpoint that another command is recovering is left
--- alone, and so is one that has followed a change of the publication since.
+-- $1 slot, $2 epoch, $3 the new holder, $4 the fingerprint that it inspected (null: any). The checkpoint is left
+-- unchanged if it is being recovered, or if its fingerprint has been updated since.
 UPDATE walpost.checkpoint
 SET state = 'streaming', holder = $3::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND epoch = $2::int8 AND state <> 'recovering'
   AND ($4::text IS NULL OR fingerprint = $4::text)
 
 -- name: kafka_cluster
--- Stamps the checkpoint with the cluster that its first run met. $1 slot, $2 Kafka cluster id.
+-- Stores the Kafka cluster of the first run. $1 slot, $2 Kafka cluster id.
 UPDATE walpost.checkpoint
 SET kafka_cluster_id = $2::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND kafka_cluster_id IS NULL
 
 -- name: adopt
--- Gives the checkpoint to another relay; the Kafka cluster is the one that its next run meets. $1 slot, $2 relay.
+-- Transfers the checkpoint to another relay, whose next run stores its Kafka cluster. $1 slot, $2 relay.
 UPDATE walpost.checkpoint
 SET relay_name = $2::text, kafka_cluster_id = NULL, updated_at = clock_timestamp()
 WHERE slot_name = $1::text
@@ -115,25 +120,26 @@ WHERE slot_name <> $1::text AND starts_with(fingerprint, 'publication=' || $2::o
 ORDER BY slot_name
 
 -- name: durable
--- Waits for the commit of this session to be on this server's disk, if the session would not wait at all.
+-- Makes this session's commits wait for the local disk, if they would otherwise not wait at all.
 SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') = 'off'
 
 -- name: sign_off
--- $1 slot, $2 epoch, $3 who has streamed. One who comes late must not sign off the relay that has taken over since.
+-- $1 slot, $2 epoch, $3 the holder. A delayed statement must not sign off the relay that has since taken over.
 UPDATE walpost.checkpoint
 SET state = 'signed_off', holder = NULL, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND epoch = $2::int8 AND state <> 'recovering' AND holder = $3::text
 
 -- name: changed
--- Notes that what is published was seen to differ from this fingerprint: it will not equal it again, also where the change is
--- undone, since rows that committed meanwhile are in no stream. $1 slot, $2 the fingerprint as recorded, $3 what else is to be noted.
+-- Records that the publication or the table has differed from this fingerprint. The fingerprint then never matches
+-- again, even if the change is reverted, because rows that were committed in between are in no stream. $1 slot, $2 the
+-- recorded fingerprint, $3 an additional marker.
 UPDATE walpost.checkpoint
 SET fingerprint = fingerprint || $3::text || ' changed', updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND fingerprint = $2::text AND fingerprint NOT LIKE '% changed' AND state <> 'recovering'
 
 -- name: look
--- Whether the checkpoint is still this epoch's, and what is published still what it says. $1 publication, $2 schema and $3 name of the
--- table, $4 slot, $5 epoch. One row comes back, like that of the statement that commits a position.
+-- Checks that the checkpoint still belongs to this epoch and that its fingerprint still matches. $1 publication, $2
+-- schema and $3 name of the table, $4 slot, $5 epoch. Returns one row with the same columns as `record`.
 SELECT published.fingerprint,
        coalesce(c.epoch = $5::int8 AND c.state <> 'recovering' AND c.fingerprint = published.fingerprint, false),
        c.fingerprint, c.epoch, c.state, c.confirmed_lsn::text
@@ -141,13 +147,14 @@ FROM (SELECT {fingerprint} AS fingerprint) published
 LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
 
 -- name: skip_to
--- Lets a slot that no relay has streamed from begin at a later position. The horizon stays, which is the safe side. $1 slot, $2 the LSN.
+-- Lets a slot that no relay has streamed from begin at a later position. The horizon is kept, which is the safe choice.
+-- $1 slot, $2 the LSN.
 UPDATE walpost.checkpoint
 SET confirmed_lsn = greatest(confirmed_lsn, $2::text::pg_lsn), updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'signed_off' AND kafka_cluster_id IS NULL AND pending_lsn IS NULL
 
 -- name: forget_use
--- Removes the traces of a relay that has published nothing. Position and horizon stay. $1 slot.
+-- Removes the traces of a relay that has published nothing, but keeps the position and the horizon. $1 slot.
 UPDATE walpost.checkpoint
 SET kafka_cluster_id = NULL, pending_horizon = NULL, pending_lsn = NULL, state = 'signed_off', holder = NULL,
     updated_at = clock_timestamp()

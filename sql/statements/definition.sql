@@ -1,6 +1,6 @@
 -- name: read
--- $1 outbox, $2 the table's name in the settings, $3 its oid (0: it does not exist). A renamed table keeps its oid, and a table
--- that is restored from a dump keeps its name.
+-- $1 outbox, $2 the table's name in the settings, $3 its oid (0: it does not exist). A renamed table keeps its oid, and
+-- a table that is restored from a dump keeps its name.
 SELECT table_oid, definition::text FROM walpost.definitions
 WHERE outbox = $1::text AND (table_name = $2::text OR table_oid = $3::oid)
 ORDER BY table_oid = $3::oid DESC LIMIT 1
@@ -15,7 +15,7 @@ ON CONFLICT (outbox, table_name) DO UPDATE SET table_oid = excluded.table_oid, d
 WHERE (stored.table_oid, stored.definition) IS DISTINCT FROM (excluded.table_oid, excluded.definition)
 
 -- name: parked_records
--- How many parked messages have a key that a retry does not compute again. $1 slot.
+-- Counts the parked messages whose key a retry does not recompute. $1 slot.
 SELECT count(*) FROM walpost.parked_messages
 WHERE slot_name = $1::text AND length(key) > 0 AND (row IS NULL OR value IS NOT NULL OR headers::text <> '[]')
 
@@ -25,7 +25,8 @@ SELECT NOT EXISTS (SELECT FROM pg_class WHERE oid = $1::oid)
 
 -- name: follow_dropped
 -- Lets the checkpoint follow a change of the publication that consists only of dropped tables. $1 slot, $2 the recorded
--- fingerprint, $3 the current one, $4 the oids of the recorded tables, $5 the tables' names in the settings, $6 publication.
+-- fingerprint, $3 the current one, $4 the oids of the recorded tables, $5 the tables' names in the settings, $6
+-- publication.
 --
 -- An entry of the publication that is older than the horizon was already part of the recorded fingerprint.
 WITH entries AS (
@@ -52,7 +53,8 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
            'type_modifier', base.modifier,
            'not_null', a.attnotnull,
            'default', CASE WHEN a.attgenerated = '' THEN pg_get_expr(d.adbin, d.adrelid) END,
-           'labels', (SELECT jsonb_agg(e.enumlabel ORDER BY e.enumsortorder) FROM pg_enum e WHERE e.enumtypid = base.oid))
+           'labels', (SELECT jsonb_agg(e.enumlabel ORDER BY e.enumsortorder) FROM pg_enum e
+               WHERE e.enumtypid = base.oid))
            ORDER BY a.attnum), '[]')::text
 FROM pg_attribute a
 LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
@@ -67,8 +69,9 @@ CROSS JOIN LATERAL (
 WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
 -- name: set_refusal
--- $1 outbox, $2 slot, $3 as JSON, when the check of a topic has stopped its relay, or null.
+-- $1 outbox, $2 slot, $3 the point at which a topic check stopped its relay, as JSON, or JSON null.
 UPDATE walpost.definitions
 SET definition = definition || jsonb_build_object(
-    'refusals', jsonb_strip_nulls(coalesce(definition -> 'refusals', '{}') || jsonb_build_object($2::text, $3::text::jsonb)))
+    'refusals', jsonb_strip_nulls(coalesce(definition -> 'refusals', '{}') || jsonb_build_object($2::text,
+        $3::text::jsonb)))
 WHERE outbox = $1::text

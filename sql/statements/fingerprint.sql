@@ -1,8 +1,9 @@
 -- name: fingerprint
--- What was published, as one text: changes when the publication, what it carries, or the table is changed or replaced.
--- An expression, part of other statements. One partition outside the log counts as the table, and so does that of another table
--- which the publication names: its rows are in no stream.
--- pg_partition_tree() would wait for the locks of DDL. $1 publication, $2 schema and $3 name of the table. A long list is hashed.
+-- An expression for the fingerprint, which changes whenever the publication, its contents or the table is changed or
+-- replaced. $1 publication, $2 schema and $3 name of the table. A long list is hashed.
+--
+-- The table is marked as unlogged if any partition of it or of another published table is, because those rows are in no
+-- stream. pg_partition_tree() is avoided, because it would wait for the locks of DDL.
 concat_ws(' ',
     'publication=' || coalesce(
         (SELECT p.oid::text || '/' || p.xmin::text FROM pg_publication p WHERE p.pubname = $1::text), 'none'),
@@ -11,15 +12,17 @@ concat_ws(' ',
          FROM (SELECT string_agg(r.oid::text || '/' || r.xmin::text, ',' ORDER BY r.oid) AS rows
                FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
                WHERE p.pubname = $1::text) listed), 'none'),
-    -- Of several: a table that takes another one's name is not published by that.
+    -- With several tables, a table that takes over another one's name is not published in its place.
     (SELECT 'names=' || left(md5(string_agg(n.nspname || '.' || c.relname, ',' ORDER BY c.oid)), 8) || ':'
             || string_agg(c.oid::text, ',' ORDER BY c.oid)
      FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
      JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
      WHERE p.pubname = $1::text HAVING count(*) > 1),
-    -- A table that inherits from a published one is not published with it. Its rows can be read through the outbox, but are in no stream.
+    -- A table that inherits from a published one is not published with it. Its rows can be read through the outbox, but
+    -- are in no stream.
     (WITH RECURSIVE named AS (
-         SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = $1::text
+         SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+             WHERE p.pubname = $1::text
      ), heirs AS (
          SELECT i.inhrelid FROM named JOIN pg_class c ON c.oid = named.prrelid AND c.relkind = 'r'
          JOIN pg_inherits i ON i.inhparent = c.oid
@@ -41,7 +44,7 @@ concat_ws(' ',
          WHERE n.nspname = $2::text AND c.relname = $3::text), 'none'))
 
 -- name: schemas
--- The part of the fingerprint for schemas in the publication, which exist on 15+.
+-- The part of the fingerprint for schemas in the publication, which needs Postgres 15 or later.
 coalesce(
         (SELECT CASE WHEN length(listed.rows) > 200 THEN md5(listed.rows) ELSE listed.rows END
          FROM (SELECT string_agg(s.oid::text || '/' || s.xmin::text, ',' ORDER BY s.oid) AS rows

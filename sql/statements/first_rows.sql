@@ -12,9 +12,9 @@ ON CONFLICT (outbox, table_oid) DO UPDATE SET row_id = excluded.row_id
 DELETE FROM walpost.first_rows WHERE outbox = $1::text AND ($2::oid IS NULL OR table_oid = $2::oid)
 
 -- name: attached
--- The partitions that existed as tables before they were attached, if that happened after the first row was recorded. Their
--- older rows were never in the stream, and neither is any row of a foreign table. A system column's catalog row is written once, by the transaction that creates the table.
--- (pg_partition_tree() would wait for the locks of DDL.)
+-- The partitions that existed as tables before they were attached, if that happened after the first row was recorded.
+-- Their older rows were never in the stream, and neither is any row of a foreign table. A system column's catalog row
+-- is written once, by the transaction that creates the table. (pg_partition_tree() would wait for the locks of DDL.)
 WITH RECURSIVE tree AS (
     SELECT outbox_oid AS oid, false AS is_attached
     UNION ALL
@@ -39,12 +39,15 @@ SELECT written_by FROM tree
 
 -- name: has_list
 SELECT EXISTS (SELECT FROM walpost.earlier_rows
-               WHERE (outbox, table_oid, bucket) = (list_id, -1) AND hashes = ARRAY[hashtextextended(key_definition, 0)])
+               WHERE (outbox, table_oid, bucket) = (list_id, -1)
+                   AND hashes = ARRAY[hashtextextended(key_definition, 0)])
 
 -- name: is_listed
--- A condition on a row of the outbox. The hash has its own scope, where no column of the list can hide one of the outbox.
+-- A condition on a row of the outbox. The hash has its own scope, where no column of the list can hide one of the
+-- outbox.
 EXISTS (SELECT FROM (SELECT key_hash) own (hash), walpost.earlier_rows list
-        WHERE (list.outbox, list.table_oid, list.bucket) = (list_id, (own.hash & 65535)::int4) AND own.hash = ANY (list.hashes))
+        WHERE (list.outbox, list.table_oid, list.bucket) = (list_id, (own.hash & 65535)::int4)
+            AND own.hash = ANY (list.hashes))
 
 -- name: forget_list
 -- The same parameters as `forget`.

@@ -1,6 +1,6 @@
 -- name: units
--- The queues of a slot: each topic and key with the position at its head, which is null where that is of another server's
--- log, so before all that comes. $1 slot, $2 system identifier.
+-- Lists the queues of a slot, as each topic and key with the position of its first message. The position is null if it
+-- belongs to another server's WAL, and therefore precedes every streamed row. $1 slot, $2 system identifier.
 SELECT topic, key,
        CASE WHEN bool_and(system_identifier = $2::text) THEN min(commit_lsn)::text END,
        CASE WHEN bool_and(system_identifier = $2::text)
@@ -10,16 +10,19 @@ WHERE slot_name = $1::text AND topic IS NOT NULL AND length(key) > 0
 GROUP BY topic, key
 
 -- name: size
--- How much is parked. $1 slot.
+-- Returns the number and the size of the parked messages. $1 slot.
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM walpost.parked_messages WHERE slot_name = $1::text
 
 -- name: insert
--- Parks messages, in this order; one that is there already is left as it is. $1 slot, $2 system identifier, $3 epoch, then
--- one array for each column; $16 who streams, NULL where they come from elsewhere than the log. A row of the log that is
--- confirmed is left out: it is in Kafka, or was parked by another holder of the slot; and the statement of a connection that
--- was given up may be carried out late, when its message was parked by another one, published and is gone. Nothing is parked
--- for a relay that is not the record's holder any more: its successor has read what is parked. The lock makes the two take
--- turns. Returns what was added, and how many are of another epoch or holder than the record, which are not parked either.
+-- Parks messages in the given order, and skips those that are already parked. $1 slot, $2 system identifier, $3 epoch,
+-- then one array for each column, and $16 the holder, which is NULL if the messages do not come from the WAL. Returns
+-- the number and size of the added messages, and how many were refused because of another epoch or holder.
+--
+-- A streamed row that is already confirmed is skipped, because it is in Kafka or was parked by another holder. The
+-- statement of an abandoned connection may also run late, after its message was parked, published and deleted.
+--
+-- Nothing is parked for a relay that is no longer the checkpoint's holder, because its successor has already read the
+-- parked messages. The lock serializes the two.
 WITH record AS MATERIALIZED (
     SELECT c.confirmed_lsn FROM walpost.checkpoint c
     WHERE c.slot_name = $1::text AND c.epoch = $3::int8 AND c.holder = $16::text
@@ -28,14 +31,17 @@ WITH record AS MATERIALIZED (
     SELECT m.*, $16::text IS NULL OR m.commit_lsn::pg_lsn >= (SELECT confirmed_lsn FROM record) AS is_open
     FROM unnest($4::text[], $5::int8[], $6::text[], $7::text[], $8::bytea[], $9::bytea[], $10::text[], $11::text[],
                 $12::int8[], $13::text[], $14::text[], $15::text[])
-         WITH ORDINALITY AS m (commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes, state, reason,
+         WITH ORDINALITY AS m (commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes, state,
+             reason,
                                error, place)
 ), added AS (
     INSERT INTO walpost.parked_messages (
-        slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, value, headers, row, value_bytes,
+        slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, value, headers, row,
+            value_bytes,
         state, reason, error)
     SELECT $1::text, $2::text, $3::int8, m.commit_lsn::pg_lsn, m.ordinal,
-           coalesce(m.message_id, md5(concat_ws('|', m.row, m.key::text, m.value::text, m.headers))), m.topic, m.key, m.value, m.headers::json, m.row::json,
+           coalesce(m.message_id, md5(concat_ws('|', m.row, m.key::text, m.value::text, m.headers))), m.topic, m.key,
+               m.value, m.headers::json, m.row::json,
            m.value_bytes, m.state, m.reason, m.error
     FROM asked m
     WHERE m.is_open
@@ -46,22 +52,26 @@ WITH record AS MATERIALIZED (
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8, (SELECT count(*) FROM asked WHERE is_open IS NULL) FROM added
 
 -- name: flushed
--- Up to where the log is on disk: what was committed before this statement lies before it.
+-- Returns the WAL flush position, which is after everything that was committed before this statement.
 SELECT pg_current_wal_flush_lsn()::text
 
 -- name: actionable
--- What the relay may work on: all that stands before the first message of its queue that waits for a decision. Oldest first, and
--- messages from another server's WAL before those of this one. $1 slot, $2 system identifier, $3 how many, $4 bytes of values (the
--- first one always). Each branch reads an index in order and stops at its limit, so a long queue is not sorted for each batch.
--- The first undecided message of each queue is looked up in a JSON object, which leaves the planner no join to get wrong.
+-- Lists the messages that the relay may process, which are those ahead of the first undecided message in their queue.
+-- The oldest come first, and messages from another server's WAL precede those of this one. $1 slot, $2 system
+-- identifier, $3 the maximum number, $4 the maximum size of the values, which the first message may exceed.
+--
+-- Each branch reads an index in order and stops at its limit, so a long queue is not sorted for each batch. The first
+-- undecided message of each queue is looked up in a JSON object, which leaves the planner no join to get wrong.
 WITH placed AS NOT MATERIALIZED (
     SELECT *, CASE WHEN length(key) > 0 THEN topic || ' ' || md5(key) END AS queue,
-           concat((system_identifier = $2::text)::int, lpad((commit_lsn - '0/0')::text, 20, '0'), lpad(ordinal::text, 19, '0'),
+           concat((system_identifier = $2::text)::int, lpad((commit_lsn - '0/0')::text, 20, '0'),
+               lpad(ordinal::text, 19, '0'),
                   lpad(id::text, 19, '0')) COLLATE "C" AS rank
     FROM walpost.parked_messages WHERE slot_name = $1::text
 ), heads AS MATERIALIZED (
     SELECT jsonb_object_agg(queue, rank) AS ranks
-    FROM (SELECT queue, min(rank) AS rank FROM placed WHERE state = 'parked' AND queue IS NOT NULL GROUP BY queue) undecided
+    FROM (SELECT queue, min(rank) AS rank FROM placed
+        WHERE state = 'parked' AND queue IS NOT NULL GROUP BY queue) undecided
 ), open AS NOT MATERIALIZED (
     SELECT id, system_identifier, commit_lsn, ordinal, value_bytes FROM placed
     WHERE state <> 'parked' AND (rank > (SELECT ranks FROM heads) ->> queue) IS NOT TRUE
@@ -74,14 +84,16 @@ WITH placed AS NOT MATERIALIZED (
           (SELECT * FROM open WHERE system_identifier = $2::text ORDER BY commit_lsn, ordinal, id LIMIT $3::int8)) found
     WINDOW in_order AS (ORDER BY system_identifier = $2::text, commit_lsn, ordinal, id)
 )
-SELECT p.id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, p.value_bytes
+SELECT p.id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state,
+    p.value_bytes
 FROM oldest, LATERAL (SELECT * FROM walpost.parked_messages WHERE id = oldest.id OFFSET 0) p
 WHERE place <= $3::int8 AND total - oldest.value_bytes < $4::int8
 ORDER BY place
 
 -- name: settle
--- Ends what was published or discarded, and sets aside again what was refused once more. $1 slot, $2 the ids that are done,
--- $3 the ids that failed, with $4 their reasons and $5 errors. Returns the number and bytes that are gone.
+-- Deletes the messages that were published or discarded, and parks those that were rejected again. $1 slot, $2 the ids
+-- that are done, $3 the ids that failed, $4 their reasons, $5 their errors. Returns the number and size of the deleted
+-- messages.
 WITH failed AS (
     UPDATE walpost.parked_messages p
     SET state = 'parked', reason = f.reason, error = f.error, attempts = p.attempts + 1, updated_at = clock_timestamp()
@@ -94,7 +106,7 @@ WITH failed AS (
 SELECT count(*), coalesce(sum(value_bytes), 0)::int8 FROM done
 
 -- name: empty
--- Which of these queues are empty. $1 slot, $2 topics, $3 keys.
+-- Returns those of these queues that are empty. $1 slot, $2 topics, $3 keys.
 SELECT u.topic, u.key
 FROM unnest($2::text[], $3::bytea[]) AS u (topic, key)
 WHERE NOT EXISTS (
@@ -102,8 +114,7 @@ WHERE NOT EXISTS (
     WHERE p.slot_name = $1::text AND p.topic = u.topic AND md5(p.key) = md5(u.key) AND p.key = u.key)
 
 -- name: list
--- What is parked, the messages that wait for a decision first in each queue. $1 slots, $2 whether those behind are wanted,
--- $3 how many.
+-- Lists parked messages by id. $1 slots, $2 whether to include those that wait behind others, $3 the maximum number.
 SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
@@ -116,7 +127,7 @@ ORDER BY p.id
 LIMIT $3::int8
 
 -- name: show
--- One parked message, whole. $1 slots, $2 id.
+-- Returns one parked message with its full contents. $1 slots, $2 id.
 SELECT p.id, p.state, p.topic, p.key, p.message_id, p.reason, p.error, p.attempts, p.value_bytes,
        to_char(p.parked_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
        extract(epoch FROM clock_timestamp() - p.parked_at)::float8,
@@ -125,31 +136,31 @@ FROM walpost.parked_messages p
 WHERE p.slot_name = ANY ($1::text[]) AND p.id = $2::int8
 
 -- name: wish
--- Says what is to become of messages that wait for a decision; the relay does it. $1 slots, $2 retry or discard, $3 the ids,
--- $4 whether all are meant. Returns the ids that changed.
+-- Requests that the relay retry or discard messages. $1 slots, $2 retry or discard, $3 the ids, $4 whether to select
+-- all undecided messages. Returns the ids that changed.
 UPDATE walpost.parked_messages
 SET state = $2::text, updated_at = clock_timestamp()
 WHERE slot_name = ANY ($1::text[]) AND (id = ANY ($3::int8[]) OR $4::bool AND state = 'parked') AND state <> $2::text
 RETURNING id
 
 -- name: value
--- A value that stayed in the outbox when its message was parked, as bytes. The relay puts names in place of value,
--- outbox_messages, message_id and id_type; value is the column where that is a bytea, else the expression of `text`. $1 the id as
--- text.
+-- Reads a value that stayed in the outbox when its message was parked, as bytes. The placeholders are value,
+-- outbox_messages, message_id and id_type. value is the column if that is a bytea, and otherwise the expression `text`.
+-- $1 the id as text.
 SELECT value FROM outbox_messages WHERE message_id = $1::text::id_type
 
 -- name: text
--- A text as the stream carries it: in UTF-8, or as it is where the database checks no encoding. The relay puts the column's
--- name in place of payload.
+-- An expression for a column's text as the stream carries it, which is in UTF-8 unless the database has no encoding.
+-- The placeholder payload stands for the column.
 convert_to(payload::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)
 
 -- name: type_name
--- The name of a type as SQL takes it, without a limit of length; null where there is none. $1 its oid.
+-- Returns the SQL name of a type without a length limit, or null if the type does not exist. $1 its oid.
 SELECT CASE WHEN EXISTS (SELECT FROM pg_type WHERE oid = $1::int8::oid) THEN format_type($1::int8::oid, -1) END
 
 -- name: rows
--- Rows that were parked as they are, by their id; those of whole tables, whose names have a space, are left out. $1 slot, $2 the
--- last id that was seen, $3 how many, $4 bytes (the first one always).
+-- Lists the rows that were parked as columns, by id. It omits the queues of whole tables, whose names contain a space.
+-- $1 slot, $2 the last id that was read, $3 the maximum number, $4 the maximum size, which the first row may exceed.
 SELECT id, topic, key, row::text
 FROM (
     SELECT p.id, p.topic, p.key, p.row, p.value_bytes, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
@@ -162,7 +173,7 @@ WHERE total - value_bytes < $4::int8
 ORDER BY id
 
 -- name: place
--- Gives parked messages another topic and key. $1 slot, $2 who streams from it, NULL where nobody does, $3 the ids, $4 topics,
+-- Gives parked messages another topic and key. $1 slot, $2 its holder, or NULL if it has none, $3 the ids, $4 topics,
 -- $5 keys.
 UPDATE walpost.parked_messages p
 SET topic = n.topic, key = n.key, updated_at = clock_timestamp()
@@ -172,8 +183,8 @@ WHERE p.slot_name = $1::text AND p.id = n.id
       SELECT FROM walpost.checkpoint c WHERE c.slot_name = $1::text AND c.holder = $2::text))
 
 -- name: ids
--- The messages that are parked: each id, with a digest of the value or of the columns. A large value that stayed in the outbox has no
--- digest. $1 slot.
+-- The messages that are parked: each id, with a digest of the value or of the columns. A large value that stayed in the
+-- outbox has no digest. $1 slot.
 SELECT message_id, CASE WHEN value IS NOT NULL THEN sha256(value)
                         WHEN strpos(row::text, '"in_table"') = 0 THEN sha256(convert_to(row::text, 'UTF8')) END
 FROM walpost.parked_messages WHERE slot_name = $1::text

@@ -1,8 +1,11 @@
 -- name: publication_age
--- Whether the publication, and the table's place in it, are older than every change that a slot can still send: it reads the catalogs as
--- of each change, and those of transactions older than its catalog_xmin it sees in any case. Ids wrap, and frozen rows keep theirs, so the
--- distance from catalog_xmin is compared with that of the next id. $1 slot, $2 publication, $3 the table's oid. Columns: the publication is
--- older, the table's place is, both were written by one transaction, and catalog_xmin in the 64 bits that do not wrap.
+-- Determines whether the publication and the table's entry in it are older than every change that a slot can still
+-- send. A slot sees the catalogs as they were at each change, and always sees transactions older than its catalog_xmin.
+-- Because ids wrap around and frozen rows keep theirs, each distance from catalog_xmin is compared with that of the
+-- next id.
+--
+-- $1 slot, $2 publication, $3 the table's oid. Returns whether the publication is older, whether the entry is older,
+-- whether one transaction wrote both, and catalog_xmin as a 64-bit id.
 WITH slot AS (
     SELECT catalog_xmin::text::int8 AS since, next.id AS next,
            (next.id - catalog_xmin::text::int8) & 4294967295 AS ids
@@ -24,8 +27,9 @@ SELECT coalesce((p.id - slot.since) & 4294967295 >= slot.ids, false),
 FROM slot LEFT JOIN publication p ON true
 
 -- name: schemas
--- The part of the statement above for schemas in the publication, which exist on 15+.
+-- The part of the statement above for schemas in the publication, which needs Postgres 15 or later.
 UNION ALL
     SELECT s.xmin::text::int8 AS id
-    FROM pg_publication_namespace s JOIN publication p ON p.oid = s.pnpubid JOIN pg_class c ON c.relnamespace = s.pnnspid
+    FROM pg_publication_namespace s JOIN publication p ON p.oid = s.pnpubid
+        JOIN pg_class c ON c.relnamespace = s.pnnspid
     WHERE c.oid = $3::oid

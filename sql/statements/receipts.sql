@@ -1,18 +1,24 @@
 -- name: access
--- No row: the table does not exist, or the role may not use its schema. Otherwise, whether the role may write receipts.
+-- Returns whether the role may write receipts, or no row if the table does not exist or the role may not use its
+-- schema.
 SELECT has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
    AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE')
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE n.nspname = 'walpost' AND c.relname = 'receipts' AND has_schema_privilege(n.oid, 'USAGE')
 
 -- name: insert
--- $1 outbox, $2 the table's oid, $3 key columns, $4 witness columns, $5 keys, $6 witnesses, $7 outlives_mark, $8 outcome.
-INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, size, keys, witnesses, outlives_mark, outcome, stage)
-VALUES ($1::text, $2::oid, $3::text[], $4::text[], cardinality($6::bytea[]), $5::bytea[], $6::bytea[], $7::bool, $8::text, 'new')
+-- $1 outbox, $2 the table's oid, $3 key columns, $4 witness columns, $5 keys, $6 witnesses, $7 outlives_mark, $8
+-- outcome.
+INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, size, keys, witnesses, outlives_mark,
+    outcome, stage)
+VALUES ($1::text, $2::oid, $3::text[], $4::text[], cardinality($6::bytea[]), $5::bytea[], $6::bytea[], $7::bool,
+    $8::text, 'new')
 
 -- name: insert_parked
--- One row for each parked message, because each is resolved separately. The parameters of `insert`, but $8 is parked_as.
-INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, size, keys, witnesses, outlives_mark, parked_as, stage)
+-- One row for each parked message, because each is resolved separately. The parameters of `insert`, but $8 is
+-- parked_as.
+INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, size, keys, witnesses, outlives_mark,
+    parked_as, stage)
 SELECT $1::text, $2::oid, $3::text[], $4::text[], 1, ARRAY[key], ARRAY[witness], $7::bool, parked_as, 'parked'
 FROM unnest($5::bytea[], $6::bytea[], $8::text[]) AS parked (key, witness, parked_as)
 
@@ -21,9 +27,11 @@ FROM unnest($5::bytea[], $6::bytea[], $8::text[]) AS parked (key, witness, parke
 INSERT INTO walpost.unsent_messages (outbox, message_id, outcome) SELECT $1::text, * FROM unnest($2::text[], $3::text[])
 
 -- name: resolve_parked
--- Runs before parked messages are deleted, in the same transaction. $1 outbox, $2 their ids, $3 those that were discarded.
+-- Runs before parked messages are deleted, in the same transaction. $1 outbox, $2 their ids, $3 those that were
+-- discarded.
 WITH resolved AS (
-    SELECT message_id, concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) AS parked_as, id = ANY ($3::int8[]) AS is_discarded
+    SELECT message_id, concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) AS parked_as,
+        id = ANY ($3::int8[]) AS is_discarded
     FROM walpost.parked_messages WHERE id = ANY ($2::int8[])
 ), unsent AS (
     INSERT INTO walpost.unsent_messages (outbox, message_id, outcome)
@@ -31,14 +39,16 @@ WITH resolved AS (
 )
 UPDATE walpost.receipts
 SET stage = 'new', parked_as = NULL, written_at = now(),
-    outcome = CASE WHEN parked_as IN (SELECT parked_as FROM resolved WHERE is_discarded) THEN 'discarded' ELSE 'published' END
+    outcome = CASE WHEN parked_as IN (SELECT parked_as FROM resolved WHERE is_discarded) THEN 'discarded'
+        ELSE 'published' END
 WHERE stage = 'parked' AND parked_as = ANY (ARRAY(SELECT parked_as FROM resolved))
 
 -- name: next
--- The next receipts of a stage, for about $5 outbox rows. $1 outbox, $2 the table's oid, $3 stage, $4 the last id that was read.
+-- The next receipts of a stage, for about $5 outbox rows. $1 outbox, $2 the table's oid, $3 stage, $4 the last id that
+-- was read.
 --
--- A receipt is final when every transaction that is older than it has ended. Before that, a row that is already in the WAL may
--- still be invisible, for example while its commit waits for a standby.
+-- A receipt is final when every transaction that is older than it has ended. Before that, a row that is already in the
+-- WAL may still be invisible, for example while its commit waits for a standby.
 SELECT id, key_columns, witness_columns, keys, witnesses, written_by < pg_snapshot_xmin(pg_current_snapshot())
 FROM (
     SELECT *, sum(size) OVER (ORDER BY id) - size AS earlier_rows
@@ -50,16 +60,19 @@ WHERE earlier_rows < $5::int8 AND (stage <> 'waiting' OR written_by < pg_snapsho
 ORDER BY id
 
 -- name: advance
--- $1 receipts that are no longer needed, $2 those whose rows are marked, $3 those that must be tried again when they are final.
+-- $1 receipts that are no longer needed, $2 those whose rows are marked, $3 those that must be tried again when they
+-- are final.
 WITH deleted AS (
-    DELETE FROM walpost.receipts WHERE id = ANY ($1::int8[] || $2::int8[]) AND (id = ANY ($1::int8[]) OR NOT outlives_mark)
+    DELETE FROM walpost.receipts
+        WHERE id = ANY ($1::int8[] || $2::int8[]) AND (id = ANY ($1::int8[]) OR NOT outlives_mark)
 )
 UPDATE walpost.receipts SET stage = CASE WHEN id = ANY ($3::int8[]) THEN 'waiting' ELSE 'marked' END
 WHERE id = ANY ($2::int8[] || $3::int8[]) AND (id = ANY ($3::int8[]) OR outlives_mark)
 
 -- name: witness_columns
 -- Each list of columns that a witness of the table was computed from. $1 outbox, $2 the table's oid.
-SELECT DISTINCT witness_columns FROM walpost.receipts WHERE outbox = $1::text AND table_oid = $2::oid AND stage <> 'parked'
+SELECT DISTINCT witness_columns FROM walpost.receipts
+    WHERE outbox = $1::text AND table_oid = $2::oid AND stage <> 'parked'
 
 -- name: witness
 -- An expression: the witness of a row, as `ReceiptReader` computes it. concat_ws() prints values as the stream does.
@@ -70,18 +83,21 @@ substr(sha256(convert_to(concat_ws(chr(31), column_list), stream_encoding)), 1, 
 (CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END)::name
 
 -- name: has_none
--- A condition on a row of the outbox: no receipt with these witness columns is for it. The names are unusual, so that they
--- hide no column of the outbox.
+-- A condition that is true if no receipt with these witness columns matches the outbox row. The aliases are unusual, so
+-- that they hide no column of the outbox.
 NOT EXISTS (
     SELECT FROM (SELECT unnest(witnesses) FROM walpost.receipts
-                 WHERE outbox = outbox_name AND table_oid = outbox_oid AND stage <> 'parked' AND witness_columns = column_array
+                 WHERE outbox = outbox_name AND table_oid = outbox_oid AND stage <> 'parked'
+                     AND witness_columns = column_array
                 ) walpost_receipt (walpost_witness)
     WHERE walpost_witness = row_witness)
 
 -- name: oldest_wait
--- For how many seconds the oldest receipt or parked message has waited. $1 outbox, $2 the table's oid, $3 the slots.
+-- Returns how many seconds the oldest receipt or parked message has waited. $1 outbox, $2 the table's oid, $3 the
+-- slots.
 SELECT coalesce(extract(epoch FROM now() - least(
-    (SELECT written_at FROM walpost.receipts WHERE outbox = $1::text AND table_oid = $2::oid AND stage = 'new' ORDER BY id LIMIT 1),
+    (SELECT written_at FROM walpost.receipts
+        WHERE outbox = $1::text AND table_oid = $2::oid AND stage = 'new' ORDER BY id LIMIT 1),
     (SELECT parked_at FROM walpost.parked_messages WHERE slot_name = ANY ($3::text[]) ORDER BY id LIMIT 1))), 0)::float8
 
 -- name: forget

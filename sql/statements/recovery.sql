@@ -1,9 +1,9 @@
 -- name: lock
--- Excludes a second recovery of a slot, for the life of this session. $1 slot.
+-- Prevents a second recovery of a slot until this session ends. $1 slot.
 SELECT pg_try_advisory_lock(hashtextextended('walpost recover ' || $1::text, 0))
 
 -- name: lock_holder
--- Who holds that lock. $1 slot.
+-- Describes the session that holds that lock. $1 slot.
 SELECT jsonb_build_object(
     'pid', l.pid, 'user', a.usename, 'application', a.application_name,
     'address', coalesce(host(a.client_addr), CASE WHEN a.client_port = -1 THEN 'local socket' END),
@@ -15,21 +15,22 @@ WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
   AND (l.classid::int8 << 32) | l.objid::int8 = hashtextextended('walpost recover ' || $1::text, 0)
 
 -- name: begin
--- From here on nothing may stream from the slot. The horizon stays: a recovery that breaks off starts over with it. $1 slot,
--- $2 epoch and $3 confirmed LSN of the checkpoint as it was looked at, $4 who recovers.
+-- Prevents any relay from streaming from the slot. The horizon is kept, so that an interrupted recovery can start over.
+-- $1 slot, $2 epoch and $3 confirmed LSN of the inspected checkpoint, $4 the recovering process.
 UPDATE walpost.checkpoint
 SET state = 'recovering', holder = $4::text, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND epoch = $2::int8 AND confirmed_lsn = $3::text::pg_lsn
 
 -- name: finish
--- The end of a recovery: everything that committed before the new slot's consistent point is in Kafka. Changes nothing
--- where the slot is not the one that the recovery made, or is lost again. $1 slot, $2 epoch of the checkpoint, $3 the consistent
--- point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka cluster id, $9 fingerprint.
+-- Ends a recovery, once everything that was committed before the new slot's consistent point is in Kafka. Changes
+-- nothing if the slot is not the one that the recovery created, or has been lost again. $1 slot, $2 epoch of the
+-- checkpoint, $3 the consistent point, $4 system identifier, $5 timeline, $6 database oid, $7 table oid, $8 Kafka
+-- cluster id, $9 fingerprint.
 --
--- Who has backfilled stays named until a relay signs on: only until then is there nothing more to backfill.
+-- A backfill remains the holder until a relay signs on, because only until then is there nothing more to backfill.
 --
--- The horizon is the slot's catalog_xmin, as where a record is begun: every transaction with an older id had ended before
--- the slot was made, so the rows that it left were seen.
+-- As in `begin` of checkpoint.sql, the horizon is the slot's catalog_xmin. Every transaction with an older id had ended
+-- before the slot was created, so the recovery saw its rows.
 UPDATE walpost.checkpoint c
 SET system_identifier = $4::text,
     timeline = $5::int8,
@@ -53,13 +54,13 @@ WHERE c.slot_name = $1::text AND c.state = 'recovering' AND c.epoch = $2::int8
 RETURNING c.epoch, c.confirmed_lsn::text, c.horizon::text
 
 -- name: give_up
--- A person goes on without the recovery that broke off. $1 slot.
+-- Abandons an interrupted recovery. $1 slot.
 UPDATE walpost.checkpoint
 SET state = 'signed_off', holder = NULL, updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'recovering'
 
 -- name: streamed_columns
--- A table's columns as the stream tells them: a domain by what it is made of. $1 the table's oid.
+-- Describes a table's columns as the stream does, with the base type in place of a domain. $1 the table's oid.
 SELECT coalesce(jsonb_agg(jsonb_build_object(
            'name', a.attname,
            'type_oid', made_of.oid::int8,
@@ -85,12 +86,13 @@ CROSS JOIN LATERAL (
 WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
 -- name: rows_of_the_table
--- Rows to be published from the table. The words columns, outbox_messages, conditions and ordering are put in; among the
--- conditions the one of `rows_at_risk` of catalog.sql, which compares with the horizon.
+-- Selects the rows to publish from the table. The placeholders are columns, outbox_messages, conditions and ordering.
+-- The conditions include the comparison with the horizon from `rows_at_risk` in catalog.sql.
 SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
 
 -- name: ids_are_out_of_order
--- Whether, for some key, both the transaction and the creation time say that a row is older than the one with the next lower id.
+-- Whether, for some key, both the transaction and the creation time say that a row is older than the one with the next
+-- lower id.
 SELECT EXISTS (
     SELECT FROM (SELECT age(xmin) > lag(age(xmin)) OVER by_id AND row_created_at < lag(row_created_at) OVER by_id
                  FROM outbox_messages WHERE conditions
@@ -102,8 +104,8 @@ SELECT EXISTS (
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text
 
 -- name: storage
--- Which file holds each of the tables that a read of this one reads. A table that is rewritten or truncated gets another
--- file, in which a snapshot from before sees nothing. $1 the table's oid.
+-- Returns the file node of the table and of each partition or child. A rewritten or truncated table gets a new file, in
+-- which an older snapshot sees no rows. $1 the table's oid.
 WITH RECURSIVE family AS (
     SELECT $1::oid AS oid
     UNION
@@ -112,5 +114,5 @@ WITH RECURSIVE family AS (
 SELECT oid, pg_relation_filenode(oid) FROM family
 
 -- name: unlock
--- Gives the lock back before the session ends. $1 slot.
+-- Releases the lock before the session ends. $1 slot.
 SELECT pg_advisory_unlock(hashtextextended('walpost recover ' || $1::text, 0))

@@ -1,7 +1,7 @@
 -- name: replayed_rows
--- The ids of the chosen rows, and of those that came after them for the same keys, in their order, each with the reason why it is
--- left out, if it is. row_key is what has an order of its own, and followed says whether the later rows are wanted. Without them, a
--- topic would end with an old state of the key.
+-- Lists the ids of the selected rows in publishing order, each with the reason why it is omitted, if it is. Rows with
+-- the same row_key are ordered among each other. If followed is true, the later rows of the same keys are included,
+-- because the topic would otherwise end with an old state of each key.
 --
 -- A row that the publication would not pass now did pass when it was inserted, if it has a receipt.
 WITH filtered AS MATERIALIZED (

@@ -1,5 +1,5 @@
 -- name: server
--- The server, its limits and who uses them. Settings that a version does not have are absent.
+-- Describes the server, its limits and their usage. Settings that a version lacks are omitted.
 SELECT jsonb_build_object(
     'version', current_setting('server_version_num')::int,
     'version_text', current_setting('server_version'),
@@ -15,7 +15,7 @@ SELECT jsonb_build_object(
                                 'max_slot_wal_keep_size', 'idle_replication_slot_timeout', 'synchronous_commit',
                                 'synchronized_standby_slots')),
     'superuser', (SELECT rolsuper FROM pg_roles WHERE rolname = current_user),
-    -- By which a provider is known: roles, settings and functions that it adds.
+    -- The roles, settings and functions that identify a provider.
     'signs', (SELECT coalesce(jsonb_agg(sign), '[]')
               FROM (SELECT rolname::text FROM pg_roles
                     WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'alloydbsuperuser', 'azure_pg_admin',
@@ -37,11 +37,12 @@ SELECT jsonb_build_object(
 )::text
 
 -- name: pending_setting
--- What the configuration files say for a setting that waits for a restart. Needs pg_read_all_settings. $1 setting.
+-- Returns the value in the configuration files of a setting that awaits a restart. Needs pg_read_all_settings. $1
+-- setting.
 SELECT setting FROM pg_file_settings WHERE name = $1::text AND error IS NULL ORDER BY seqno DESC LIMIT 1
 
 -- name: role
--- What the connected role may do. $1 schema of the table, $2 oid of the table (0: there is none).
+-- Describes the connected role's privileges. $1 schema of the table, $2 oid of the table (0 if there is none).
 SELECT jsonb_build_object(
     'name', r.rolname,
     'superuser', r.rolsuper,
@@ -51,13 +52,10 @@ SELECT jsonb_build_object(
         SELECT FROM pg_roles m
         WHERE m.rolname IN ('rds_replication', 'rds_superuser')
           AND pg_has_role(r.oid, m.oid, 'MEMBER')),
-    'create_in_database', has_database_privilege(r.oid, current_database(), 'CREATE'),
     'table_schema_usage', (
         SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = $1::text),
     'table_select', (SELECT has_table_privilege(r.oid, c.oid, 'SELECT') FROM pg_class c WHERE c.oid = $2::oid),
     'table_owner', (SELECT pg_has_role(r.oid, c.relowner, 'USAGE') FROM pg_class c WHERE c.oid = $2::oid),
-    'walpost_usage', (
-        SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = 'walpost'),
     'checkpoint_missing', (
         SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
                 FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)
@@ -75,15 +73,16 @@ FROM pg_roles r
 WHERE r.rolname = current_user
 
 -- name: link
--- How this session runs: its TLS version, or null; and whether it stays on the server's machine.
+-- Returns this session's TLS version or null, and whether the client is on the server's host.
 SELECT CASE WHEN s.ssl THEN s.version END,
        coalesce(inet_client_addr() <<= '127.0.0.0/8' OR host(inet_client_addr()) = '::1', true)
 FROM pg_stat_ssl s
 WHERE s.pid = pg_backend_pid()
 
 -- name: standbys
--- Who follows this server's log physically, and the slots that wait for such a one. A standby that sends feedback shows in its
--- slot the oldest transaction that it needs, and that of its own logical slots. Only pg_read_all_stats sees the states of others.
+-- Lists the physical replicas of this server, and the physical slots that wait for one. If a standby sends feedback,
+-- its slot shows the oldest transaction that it needs, and the oldest that its own logical slots need. Only
+-- pg_read_all_stats can see the state of other sessions.
 SELECT coalesce(jsonb_agg(jsonb_build_object(
     'slot', s.slot_name,
     'application', r.application_name,
@@ -97,18 +96,21 @@ SELECT coalesce(jsonb_agg(jsonb_build_object(
 FROM pg_replication_slots s
 FULL JOIN pg_stat_replication r ON r.pid = s.active_pid
 WHERE s.slot_type = 'physical'
-   -- A walsender with a database is logical, also before it has a slot. Every role sees the database.
+   -- A WAL sender with a database is logical, even before it has a slot. Every role can see the database.
    OR s.slot_name IS NULL AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = r.pid AND a.datid IS NOT NULL)
 
 -- name: synchronous_standbys
--- Whom commits wait for, by the setting; the standbys that are connected, as far as this role may see them; and whether a commit has waited
--- for seconds. Where the setting is empty nothing is looked at.
+-- Returns synchronous_standby_names, the connected standbys that this role can see, and whether a commit has been
+-- waiting for several seconds. If the setting is empty, no view is read.
 SELECT jsonb_build_object(
     'names', current_setting('synchronous_standby_names'),
     'standbys', (SELECT coalesce(jsonb_agg(DISTINCT application_name), '[]') FROM pg_stat_replication r
-                 WHERE current_setting('synchronous_standby_names') <> '' AND state = 'streaming' AND application_name <> ''
-                   AND NOT EXISTS (SELECT FROM pg_replication_slots s WHERE s.active_pid = r.pid AND s.slot_type = 'logical')),
-    'none_connected', current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') NOT IN ('off', 'local')
+                 WHERE current_setting('synchronous_standby_names') <> '' AND state = 'streaming'
+                     AND application_name <> ''
+                   AND NOT EXISTS (SELECT FROM pg_replication_slots s
+                       WHERE s.active_pid = r.pid AND s.slot_type = 'logical')),
+    'none_connected', current_setting('synchronous_standby_names') <> ''
+        AND current_setting('synchronous_commit') NOT IN ('off', 'local')
                       AND NOT EXISTS (SELECT FROM pg_stat_replication WHERE application_name !~ '^walpost( |$)'),
     'commits_wait', EXISTS (SELECT FROM pg_stat_activity
                             WHERE current_setting('synchronous_standby_names') <> '' AND wait_event = 'SyncRep'

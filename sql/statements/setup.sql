@@ -1,5 +1,6 @@
 -- name: record_keepers
--- Anyone who keeps the checkpoints of slots has to keep this table of schema walpost, too. Its name is put in place of kept_table.
+-- Grants write access to a table of the schema walpost to every role that may update the checkpoints. The placeholder
+-- kept_table stands for its name.
 DO $$
 DECLARE role text;
 BEGIN
@@ -14,8 +15,8 @@ BEGIN
 END $$;
 
 -- name: sequence_rights
--- INSERT takes USAGE on the sequence of a serial column, not on that of an identity column. Anyone who may not INSERT into the table can do no
--- more with it than skip numbers.
+-- INSERT needs USAGE on the sequence of a serial column, unlike that of an identity column. A role without INSERT on
+-- the table can only use this privilege to skip numbers.
 DO $walpost$
 DECLARE sequence regclass;
 BEGIN
@@ -29,15 +30,15 @@ BEGIN
 END $walpost$;
 
 -- name: checkpoint_follow
--- After setup itself has changed the publication, in the same transaction: the checkpoint goes along, if it was of the
--- publication as it was before. $1 publication, $2 schema and $3 name of the table, $4 slot, $5 the fingerprint before.
+-- Updates the checkpoint's fingerprint in the transaction in which setup has changed the publication, provided that it
+-- matched before. $1 publication, $2 schema and $3 name of the table, $4 slot, $5 the previous fingerprint.
 UPDATE walpost.checkpoint
 SET fingerprint = {fingerprint}, updated_at = clock_timestamp()
 WHERE slot_name = $4::text AND fingerprint = $5::text
 
 -- name: slot_is_free
--- Fails where somebody reads the slot: a relay that began since setup looked does not know what is about to change. Setup puts the slot's
--- name in place of walpost.
+-- Fails if the slot is in use, because a relay that started after setup's inspection is unaware of the change. The
+-- placeholder walpost stands for the slot's name.
 DO $$ BEGIN
     IF EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'walpost' AND active) THEN
         RAISE object_in_use USING MESSAGE = 'the slot is in use';

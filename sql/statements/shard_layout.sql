@@ -1,5 +1,5 @@
 -- name: read
--- The shards of an outbox, those on their way out included. $1 outbox.
+-- Lists the shards of an outbox, including closing and closed ones. $1 outbox.
 SELECT coalesce(jsonb_agg(jsonb_build_object(
            'slot', slot_name, 'publication', publication, 'generation', generation, 'index', shard, 'count', shards,
            'state', state, 'closes_at', closes_at) ORDER BY generation, shard), '[]')::text
@@ -7,25 +7,27 @@ FROM walpost.shards
 WHERE outbox = $1::text
 
 -- name: closes_at
--- The end of a shard that is closing; null: nobody has said it yet. No row: it is not closing. $1 slot.
+-- Returns the end position of a closing shard, which is null until it is set, or no row if the shard is not closing. $1
+-- slot.
 SELECT closes_at::text FROM walpost.shards WHERE slot_name = $1::text AND state = 'closing'
 
 -- name: closed
--- All that the shard had to send is in Kafka, and its slot and record are gone. $1 slot.
+-- Records that all of the shard's rows are in Kafka, and that its slot and checkpoint were dropped. $1 slot.
 UPDATE walpost.shards SET state = 'closed', updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'closing'
 
 -- name: prepare
--- A shard of a division that is being created. $1 slot, $2 outbox, $3 publication, $4 generation, $5 shard, $6 shards.
+-- Records a shard that is being created. $1 slot, $2 outbox, $3 publication, $4 generation, $5 shard, $6 shards.
 INSERT INTO walpost.shards (slot_name, outbox, publication, generation, shard, shards, state)
 VALUES ($1::text, $2::text, $3::text, $4::int4, $5::int4, $6::int4, 'prepared')
 ON CONFLICT (slot_name) DO UPDATE SET
-    outbox = excluded.outbox, publication = excluded.publication, generation = excluded.generation, shard = excluded.shard,
+    outbox = excluded.outbox, publication = excluded.publication, generation = excluded.generation,
+        shard = excluded.shard,
     shards = excluded.shards, state = excluded.state, closes_at = NULL, updated_at = clock_timestamp()
 
 -- name: switch
--- The new division takes over, in the transaction that changes what the publications pass. $1 outbox, $2 its generation.
--- An epoch that is not older than any before lets consumers that remember tokens take the new ones for newer.
+-- Switches to a new generation, in the transaction that changes the publications. $1 outbox, $2 the generation. The new
+-- shards get a later epoch than the old ones, so that consumers see their tokens as newer.
 WITH former AS (
     UPDATE walpost.shards SET state = 'closing', closes_at = NULL, updated_at = clock_timestamp()
     WHERE outbox = $1::text AND generation < $2::int4 AND state = 'open'
@@ -45,12 +47,12 @@ WHERE c.slot_name = later.slot_name
 DELETE FROM walpost.shards WHERE slot_name = $1::text
 
 -- name: undivided
--- The slot of an outbox that was not divided so far, as the only shard of its first division. $1 slot, $2 publication.
+-- Records the slot of an unsharded outbox as the only shard of generation 0. $1 slot, $2 publication.
 INSERT INTO walpost.shards (slot_name, outbox, publication, generation, shard, shards, state)
 VALUES ($1::text, $1::text, $2::text, 0, 0, 1, 'open')
 ON CONFLICT (slot_name) DO NOTHING
 
 -- name: say_end
--- Sets the end of a shard that is closing: after the publication was changed any position will do. $1 slot.
+-- Sets the end of a closing shard. Any position after the change of its publication is valid. $1 slot.
 UPDATE walpost.shards SET closes_at = pg_current_wal_insert_lsn(), updated_at = clock_timestamp()
 WHERE slot_name = $1::text AND state = 'closing' AND closes_at IS NULL

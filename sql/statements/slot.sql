@@ -1,5 +1,5 @@
 -- name: slot
--- The slot with whatever columns this version has, who holds it, and what it has spilled to disk. $1 slot.
+-- Describes the slot with all columns that this version has, its holder, and the bytes that it has spilled. $1 slot.
 SELECT (to_jsonb(s) || jsonb_build_object(
     'current_lsn', CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END,
     'inactive_seconds', extract(epoch FROM clock_timestamp() - (to_jsonb(s) ->> 'inactive_since')::timestamptz),
@@ -21,9 +21,10 @@ FROM pg_replication_slots s
 WHERE s.slot_name = $1::text
 
 -- name: open_transactions
--- Who keeps a slot from being made, or its restart_lsn from moving: transactions with an id, oldest first. Their text
--- is hidden from roles that are neither theirs nor members of pg_read_all_stats. $1 the most to list.
-SELECT jsonb_build_object('pid', pid, 'user', usename, 'application', application_name, 'database', datname, 'state', state,
+-- Lists the transactions with an id, oldest first. They block the creation of a slot, and keep its restart_lsn from
+-- advancing. Their details are visible only to their own role and to pg_read_all_stats. $1 the maximum number.
+SELECT jsonb_build_object('pid', pid, 'user', usename, 'application', application_name, 'database', datname, 'state',
+    state,
                           'seconds', seconds, 'prepared', prepared)::text
 FROM (SELECT a.pid, a.usename::text, a.application_name, a.datname::text, a.state,
              extract(epoch FROM clock_timestamp() - a.xact_start)::float8 AS seconds, NULL AS prepared,
@@ -46,8 +47,9 @@ SELECT pg_drop_replication_slot($1::text)
 SELECT FROM pg_replication_slot_advance($1::text, $2::text::pg_lsn)
 
 -- name: row_filters
--- The row filters of a table. A walsender shows its START_REPLICATION command, which names its publications, to those who may see
--- its query. The view has the column rowfilter since PostgreSQL 15. $1 slot, $2 schema and $3 name of the table.
+-- Lists the row filters of a table. A WAL sender's query is its START_REPLICATION command, which names its
+-- publications, if the role may see it. The view has the column rowfilter from PostgreSQL 15 on. $1 slot, $2 schema and
+-- $3 name of the table.
 SELECT p.pubname::text, to_jsonb(p) ->> 'rowfilter',
        EXISTS (SELECT FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid
                WHERE s.slot_name = $1::text
@@ -56,6 +58,6 @@ FROM pg_publication_tables p
 WHERE p.schemaname = $2::text AND p.tablename = $3::text AND to_jsonb(p) ->> 'rowfilter' IS NOT NULL
 
 -- name: waiting_rows
--- Rows that the slot has to send, counted without taking them from it. $1 slot, $2 publication, as an identifier.
+-- Counts the rows that the slot has yet to send, without consuming them. $1 slot, $2 publication, as an identifier.
 SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8
 FROM pg_logical_slot_peek_binary_changes($1::text, NULL, NULL, 'proto_version', '1', 'publication_names', $2::text)

@@ -5,10 +5,10 @@ use serde::Deserialize;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
-/// The version of schema `walpost` that this program reads and writes.
+/// The version of the schema `walpost` that this release reads and writes.
 pub const SCHEMA_VERSION: i32 = 2;
 
-/// The checkpoint of a slot.
+/// A slot's row in `walpost.checkpoint`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct Checkpoint {
     pub slot_name: String,
@@ -17,44 +17,45 @@ pub struct Checkpoint {
     pub timeline: u32,
     pub database_oid: u32,
     pub table_oid: u32,
-    /// None until the first run has met the cluster.
+    /// `None` until a relay has connected to Kafka.
     pub kafka_cluster_id: Option<String>,
-    /// Of the publication and the table, when the epoch began; see [`mod@super::fingerprint`].
+    /// The [fingerprint](mod@super::fingerprint) of the publication and the table at the start of the epoch.
     pub fingerprint: String,
     pub epoch: i64,
     pub confirmed_lsn: Lsn,
-    /// Every row whose `xmin` is older has been published. None: unknown.
+    /// Every row with an older `xmin` has been published. `None` if no such transaction id is known.
     pub horizon: Option<u64>,
-    /// Becomes the horizon once `confirmed_lsn` has reached the LSN.
+    /// A transaction id that becomes the horizon once `confirmed_lsn` reaches the LSN.
     pub pending: Option<(u64, Lsn)>,
     pub state: CheckpointState,
-    /// How long ago the row was written, by the server's clock.
+    /// The time since the row was written, according to the server's clock.
     pub age_seconds: f64,
     /// The process that set the state.
     pub holder: Option<String>,
-    /// The only run was stopped by the check of a topic before its first record. This is stored with the table's definition.
+    /// Whether a topic check stopped the only run before its first record. This is stored with the table's definition.
     #[serde(skip)]
     pub was_refused: bool,
 }
 
 impl Checkpoint {
-    /// No relay has streamed from the slot yet. `setup --adopt` forgets the cluster, but not what a relay has recorded.
+    /// Returns whether no relay has streamed from the slot yet. The cluster id is not sufficient to decide that,
+    /// because `setup --adopt` clears it.
     pub fn is_unused(&self) -> bool {
         self.was_refused
             || self.kafka_cluster_id.is_none() && self.pending.is_none() && self.state != CheckpointState::Streaming
     }
 }
 
-/// What the last holder of the slot left in the checkpoint.
+/// The state that the slot's last holder wrote to the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckpointState {
-    /// A relay streams, or died while it did.
+    /// A relay is streaming, or it crashed while streaming.
     #[default]
     Streaming,
-    /// The last holder stopped gracefully: the next holder need not wait for its requests.
+    /// The last holder stopped gracefully, so the next holder need not wait for its requests to Kafka.
     SignedOff,
-    /// A recovery is running, or was interrupted: nothing may stream.
+    /// A recovery is running or was interrupted, so no relay may stream.
     Recovering,
 }
 
@@ -68,7 +69,7 @@ impl CheckpointState {
     }
 }
 
-/// The version of schema `walpost`; None: it was never set up.
+/// Returns the version of the schema `walpost`, or `None` if it has not been set up.
 pub async fn schema_version(client: &Client) -> Result<Option<i32>, QueryError> {
     match known_version(client).await {
         Ok(version) => Ok(Some(version)),
@@ -85,7 +86,7 @@ async fn known_version(client: &Client) -> Result<i32, QueryError> {
     }
 }
 
-/// The checkpoint of a slot; None: there is none yet.
+/// Returns the checkpoint of a slot, or `None` if it has none yet.
 pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, QueryError> {
     Ok(read_with_version(client, slot).await?.1)
 }

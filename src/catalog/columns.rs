@@ -1,4 +1,4 @@
-//! Which columns of a table the settings use, and whether those can be relayed.
+//! Determines which columns of a table the settings use, and whether they can be relayed.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ const OID: u32 = 26;
 /// PostgreSQL's OID of the type `xml`.
 const XML: u32 = 142;
 
-/// Why the settings do not fit the table.
+/// The reasons why the settings do not match the table.
 #[derive(Debug, thiserror::Error)]
 pub enum ColumnsError {
     #[error(transparent)]
@@ -35,12 +35,12 @@ impl From<MappingError> for ColumnsError {
     }
 }
 
-/// Which column holds which field of a message.
+/// Resolves which column holds each field of a message.
 pub fn mapping(config: &Config, table: &TableFacts) -> Result<Mapping, ColumnsError> {
     Ok(Mapping::resolve(&table.relation(), &config.columns, config.preset)?)
 }
 
-/// The columns that the mapping, the topic template and the headers use, in the order of the table.
+/// Returns the columns that the mapping, the topic template and the headers use, in the table's order.
 pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>, ColumnsError> {
     let relation = table.relation();
     let mapping = mapping(config, table)?;
@@ -49,14 +49,16 @@ pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>
         read.iter().filter_map(|index| relation.columns.get(*index)).map(|column| column.name.as_str()).collect();
     let large_object = |column: &&ColumnFacts| column.value_type_oid == OID && used.contains(column.name.as_str());
     if let Some(column) = table.columns.iter().find(large_object) {
-        let (table, column) = (table.sql(), quote_ident(&column.name));
+        let table = table.sql();
+        let column = quote_ident(&column.name);
         return Err(ColumnsError::LargeObject(Diagnosis {
             reason: format!(
-                "column {column} of {table} is of type oid: it holds the number of a large object, which would be published in place of its content"
+                "column {column} of {table} is of type oid, so the identifier of a large object would be published \
+                 instead of its content"
             ),
             remedy: format!(
-                "run ALTER TABLE {table} ALTER COLUMN {column} TYPE text USING convert_from(lo_get({column}), 'UTF8'), and have the application \
-                 write the text itself"
+                "run ALTER TABLE {table} ALTER COLUMN {column} TYPE text USING convert_from(lo_get({column}), 'UTF8'), \
+                 and change the application to write the text directly"
             ),
         }));
     }
@@ -67,20 +69,21 @@ pub fn mapped_columns(config: &Config, table: &TableFacts) -> Result<Vec<String>
     Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
 }
 
-/// Whether the publication should list the mapped columns. A list makes Postgres refuse migrations of these columns, so it is
-/// used only if it keeps a column that is large by its type out of the stream, or if a generated column is not sent without it.
+/// Returns whether the publication should list the mapped columns. A column list makes Postgres refuse migrations of
+/// these columns, so it is used only to keep a column of a large type out of the stream, or to publish a generated
+/// column.
 pub fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
     let is_large = |column: &ColumnFacts| matches!(column.value_type_oid, JSON | JSONB | BYTEA_OID | XML);
     table.columns.iter().any(|column| !mapped.contains(&column.name) && is_large(column))
         || has_generated(table, mapped)
 }
 
-/// Whether a mapped column is generated. Postgres sends such a column only if the publication lists it.
+/// Returns whether a mapped column is generated. Postgres sends such a column only if the publication lists it.
 pub fn has_generated(table: &TableFacts, mapped: &[String]) -> bool {
     table.columns.iter().any(|column| mapped.contains(&column.name) && column.generated != GeneratedColumn::No)
 }
 
-/// Chooses the columns for the table's receipts. `mapped` are the columns of [`mapped_columns`].
+/// Chooses the columns for the table's receipts. `mapped` is the result of [`mapped_columns`].
 pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapped: &[String]) -> ReceiptPlan {
     let name = |field| mapping.column_name(field).map(ToString::to_string);
     let moving = moving_columns_of(&table.moving_columns, config, mapping).into_iter().map(str::to_owned);
@@ -92,8 +95,8 @@ pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapp
     let primary_key: Vec<String> = primary_key.filter(is_constant).collect();
     let keys = [primary_key, Vec::from_iter(name(Field::Id)), Vec::from_iter(name(Field::MessageId))];
     let is_unique = |name: &String| table.column(name).is_some_and(|it| it.type_name == "uuid" && it.not_null);
-    // Two rows with the same UUID and content are the same message, so the creation time may change. A UUID alone is not enough,
-    // because an application can derive it from something that recurs.
+    // Two rows with the same UUID and content are the same message, so the creation time may change. A UUID alone is
+    // not enough, because an application can derive it from something that recurs.
     let uuid = name(Field::MessageId).or(name(Field::Id)).filter(is_unique);
     let time = uuid.and(name(Field::CreatedAt));
     let witness = mapped.iter().filter(|name| Some(*name) != time.as_ref()).cloned();
@@ -105,7 +108,7 @@ pub fn receipt_plan(config: &Config, table: &TableFacts, mapping: &Mapping, mapp
     }
 }
 
-/// Mapped columns that Postgres computes and does not send.
+/// Returns the mapped generated columns that this Postgres version cannot publish.
 pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<String> {
     let is_sent = |generated| match generated {
         GeneratedColumn::No => true,
@@ -116,10 +119,11 @@ pub fn not_sent(table: &TableFacts, mapped: &[String], version: u32) -> Vec<Stri
     columns.map(|column| quote_ident(&column.name)).collect()
 }
 
-/// What to do about them.
-pub const PLAIN_COLUMN: &str = "map a plain column, or fill a plain one in the INSERT";
+/// The remedy for the columns that [`not_sent`] returns.
+pub const PLAIN_COLUMN: &str = "map a column that is not generated, and set its value in the INSERT";
 
-/// Among several tables a repeat is known by an id that no row of another table has: why that is not so here, and what to do.
+/// Returns a diagnosis if the table lacks globally unique message ids. With several tables, the read-back needs them to
+/// recognize duplicates.
 pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis> {
     let mapping = mapping(config, table).ok()?;
     let column = mapping.column(Field::MessageId).and_then(|index| table.columns.get(index));
@@ -129,23 +133,24 @@ pub fn without_own_ids(config: &Config, table: &TableFacts) -> Option<Diagnosis>
     let sql = table.sql();
     Some(Diagnosis::new(
         format!(
-            "rows of {sql} have no message_id of type uuid, NOT NULL, and among several tables their ids could collide"
+            "{sql} has no message_id column of type uuid NOT NULL, so its ids could collide with those of the other \
+             tables"
         ),
         format!(
-            "ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), and set columns.message_id to it; or \
-             give this table a relay and a slot of its own"
+            "run ALTER TABLE {sql} ADD message_id uuid NOT NULL DEFAULT gen_random_uuid(), and set columns.message_id \
+             to that column; or give this table its own relay and slot"
         ),
     ))
 }
 
-/// The publication's column list lacks a column that the settings name, so every new row would come without it. Columns that are only
-/// found by default do not count: an earlier release may not have published them.
+/// Returns a diagnosis if the publication's column list lacks a column that the settings name. Columns that are found
+/// only by default are ignored, because an earlier release may not have published them.
 pub fn unpublished(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let mut relation = table.relation();
     let mapped = mapped_columns(config, table).ok()?;
     let missing = publication.without(&mapped);
     relation.columns.retain(|column| !missing.contains(&column.name.as_str()));
     let is_named = Mapping::of_stream(&relation, config).is_ok_and(|mapping| !mapping.lacking().is_empty());
-    let reason = format!("the publication {} leaves out {} of {}", publication.name, missing.join(", "), table.sql());
+    let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), table.sql());
     (is_named && !missing.is_empty()).then(|| Diagnosis::new(reason, "run `walpost setup`, which adds the columns"))
 }

@@ -1,21 +1,22 @@
-//! The fingerprint: `key=value` pairs that change whenever the publication or the table does. The server computes it, and the checkpoint
-//! stores it.
+//! The fingerprint is a list of `key=value` pairs that changes whenever the publication or the table does. Postgres
+//! computes it, and the checkpoint stores it.
 
 use std::fmt;
 
 use super::COLUMN_LISTS;
 use crate::postgres::{Client, QueryError, query};
 
-/// Ends a stored fingerprint that must never match again.
+/// The suffix of a stored fingerprint that must never match again.
 const CHANGED: &str = " changed";
 
-/// The SQL expression, where `$1` is the publication, `$2` the table's schema and `$3` its name.
+/// Returns the SQL expression that computes the fingerprint. `$1` is the publication, `$2` the table's schema and `$3`
+/// its name.
 pub fn expression(version: u32) -> String {
     let schemas = if version >= COLUMN_LISTS { statement!(fingerprint, schemas) } else { "'none'" };
     statement!(fingerprint, fingerprint).replace("{schemas}", schemas)
 }
 
-/// The current fingerprint.
+/// Reads the current fingerprint.
 pub async fn read(
     client: &Client,
     version: u32,
@@ -27,7 +28,7 @@ pub async fn read(
     query::read(client, "the publication's fingerprint").one(&statement, &[&publication, &schema, &table]).await
 }
 
-/// What was created after the slot, so that the slot cannot send all rows.
+/// An object that was created after the slot, so that the slot cannot send all rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewerThanSlot {
     Publication,
@@ -36,7 +37,7 @@ pub enum NewerThanSlot {
 }
 
 impl NewerThanSlot {
-    /// How it is stored, after the fingerprint.
+    /// Returns the text that is appended to the stored fingerprint.
     pub(crate) fn suffix(self) -> &'static str {
         match self {
             NewerThanSlot::Publication => " younger=publication",
@@ -45,12 +46,12 @@ impl NewerThanSlot {
     }
 }
 
-/// The stored fingerprint of a slot that cannot send every row that committed after its position.
+/// Returns the fingerprint to store for a slot that cannot send every row that was committed after its position.
 pub fn lacking(fingerprint: &str, younger: NewerThanSlot) -> String {
     format!("{fingerprint}{}{CHANGED}", younger.suffix())
 }
 
-/// The reverse of [`lacking`].
+/// Reads the marker that [`lacking`] added to a stored fingerprint.
 pub fn younger(recorded: &str) -> Option<NewerThanSlot> {
     [NewerThanSlot::Publication, NewerThanSlot::Table].into_iter().find(|younger| recorded.contains(younger.suffix()))
 }
@@ -58,39 +59,39 @@ pub fn younger(recorded: &str) -> Option<NewerThanSlot> {
 /// One way in which two fingerprints differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublicationChange {
-    #[error("the publication is gone")]
+    #[error("the publication was dropped")]
     PublicationDropped,
     #[error("the publication was dropped and recreated")]
     PublicationRecreated,
     #[error("the publication was altered")]
     PublicationAltered,
-    #[error("no table is named by the publication any more")]
+    #[error("the publication no longer lists any table")]
     NoTables,
-    #[error("the tables of the publication were changed, or the outbox was taken out and put back")]
+    #[error("the publication's tables were changed, or the outbox was removed and added again")]
     Tables,
-    #[error("the publication carries a different number of tables")]
+    #[error("the publication contains a different number of tables")]
     TableCount,
     #[error("one of the tables was renamed or replaced")]
     TableNames,
     #[error("a table inherits from the outbox but is not in the publication")]
     Children,
-    #[error("the schemas of the publication were changed")]
+    #[error("the publication's schemas were changed")]
     Schemas,
-    #[error("the table is gone")]
+    #[error("the table was dropped")]
     TableDropped,
-    #[error("the table was replaced by another one of the same name")]
+    #[error("the table was replaced by another table of the same name")]
     TableReplaced,
-    #[error("the table is not the one that was read before, which still exists and is published")]
+    #[error("the table is not the one that was previously read, which still exists and is published")]
     OtherTable,
-    #[error("the table, or a partition of it, was made logged or unlogged")]
+    #[error("the table or one of its partitions was set to logged or unlogged")]
     Persistence,
-    #[error("it differed for a while, and is now as it was")]
+    #[error("a change was made and later reverted")]
     Undone,
-    #[error("they were changed")]
+    #[error("the exact change is unknown")]
     Unknown,
 }
 
-/// All changes between two fingerprints, at least one. It prints as a clause.
+/// The changes between two fingerprints, of which there is at least one. They are displayed as a clause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FingerprintDifference(pub Vec<PublicationChange>);
 
@@ -100,7 +101,7 @@ impl fmt::Display for FingerprintDifference {
     }
 }
 
-/// What was done to the publication or the table.
+/// Determines how the publication or the table has changed between two fingerprints.
 pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
     let same_oid = |key| oid(recorded, key) == oid(now, key);
     let change = |key| match (key, value(recorded, key), value(now, key)) {
@@ -108,7 +109,7 @@ pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
         ("publication", _, None) => Some(PublicationChange::PublicationDropped),
         ("publication", ..) if same_oid(key) => Some(PublicationChange::PublicationAltered),
         ("publication", ..) => Some(PublicationChange::PublicationRecreated),
-        // These always change with a publication that is dropped.
+        // These keys always change when the publication is dropped.
         ("tables" | "schemas", ..) if !same_oid("publication") => None,
         ("tables", _, None) => Some(PublicationChange::NoTables),
         ("tables", ..) => Some(PublicationChange::Tables),
@@ -123,7 +124,7 @@ pub fn difference(recorded: &str, now: &str) -> FingerprintDifference {
     let changes: Vec<_> =
         ["publication", "children", "tables", "names", "schemas", "table"].into_iter().filter_map(change).collect();
     FingerprintDifference(match changes[..] {
-        // A dropped table would have left the publication; a publication of all tables names none.
+        // A dropped table would have been removed from the publication. A publication for all tables lists none.
         [PublicationChange::TableReplaced] if value(now, "tables").is_some() => vec![PublicationChange::OtherTable],
         [] if recorded.ends_with(CHANGED) => vec![PublicationChange::Undone],
         [] => vec![PublicationChange::Unknown],
@@ -136,17 +137,17 @@ fn value<'a>(fingerprint: &'a str, key: &str) -> Option<&'a str> {
     value.filter(|value| !matches!(*value, "none" | ""))
 }
 
-/// Of a value of the form `oid/version`.
+/// Returns the OID from a value of the form `oid/version`.
 fn oid<'a>(fingerprint: &'a str, key: &str) -> Option<&'a str> {
     value(fingerprint, key)?.split('/').next()
 }
 
-/// The oid of the publication; None: there was none.
+/// Returns the OID of the publication, or `None` if there was no publication.
 pub fn publication(fingerprint: &str) -> Option<&str> {
     oid(fingerprint, "publication")
 }
 
-/// Whether a fingerprint of several tables includes this one.
+/// Returns whether a fingerprint of several tables includes this table.
 pub fn names(fingerprint: &str, table_oid: u32) -> bool {
     table_oids(fingerprint).is_some_and(|oids| oids.contains(&table_oid))
 }
@@ -155,7 +156,7 @@ fn table_oids(fingerprint: &str) -> Option<Vec<u32>> {
     value(fingerprint, "names")?.split_once(':')?.1.split(',').map(|oid| oid.parse().ok()).collect()
 }
 
-/// Returns the oids of the recorded tables, if there were several and only the list of tables has changed.
+/// Returns the OIDs of the recorded tables, if there were several and only the list of tables has changed.
 pub fn tables_if_only_they_differ(recorded: &str, now: &str) -> Option<Vec<u32>> {
     let is_same = |key| value(recorded, key) == value(now, key);
     let others_are_same = ["publication", "children", "schemas", "table"].into_iter().all(is_same);
@@ -185,8 +186,8 @@ mod tests {
         for lacks in [NewerThanSlot::Publication, NewerThanSlot::Table] {
             let recorded = lacking(whole, lacks);
             assert_eq!((younger(&recorded), publication(&recorded)), (Some(lacks), Some("16400")));
-            // Earlier releases read it as a change that was undone.
-            assert!(difference(&recorded, whole).contains("as it was"));
+            // Earlier releases interpret the marker as a reverted change.
+            assert!(difference(&recorded, whole).contains("later reverted"));
         }
     }
 
@@ -198,32 +199,32 @@ mod tests {
                 "publication=32992/4352 tables=32993/4352 schemas=none table=16526/p",
                 "the publication was dropped and recreated",
             ),
-            ("publication=none tables=none schemas=none table=16526/p", "the publication is gone"),
+            ("publication=none tables=none schemas=none table=16526/p", "the publication was dropped"),
             ("publication=24800/4400 tables=24801/4320 schemas=none table=16526/p", "the publication was altered"),
             (
                 "publication=24800/4320 tables=none schemas=none table=16526/p",
-                "no table is named by the publication any more",
+                "the publication no longer lists any table",
             ),
             (
                 "publication=24800/4320 tables=24801/4320 schemas=none table=999/p",
-                "the table is not the one that was read before, which still exists and is published",
+                "the table is not the one that was previously read, which still exists and is published",
             ),
             (
                 "publication=24800/4320 tables=24801/4320 schemas=none table=16526/u",
-                "the table, or a partition of it, was made logged or unlogged",
+                "the table or one of its partitions was set to logged or unlogged",
             ),
         ] {
             assert_eq!(difference(recorded, now), words);
         }
         let two = difference(recorded, "publication=24800/4320 tables=1/2 schemas=none table=none");
-        assert!(two.contains("taken out and put back, and the table is gone"), "{two}");
+        assert!(two.contains("removed and added again, and the table was dropped"), "{two}");
         let of_all_tables = |oid: u32| format!("publication=24800/4320 tables=none schemas=none table={oid}/p");
         assert_eq!(
             difference(&of_all_tables(16526), &of_all_tables(999)),
             PublicationChange::TableReplaced.to_string()
         );
-        assert_eq!(difference("", ""), "they were changed");
+        assert_eq!(difference("", ""), "the exact change is unknown");
         let undone = difference("table=16526/p changed", "table=16526/p");
-        assert!(undone.contains("as it was"), "{undone}");
+        assert!(undone.contains("later reverted"), "{undone}");
     }
 }

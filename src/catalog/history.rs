@@ -1,12 +1,12 @@
-//! May this relay stream from this slot, and from where? One pure judgement over what was seen at a connect: the slot,
-//! the checkpoint, the server's identity, and what this process remembers. The rules, in their order:
+//! Decides whether a relay may stream from a slot, and from which position. The decision is a pure function of the
+//! slot, the checkpoint, the server's identity and the progress of this process. The rules apply in this order:
 //!
-//! 1. Whose is it: a slot of another kind or database, or a checkpoint of another relay or Kafka cluster, is refused.
-//! 2. Is it intact: a lost slot, a recovery under way, a slot that is *ahead* of what was recorded (it was moved or
-//!    recreated), another server altogether, and a changed publication each require a manual decision. Rows may be missing.
-//! 3. Is it the same history: then our own confirmed LSN is asked for, because up to PostgreSQL 16 a slot moves back
-//!    over a clean restart; else the slot decides, and a new epoch begins. A start ahead of what was confirmed never
-//!    happens.
+//! 1. Ownership. A slot of another kind or database is refused, as is a checkpoint of another relay or Kafka cluster.
+//! 2. Integrity. Rows may be missing, and a manual decision is required, if the slot is lost or ahead of the
+//!    checkpoint, a recovery is in progress, the server is a different one, or the publication has changed.
+//! 3. History. If the WAL history is unchanged, the relay requests its own confirmed LSN, because up to PostgreSQL 16 a
+//!    slot can move back in a clean restart. Otherwise, it starts a new epoch at the slot's position. It never starts
+//!    ahead of the confirmed LSN.
 
 use super::DatabaseIdentity;
 use super::checkpoint::{Checkpoint, CheckpointState};
@@ -15,91 +15,95 @@ use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
 
-/// The id of the cluster that stands in for a Kafka in tests.
-pub const STAND_IN: &str = "stand-in";
+/// The cluster id of the mock broker that `--to-stdout` uses instead of Kafka.
+pub const MOCK_CLUSTER_ID: &str = "stand-in";
 
-/// The slot, and all that is known of its past, at a connect.
+/// Everything that is known about a slot and its past when a relay connects.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotHistory<'a> {
-    /// Our `name`.
+    /// The setting `name` of this relay.
     pub relay: &'a str,
     pub slot_name: &'a str,
     pub slot: Option<&'a SlotFacts>,
     pub record: Option<&'a Checkpoint>,
     pub identity: &'a DatabaseIdentity,
-    /// What this process confirmed before, whether or not it could be recorded.
+    /// The progress of this process in earlier sessions, whether or not it was saved in the checkpoint.
     pub memory: Option<&'a StreamProgress>,
-    /// The publication's fingerprint now; None: not compared.
+    /// The current fingerprint. If it is `None`, it is not compared.
     pub fingerprint: Option<&'a str>,
-    /// The cluster that we are connected to; None: not known (yet), not compared.
+    /// The id of the connected Kafka cluster. If it is not yet known, it is not compared.
     pub kafka_cluster_id: Option<&'a str>,
 }
 
-/// The last LSN that this process confirmed, and in which history.
+/// How far this process has streamed, and in which WAL history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamProgress {
     pub confirmed: Lsn,
-    /// The furthest position that was read: rows up to there were published with their commit LSNs.
+    /// The furthest position that was read. Rows up to this position may have been published with their commit LSNs.
     pub received: Lsn,
-    /// Surely committed to the checkpoint of this epoch, which never goes back within one.
+    /// The furthest position that is known to be committed in the checkpoint, which never moves back within an epoch.
     pub recorded: Lsn,
     pub identity: DatabaseIdentity,
 }
 
 impl StreamProgress {
-    /// Whether the server's log is another one than was read, or ends before: then what was confirmed there says nothing of
-    /// what a slot here has passed. Positions alone do not tell it: a log that has lost its end grows past it again.
+    /// Returns whether the server's WAL has diverged from the WAL that was read, or ends before it. The confirmed
+    /// position is then meaningless on this server. Comparing positions is not sufficient, because a WAL that has lost
+    /// its end grows past that point again.
     fn forked(&self, now: &DatabaseIdentity, record: Option<&Checkpoint>) -> bool {
         self.identity.timeline != now.timeline
             || now.flush_lsn < self.received.max(self.confirmed)
             || self.regressed(record).is_some()
     }
 
-    /// Where the checkpoint stands, if that is before what was committed to it.
+    /// Returns the checkpoint's position if it is behind a position that was committed to it.
     fn regressed(&self, record: Option<&Checkpoint>) -> Option<Lsn> {
         record.map(|record| record.confirmed_lsn).filter(|confirmed| *confirmed < self.recorded)
     }
 }
 
-/// What may be done.
+/// The decision whether and from where a relay may stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ResumeVerdict {
-    /// Stream from here, in the checkpoint's epoch.
+    /// The relay streams from this position, in the checkpoint's epoch.
     Resume { start_lsn: Lsn },
-    /// Stream from 0/0, which is where the slot stands, in a new epoch.
+    /// The relay streams from the slot's own position, in a new epoch.
     NewEpoch { why: String },
-    /// There is no checkpoint: take the slot over as it is.
+    /// There is no checkpoint, so the relay adopts the slot at its current position.
     FirstUse { streams_from: Lsn },
-    /// There is neither slot nor record.
+    /// There is neither a slot nor a checkpoint.
     NotSetUp(Diagnosis),
-    /// The slot can never be read again, or is gone.
+    /// The slot was invalidated or dropped.
     Lost(Diagnosis),
-    /// The slot is not where we left it.
+    /// The slot may have skipped rows since the last confirmed position.
     Gap { recorded: Lsn, slot_at: Lsn, diagnosis: Diagnosis },
-    /// What is published is not what was published when the epoch began.
+    /// The publication or the table has changed since the epoch began.
     PublicationChanged(Diagnosis),
     /// A recovery is running or was interrupted.
     Recovering(Diagnosis),
-    /// It is not ours to stream from.
+    /// The slot is unsuitable, or it belongs to another relay.
     Refused(Diagnosis),
 }
 
-/// If a checkpoint identifies the rows at risk.
-const RECOVER: &str = "`walpost recover` publishes again from the table what may be missing, and continues without a gap (--dry-run shows \
-                    it first); `walpost setup --accept-gap` prints what may be missing and continues without it";
-/// The checkpoint says nothing about a new table.
-const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a gap (--dry-run shows it first); \
-                        `walpost setup --accept-gap` continues without its existing rows";
-/// Where two outboxes were given the same slot.
+/// The remedy if a checkpoint identifies the rows at risk.
+const RECOVER: &str = "`walpost recover` republishes the rows that may be missing, and continues without a gap \
+                       (preview it with --dry-run); `walpost setup --accept-gap` reports which rows may be missing \
+                       and continues without them";
+/// The remedy for a new table, about which the checkpoint has no information.
+const RECOVER_ALL: &str = "`walpost recover --all-rows` publishes every row of the new table, and continues without a \
+                           gap (preview it with --dry-run); `walpost setup --accept-gap` continues without its \
+                           existing rows";
+/// The remedy if two outboxes were configured with the same slot.
 const OWN_SLOT: &str =
-    "if it is a second outbox, give it a slot and a publication of its own (postgres.slot, postgres.publication)";
-/// Without a checkpoint.
+    "if it is a second outbox, give it its own slot and publication (postgres.slot, postgres.publication)";
+/// The remedy if there is no checkpoint.
 const ACCEPT: &str =
-    "publish again from the table what consumers miss, if they miss any; `walpost setup --accept-gap` continues";
-const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is running, run it again: it starts over, and what it \
-                          published already repeats; `walpost setup --accept-gap` abandons it";
+    "if consumers are missing rows, republish them from the table; `walpost setup --accept-gap` then continues";
+const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is running, run it again: it starts over, \
+                          and duplicates the rows that it has already published; `walpost setup --accept-gap` \
+                          abandons the recovery";
 
-/// Judges by the rules above.
+/// Applies the rules in the module's documentation.
 pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
     let name = seen.slot_name;
     if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
@@ -108,16 +112,18 @@ pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
     if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == CheckpointState::Recovering) {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
-        let reason = format!("slot {name} is being recovered{by}, or that was interrupted; {at_risk}");
+        let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");
         return ResumeVerdict::Recovering(Diagnosis::new(reason, RECOVERING));
     }
     let confirmed = seen.confirmed(seen.memory);
     let lost = |reason: String| ResumeVerdict::Lost(seen.missing_rows(format!("{reason}; {}", at_risk(confirmed))));
     let Some(slot) = seen.slot else {
         if confirmed.is_some() {
-            return lost(format!("slot {name} is gone: it was dropped, or did not survive a failover or an upgrade"));
+            return lost(format!(
+                "slot {name} no longer exists: it was dropped, or did not survive a failover or an upgrade"
+            ));
         }
-        let reason = format!("there is no slot {name}, and none was ever recorded");
+        let reason = format!("there is no slot {name}, and no checkpoint for it");
         return ResumeVerdict::NotSetUp(Diagnosis::new(reason, "run `walpost setup`"));
     };
     if let Some(reason) = slot.lost() {
@@ -125,14 +131,14 @@ pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
     }
     let Some(slot_at) = slot.confirmed_flush_lsn else {
         let by = slot.held_by().map_or(String::new(), |holder| format!(" by {holder}"));
-        let remedy = "wait: it is ready when every transaction that was open has ended";
+        let remedy = "wait until all transactions that were open when its creation began have ended";
         return ResumeVerdict::Refused(Diagnosis::new(format!("slot {name} is still being created{by}"), remedy));
     };
     positions(seen, slot_at)
 }
 
 impl SlotHistory<'_> {
-    /// The furthest position that the checkpoint or `memory` has.
+    /// Returns the furthest confirmed position in the checkpoint or in `memory`.
     fn confirmed(&self, memory: Option<&StreamProgress>) -> Option<Lsn> {
         self.record.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
     }
@@ -142,64 +148,71 @@ impl SlotHistory<'_> {
     }
 }
 
-/// Rule 1, for the slot.
+/// Applies rule 1 to the slot.
 fn foreign_slot(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
-    let (slot, name, database) = (seen.slot?, seen.slot_name, &seen.identity.database);
+    let slot = seen.slot?;
+    let name = seen.slot_name;
+    let database = &seen.identity.database;
     let what = match (slot.plugin.as_deref(), slot.database.as_deref()) {
-        (None, _) | (_, None) => "is a physical slot, for a standby",
-        (Some(plugin), _) if plugin != "pgoutput" => &format!("decodes with {plugin}, not with pgoutput"),
+        (None, _) | (_, None) => "is a physical slot, which is meant for a standby server",
+        (Some(plugin), _) if plugin != "pgoutput" => &format!("uses the plugin {plugin} instead of pgoutput"),
         (_, Some(owner)) if owner != database => {
             return Some(Diagnosis::new(
                 format!(
-                    "slot {name} belongs to database {owner}, and this is {database}; slot names are unique in the whole cluster"
+                    "slot {name} belongs to database {owner}, but walpost is connected to {database}; slot names are \
+                     unique across the cluster"
                 ),
-                format!("connect to database {owner}, or name another slot with postgres.slot"),
+                format!("connect to database {owner}, or choose another slot with postgres.slot"),
             ));
         }
         _ if slot.flags.two_phase => "decodes prepared transactions (two_phase), which may still be rolled back",
-        _ if slot.flags.temporary => "is temporary: it ends with the session that created it",
+        _ if slot.flags.temporary => "is temporary, so it is dropped when the session that created it ends",
         _ => return None,
     };
-    let remedy = "name another slot with postgres.slot, or drop this one if nobody needs it";
+    let remedy = "choose another slot with postgres.slot, or drop this slot if it is no longer needed";
     Some(Diagnosis::new(format!("slot {name} {what}"), remedy))
 }
 
-/// Rule 1, for the checkpoint.
+/// Applies rule 1 to the checkpoint.
 fn foreign_checkpoint(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let Checkpoint { relay_name, kafka_cluster_id, .. } = seen.record?;
     let refused = |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", seen.slot_name), remedy));
-    let adopt = "`walpost setup --adopt`, if that one is retired; otherwise use a slot of your own (postgres.slot)";
+    let adopt = "if the previous relay or cluster is retired, run `walpost setup --adopt`; otherwise use a separate \
+                 slot (postgres.slot)";
     if relay_name != seen.relay {
-        return refused(format!("belongs to relay {relay_name:?}, and this one is called {:?}", seen.relay), adopt);
+        return refused(format!("belongs to relay {relay_name:?}, but this relay is named {:?}", seen.relay), adopt);
     }
     let theirs = kafka_cluster_id.as_deref()?;
     let publishes = format!("publishes to Kafka cluster {theirs}");
     match seen.kafka_cluster_id.filter(|ours| *ours != theirs)? {
-        STAND_IN => refused(
-            format!("{publishes}: what is printed instead would never get there"),
-            "use --to-stdout with a database of its own, as in tests",
+        MOCK_CLUSTER_ID => refused(
+            format!("{publishes}, which would never receive the rows that are printed instead"),
+            "use --to-stdout only with a separate database, such as a test database",
         ),
-        ours => refused(format!("{publishes}, and these brokers belong to cluster {ours}"), adopt),
+        ours => refused(format!("{publishes}, but the configured brokers belong to cluster {ours}"), adopt),
     }
 }
 
-/// Rules 2 and 3, for a slot that works.
+/// Applies rules 2 and 3 to a usable slot.
 fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> ResumeVerdict {
-    let (now, name) = (seen.identity, seen.slot_name);
+    let now = seen.identity;
+    let name = seen.slot_name;
     let gap = |recorded, diagnosis| ResumeVerdict::Gap { recorded, slot_at, diagnosis };
     if let Some(checkpoint) = seen.record
         && let Some(what) = other_database(checkpoint, now)
     {
         let recorded = checkpoint.confirmed_lsn;
         let reason = format!(
-            "{what}: its WAL positions cannot be compared with the recorded {recorded}, so slot {name}, at {slot_at}, may have skipped rows"
+            "{what}: its WAL positions cannot be compared with the recorded {recorded}, so slot {name}, at {slot_at}, \
+             may have skipped rows"
         );
         return gap(recorded, seen.missing_rows(reason));
     }
-    // Another cluster's position means nothing here; the checkpoint, if there is one, decides alone.
+    // A position from another cluster is meaningless here, so only the checkpoint applies.
     let memory = seen.memory.filter(|memory| memory.identity.same_database(now));
-    // Nor does a position of a lost history, if the checkpoint describes the surviving one. But a slot that was copied from the old
-    // primary is only ever where this process confirmed it, though the checkpoint may be a little behind.
+    // The same holds for a position from a lost history, if the checkpoint describes the surviving history. The
+    // exception is a slot that was synchronized from the old primary: it is at a position that this process confirmed,
+    // although the checkpoint may be slightly behind.
     let synced = seen.slot.is_some_and(|slot| slot.flags.synced);
     let comparable = memory.filter(|memory| {
         let promoted = memory.identity.timeline != now.timeline && synced;
@@ -208,36 +221,40 @@ fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> ResumeVerdict {
     let Some(confirmed) = seen.confirmed(comparable) else {
         let Some(memory) = seen.memory else { return ResumeVerdict::FirstUse { streams_from: slot_at } };
         let reason = format!(
-            "the address now leads to another database cluster or database, where slot {name} is at {slot_at} and has no checkpoint"
+            "the connection string now leads to another cluster or database, in which slot {name} is at {slot_at} and \
+             has no checkpoint"
         );
-        let remedy = "restart the relay if this is the intended server; check what it missed";
+        let remedy = "if this is the intended server, restart the relay and check whether rows are missing";
         return gap(memory.confirmed, Diagnosis::new(reason, remedy));
     };
 
     let timelines = [seen.record.map(|stored| Some(stored.timeline)), memory.map(|memory| memory.identity.timeline)];
     let old_timeline = timelines.into_iter().flatten().find(|timeline| *timeline != now.timeline);
     let text = |timeline: Option<u32>| timeline.map_or("unknown".to_owned(), |number| number.to_string());
-    let switch = old_timeline.map(|old| format!("the timeline went from {} to {}", text(old), text(now.timeline)));
+    let switch = old_timeline.map(|old| format!("the timeline changed from {} to {}", text(old), text(now.timeline)));
     if slot_at > confirmed {
         let failover = switch.map_or(String::new(), |switch| format!(", and {switch} (a failover)"));
         let reason = format!(
-            "slot {name} starts at {slot_at}, after {confirmed}, which was confirmed last{failover}: it was moved or recreated, and rows \
-             that committed in between may be missing"
+            "slot {name} starts at {slot_at}, after the last confirmed position {confirmed}{failover}: it was advanced \
+             or recreated, and rows that were committed in between may be missing"
         );
         return gap(confirmed, seen.missing_rows(reason));
     }
     if let Some(diagnosis) = publication_change(seen) {
         return ResumeVerdict::PublicationChanged(diagnosis);
     }
-    let (end, reuses) = (now.flush_lsn, "and gives the same positions to other rows");
+    let end = now.flush_lsn;
+    let reuses = "and will reuse the same positions for other rows";
     let why = if let Some(switch) = switch {
-        format!("{switch}: a failover or a restore")
+        format!("{switch}, which indicates a failover or a restore")
     } else if end < confirmed {
-        format!("the server's WAL ends at {end}, before {confirmed}, which was confirmed: it has lost WAL")
+        format!("the server's WAL ends at {end}, before the confirmed position {confirmed}: the server has lost WAL")
     } else if let Some(read) = memory.map(|memory| memory.received).filter(|read| end < *read) {
-        format!("the server's WAL ends at {end}, before {read}, up to which it was read: it has lost WAL, {reuses}")
+        format!("the server's WAL ends at {end}, but was already read up to {read}: the server has lost WAL, {reuses}")
     } else if let Some((at, was)) = memory.and_then(|memory| Some((memory.regressed(seen.record)?, memory.recorded))) {
-        format!("the checkpoint went back from {was} to {at}: the server is on an older copy of its disk, {reuses}")
+        format!(
+            "the checkpoint went back from {was} to {at}: the server is running on an older copy of its disk, {reuses}"
+        )
     } else {
         return ResumeVerdict::Resume { start_lsn: confirmed };
     };
@@ -245,34 +262,37 @@ fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> ResumeVerdict {
 }
 
 fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<String> {
-    let (system, recorded) = (&now.system_identifier, &checkpoint.system_identifier);
+    let system = &now.system_identifier;
+    let recorded = &checkpoint.system_identifier;
     if system != recorded {
         return Some(format!("this is another database cluster (system identifier {system}, recorded {recorded})"));
     }
-    let (oid, recorded) = (now.database_oid, checkpoint.database_oid);
+    let oid = now.database_oid;
+    let recorded = checkpoint.database_oid;
     (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
 fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
     let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
-    let (name, rows) = (seen.slot_name, format!("rows that committed after {confirmed_lsn}"));
+    let name = seen.slot_name;
+    let rows = format!("rows that were committed after {confirmed_lsn}");
     if let Some(younger) = younger(recorded) {
         let entry = if younger == NewerThanSlot::Table { "the outbox's entry in " } else { "" };
         return Some(seen.missing_rows(format!(
-            "slot {name} is older than {entry}its publication, and Postgres sends no row that committed before that was created; {rows} \
-             may be missing"
+            "slot {name} is older than {entry}its publication, and Postgres does not send rows that were committed \
+             before that was created; {rows} may be missing"
         )));
     }
     let remedy = match &what.0[..] {
-        [PublicationChange::OtherTable] => &format!("{OWN_SLOT}; if it replaces that one, {RECOVER_ALL}"),
+        [PublicationChange::OtherTable] => &format!("{OWN_SLOT}; if it replaces the previous table, {RECOVER_ALL}"),
         changes if changes.contains(&PublicationChange::TableReplaced) => RECOVER_ALL,
         _ => RECOVER,
     };
     // `recover` refuses a publication that does not send the table's rows.
     let first = match what.0[0] {
         PublicationChange::PublicationDropped | PublicationChange::NoTables => {
-            "if not yet done, first fix the publication with `walpost setup`; then "
+            "if you have not yet done so, first fix the publication with `walpost setup`; then "
         }
         PublicationChange::Children => {
             "first add that table with the ALTER PUBLICATION that `walpost doctor` prints; then "
@@ -281,25 +301,30 @@ fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
         | PublicationChange::TableReplaced
         | PublicationChange::Persistence
         | PublicationChange::Undone => "",
-        _ => "if the publication lacks the table's rows, first fix it with `walpost setup`; then ",
+        _ => "if the publication omits the table's rows, first fix it with `walpost setup`; then ",
     };
     let remedy = format!("{first}{remedy}");
-    Some(Diagnosis::new(format!("what is published was changed: {what}; {rows} may not be in the stream"), remedy))
+    Some(Diagnosis::new(
+        format!("the publication or its table has changed: {what}; {rows} may not be in the stream"),
+        remedy,
+    ))
 }
 
 fn at_risk(confirmed: Option<Lsn>) -> String {
     match confirmed {
-        Some(confirmed) => format!("rows that committed after {confirmed} may be unpublished"),
-        None => "nothing recorded how far it had been read".to_owned(),
+        Some(confirmed) => format!("rows that were committed after {confirmed} may be unpublished"),
+        None => "there is no record of how far it had been read".to_owned(),
     }
 }
 
-/// Whether a connection beside the stream, recreated, leads to the log that is streamed: an address may lead to a promoted
-/// server while the stream is still the old one's, or to the same one with an older disk. What was read there must not be
-/// recorded here: rows of this history that nobody read would count as confirmed. `told`: the furthest position that the
-/// stream has led to; `recorded` and `found`: what the checkpoint held, and what it holds.
+/// Returns whether a reconnected control connection leads to the WAL that is being streamed. The same address may now
+/// lead to a promoted server, or to the same server with an older disk, while the stream still comes from the original.
+/// Saving the stream's position there would confirm rows that nobody has read.
 ///
-/// A standby, whose timeline is not told, passes: it refuses to be written to, and says so itself.
+/// `told` is the furthest position that the stream has reported. `recorded` is the position that the checkpoint held
+/// before, and `found` is the one that it holds now.
+///
+/// A standby server, whose timeline is unknown, passes this check, because it rejects writes with its own error.
 pub fn is_streamed_log(
     streamed: &DatabaseIdentity,
     now: &DatabaseIdentity,

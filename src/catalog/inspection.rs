@@ -1,4 +1,4 @@
-//! The state of one outbox in its database, and the judgements that all commands share.
+//! The state of one outbox in its database, and the checks that all commands share.
 
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
 use super::history::{self, ResumeVerdict, SlotHistory};
@@ -13,37 +13,40 @@ use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::{Client, QueryError, query};
 
-/// The table, publication, slot and checkpoint that the settings name.
+/// A snapshot of the table, publication, slot and checkpoint that the settings name.
 #[derive(Debug)]
 pub struct Inspection {
-    /// Of the server: 170011 for 17.11.
+    /// The server's version, such as 170011 for 17.11.
     pub version: u32,
     pub identity: DatabaseIdentity,
     pub current_schema: String,
     pub table_name: TableName,
     pub lookup: TableLookup,
     pub publication: Option<PublicationFacts>,
-    /// With several tables, that of the first one, as in the checkpoint.
+    /// The current fingerprint. With several tables, it is that of the first table, as in the checkpoint.
     pub fingerprint: String,
     pub slot: Option<SlotFacts>,
-    /// Of schema `walpost`. None: it is not set up. A schema that the role may not read counts as current.
+    /// The version of the schema `walpost`, or `None` if it is not set up. A schema that the role cannot read is
+    /// assumed to be current.
     pub schema_version: Option<i32>,
     /// See [`CurrentState::lacks_added_tables`].
     pub lacks_added_tables: bool,
     pub checkpoint: Option<Checkpoint>,
-    /// Why `walpost.checkpoint` could not be read.
+    /// The reason why `walpost.checkpoint` could not be read.
     pub checkpoint_error: Option<QueryError>,
 }
 
 impl Inspection {
-    /// A schema `walpost` that is missing, incomplete or forbidden is no failure: see `checkpoint_error`.
+    /// Inspects the database. If the schema `walpost` is missing, incomplete or not readable by the role, that is
+    /// reported in `checkpoint_error` rather than as a failure.
     pub async fn read(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
         let mut inspection = Inspection::read_leniently(client, config, name).await?;
         let is_fatal = |error: &mut QueryError| !error.is_absent() && !matches!(error, QueryError::Unversioned);
         inspection.checkpoint_error.take_if(is_fatal).map_or(Ok(inspection), Err)
     }
 
-    /// Keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can report the rest.
+    /// Inspects the database, and keeps any failure to read the checkpoint in `checkpoint_error`, so that `doctor` can
+    /// report the rest.
     pub async fn read_leniently(client: &Client, config: &Config, name: &TableName) -> Result<Inspection, QueryError> {
         let postgres = &config.postgres;
         let version = catalog::server_version(client).await?;
@@ -56,7 +59,8 @@ impl Inspection {
         let first = first.found().map_or_else(|| name.clone(), TableFacts::table_name);
         let schema = first.schema.unwrap_or_default();
         let fingerprint = fingerprint::read(client, version, &postgres.publication, &schema, &first.name).await?;
-        // The slot before the checkpoint: a running relay moves the checkpoint first, so this order never sees the slot ahead.
+        // A running relay advances the checkpoint before the slot. Reading them in the opposite order ensures that the
+        // slot never appears to be ahead.
         let slot = slot::facts(client, &postgres.slot).await?;
         let stored = checkpoint::read_with_version(client, &postgres.slot).await;
         let (schema_version, checkpoint, checkpoint_error) = match stored {
@@ -65,7 +69,7 @@ impl Inspection {
             Err(error) => (None, None, Some(error)),
         };
         Ok(Inspection {
-            // After the checkpoint: otherwise a position that was stored in between looks as if the WAL had lost its end.
+            // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
             lacks_added_tables: checkpoint_error.is_none() && !has_complete_schema(client).await?,
@@ -98,32 +102,32 @@ impl Inspection {
         self.lookup.found()
     }
 
-    /// The table, if its rows reach the WAL.
+    /// Returns the table, provided that its rows are written to the WAL.
     pub fn usable_table(&self) -> Result<&TableFacts, TableProblem> {
         usable(&self.table_name, &self.lookup)
     }
 
-    /// The session that reads the slot.
+    /// Describes the session that reads the slot.
     pub fn slot_holder(&self) -> Option<String> {
         self.slot.as_ref()?.held_by()
     }
 
-    /// Whether the role may not read the checkpoint.
+    /// Returns whether the role lacks the privilege to read the checkpoint.
     pub fn is_forbidden(&self) -> bool {
         matches!(self.checkpoint_error, Some(QueryError::NotPermitted { .. }))
     }
 
-    /// Fails if the role may not read the checkpoint.
+    /// Fails if the role lacks the privilege to read the checkpoint.
     pub fn permitted(self) -> Result<Inspection, QueryError> {
         if let Some(error @ QueryError::NotPermitted { .. }) = self.checkpoint_error { Err(error) } else { Ok(self) }
     }
 
-    /// Whether a new relay may stream from the slot, and from where.
+    /// Decides whether a new relay may stream from the slot, and from where.
     pub fn verdict(&self, config: &Config, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
         history::judge(&self.slot_history(config, kafka_cluster_id))
     }
 
-    /// What [`Inspection::verdict`] rests on.
+    /// Returns the inputs of [`Inspection::verdict`].
     pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> SlotHistory<'a> {
         SlotHistory {
             relay: &config.name,
@@ -137,7 +141,7 @@ impl Inspection {
         }
     }
 
-    /// The input for [`setup_plan::plan`].
+    /// Returns the input for [`setup_plan::plan`].
     pub fn present(&self) -> CurrentState<'_> {
         CurrentState {
             version: self.version,
@@ -150,7 +154,7 @@ impl Inspection {
         }
     }
 
-    /// The SQL that makes the publication send the table's rows; empty if it does.
+    /// Returns the SQL that makes the publication send the table's rows. It is empty if no change is needed.
     pub fn publication_script(&self, config: &Config) -> String {
         let columns = self.table().and_then(|table| columns::mapped_columns(config, table).ok());
         let row_filter = Some(config.route.row_filter.as_str()).filter(|filter| !filter.is_empty());
@@ -158,24 +162,27 @@ impl Inspection {
         setup_plan::plan(&wanted, &self.present()).publication_script()
     }
 
-    /// Why the slot must not be taken over: its checkpoint is of another table that is still published, and not by `publication`.
+    /// Returns a diagnosis if the slot's checkpoint belongs to another table that a publication other than
+    /// `publication` still publishes. Such a slot must not be adopted.
     pub async fn other_outbox(&self, client: &Client, publication: &str) -> Result<Option<Diagnosis>, QueryError> {
         let (Some(checkpoint), Some(table)) = (&self.checkpoint, self.table()) else { return Ok(None) };
-        let (slot, oid, sql) = (&checkpoint.slot_name, checkpoint.table_oid, table.sql());
+        let slot = &checkpoint.slot_name;
+        let oid = checkpoint.table_oid;
+        let sql = table.sql();
         let params: query::Params<'_> = &[&oid, &fingerprint::publication(&checkpoint.fingerprint), &publication];
         let other =
             query::read(client, "the slot's table").first(statement!(catalog, outbox_elsewhere), params).await?;
         Ok(other.filter(|_| oid != table.oid).map(|(other, by): (String, String)| Diagnosis {
-            reason: format!("slot {slot} belongs to another outbox, {other}, which comes through publication {by}"),
+            reason: format!("slot {slot} belongs to another outbox, {other}, which uses the publication {by}"),
             remedy: format!(
-                "give {sql} a slot of its own: set postgres.slot to a new name, then run `walpost setup`. If {other} is no longer used, \
-                 `walpost teardown` with its settings frees the slot"
+                "give {sql} its own slot: set postgres.slot to a new name, then run `walpost setup`. If {other} is no \
+                 longer used, run `walpost teardown` with its settings to free the slot"
             ),
         }))
     }
 
-    /// Some: the settings name a publication that does not exist, but the one that the slot was read with is unchanged. No row is
-    /// missing then, and only the setting is wrong.
+    /// Returns a diagnosis if the settings name a publication that does not exist, while the one that the slot was read
+    /// with is unchanged. In that case no row is missing, and only the setting is wrong.
     pub async fn misnamed_publication(
         &self,
         client: &Client,
@@ -190,20 +197,26 @@ impl Inspection {
             return Ok(None);
         };
         let current = fingerprint::read(client, self.version, &name, &table.schema, &table.name).await?;
-        let (named, slot) = (&config.postgres.publication, &checkpoint.slot_name);
+        let named = &config.postgres.publication;
+        let slot = &checkpoint.slot_name;
         Ok((current == checkpoint.fingerprint).then(|| Diagnosis {
-            reason: format!("there is no publication {named:?}; slot {slot} was read with the publication {name:?}, which is unchanged"),
-            remedy: format!("set postgres.publication (--publication, WALPOST_PUBLICATION) to {name:?}, and restart walpost"),
+            reason: format!(
+                "there is no publication {named:?}; slot {slot} was read with the publication {name:?}, which is \
+                 unchanged"
+            ),
+            remedy: format!(
+                "set postgres.publication (--publication, WALPOST_PUBLICATION) to {name:?}, and restart walpost"
+            ),
         }))
     }
 
-    /// See [`row_filter::mismatch`].
+    /// Checks the publication's row filter with [`row_filter::mismatch`].
     pub async fn row_filter_mismatch(&self, client: &Client, config: &Config) -> Result<Option<Diagnosis>, QueryError> {
         let Some((table, publication)) = self.table().zip(self.publication.as_ref()) else { return Ok(None) };
         row_filter::mismatch(client, config, table, publication).await
     }
 
-    /// The tables of [`Config::tables`], or why a relay cannot stream them through the publication.
+    /// Returns the tables of [`Config::tables`], or the reason why a relay cannot stream them through the publication.
     pub async fn all_tables(
         &self,
         client: &Client,
@@ -230,27 +243,28 @@ impl Inspection {
     }
 }
 
-/// Whether schema `walpost` has everything that was added without a change of its version.
+/// Returns whether the schema `walpost` has everything that was added without a change of its version.
 async fn has_complete_schema(client: &Client) -> Result<bool, QueryError> {
     Ok(catalog::has_own_table(client, "definitions").await? && catalog::has_leader_status(client).await?)
 }
 
-/// A table's name in the settings, and what the catalog has for it.
+/// A table's name in the settings, together with what the catalog contains for it.
 type TableEntry = (TableName, Option<PublicationFacts>, TableLookup);
 
 fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFacts>, Diagnosis> {
-    let (mut tables, ours) = (Vec::<TableFacts>::new(), &config.postgres.publication);
+    let mut tables = Vec::<TableFacts>::new();
+    let ours = &config.postgres.publication;
     for (config, (name, publication, lookup)) in config.tables().zip(entries) {
         let table = usable(name, lookup).map_err(|problem| problem.diagnosis)?;
         let sql = table.sql();
         if !name.is(&table.schema, &table.name) {
-            // Among several tables, rows are assigned by their table's name.
-            let reason = format!("the settings name the table {name}, but it is called {sql}");
-            return Err(Diagnosis::new(reason, "write its name in the settings with the quotes that it has in SQL"));
+            // With several tables, each row is assigned to its table by name.
+            let reason = format!("the settings name the table {name}, but its actual name is {sql}");
+            return Err(Diagnosis::new(reason, "quote its name in the settings as you would in SQL"));
         }
         if tables.iter().any(|earlier| earlier.oid == table.oid) {
             let reason = format!("the settings name the table {sql} twice, as postgres.table and under [tables]");
-            return Err(Diagnosis::new(reason, "remove one of the two"));
+            return Err(Diagnosis::new(reason, "remove one of the two entries"));
         }
         let Some(publication) = publication else {
             return Err(Diagnosis::new(format!("there is no publication {ours}"), "run `walpost setup`"));

@@ -1,12 +1,12 @@
-//! Who runs the server, as far as SQL tells, and how settings are made and rights given there: where a provider runs it, ALTER
-//! SYSTEM is refused, and there is no superuser. The sources for these texts are in `docs/providers.md`.
+//! Detects the hosting provider of a server, and words remedies in that provider's terms. A managed server refuses
+//! `ALTER SYSTEM` and has no superuser. `docs/install.md#managed-postgres` describes each provider.
 
 use std::collections::BTreeSet;
 
-/// Who runs the server.
+/// The provider that operates a Postgres server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provider {
-    /// Self-hosted, or an unknown provider.
+    /// The server is self-hosted, or its provider is unknown.
     Owner,
     Rds,
     Aurora,
@@ -19,9 +19,10 @@ pub enum Provider {
 }
 
 impl Provider {
-    /// `signs` are those that `statement!(server, server)` looks for. To a superuser the server is its own: roles of a provider come along
-    /// with a dump. The operator of Kubernetes writes the configuration whichever role asks.
-    pub fn recognise(signs: &BTreeSet<String>, superuser: bool) -> Provider {
+    /// Detects the provider from the `signs` that `statement!(server, server)` looks for. A server on which the role is
+    /// a superuser is considered self-hosted, because a dump can carry over a provider's roles. The exception is
+    /// CloudNativePG, whose operator writes the configuration regardless of the role.
+    pub fn detect(signs: &BTreeSet<String>, superuser: bool) -> Provider {
         let has = |sign: &str| signs.contains(sign);
         match () {
             () if has("cnpg.config_sha256") => Provider::CloudNativePg,
@@ -37,7 +38,7 @@ impl Provider {
         }
     }
 
-    /// None: nobody but its owner, as far as that can be seen.
+    /// Returns the provider's name, or `None` for a self-hosted server.
     pub fn name(self) -> Option<&'static str> {
         Some(match self {
             Provider::Owner => return None,
@@ -52,7 +53,7 @@ impl Provider {
         })
     }
 
-    /// How a setting that takes a reload is made, as a clause. `value` is without quotes.
+    /// Returns a clause that explains how to change a setting that needs a reload. `value` must not be quoted.
     pub fn setting(self, name: &str, value: &str) -> String {
         match self {
             Provider::Owner => {
@@ -62,16 +63,16 @@ impl Provider {
             Provider::Rds => format!("set {name} = {value} in the instance's parameter group"),
             Provider::Aurora => format!("set {name} = {value} in the cluster's parameter group"),
             Provider::CloudSql | Provider::AlloyDb => format!("set the instance's database flag {name} = {value}"),
-            Provider::Azure => format!("set {name} = {value} among the server parameters"),
-            Provider::Supabase => format!("set {name} = {value} with Supabase's command line (postgres-config update)"),
-            Provider::Neon => format!("ask Neon's support for {name} = {value}"),
+            Provider::Azure => format!("set {name} = {value} in the server parameters"),
+            Provider::Supabase => format!("set {name} = {value} with the Supabase CLI (postgres-config update)"),
+            Provider::Neon => format!("ask Neon's support to set {name} = {value}"),
             Provider::CloudNativePg => {
                 format!("set {name}: \"{value}\" under spec.postgresql.parameters of the Cluster")
             }
         }
     }
 
-    /// How `wal_level` becomes logical.
+    /// Explains how to set `wal_level` to `logical`.
     pub fn logical_decoding(self) -> &'static str {
         match self {
             Provider::Owner => "`ALTER SYSTEM SET wal_level = logical`, then restart the server",
@@ -83,8 +84,8 @@ impl Provider {
             }
             Provider::CloudSql => "set the database flag cloudsql.logical_decoding = on, which restarts the instance",
             Provider::AlloyDb => "set the database flag alloydb.logical_decoding = on, which restarts the instance",
-            Provider::Azure => "set wal_level = logical among the server parameters, then restart the server",
-            Provider::Supabase => "ask Supabase's support: projects have wal_level = logical from the beginning",
+            Provider::Azure => "set wal_level = logical in the server parameters, then restart the server",
+            Provider::Supabase => "ask Supabase's support, because projects normally have wal_level = logical",
             Provider::Neon => "enable logical replication in the project's settings, which restarts its computes",
             Provider::CloudNativePg => {
                 "set wal_level: \"logical\" under spec.postgresql.parameters of the Cluster; the operator restarts it"
@@ -92,55 +93,56 @@ impl Provider {
         }
     }
 
-    /// How a role gets the right to replicate. `role` is quoted where that is needed.
+    /// Explains how to grant a role the replication privilege. `role` must already be quoted if necessary.
     pub fn replication_right(self, role: &str) -> String {
         match self {
             Provider::Owner => format!("`ALTER ROLE {role} REPLICATION`, as a superuser"),
             Provider::Rds | Provider::Aurora => format!(
-                "`GRANT rds_replication TO {role}`, as the master user; where the role logs in by IAM also set \
-                rds.iam_auth_for_replication = 1 in the parameter group"
+                "`GRANT rds_replication TO {role}`, as the master user; if the role logs in with IAM, also set \
+                 rds.iam_auth_for_replication = 1 in the parameter group"
             ),
             Provider::CloudSql | Provider::AlloyDb | Provider::Azure => {
                 format!("`ALTER ROLE {role} REPLICATION`, as the admin user")
             }
             Provider::Supabase => {
                 format!(
-                    "`ALTER ROLE {role} REPLICATION`, as postgres (before PostgreSQL 17: let the relay connect as postgres)"
+                    "`ALTER ROLE {role} REPLICATION`, as postgres (before PostgreSQL 17: let the relay connect as \
+                     postgres)"
                 )
             }
-            Provider::Neon => {
-                "create the relay's role in Neon's console or by its API: one that was created by SQL cannot replicate"
-                    .to_owned()
-            }
+            Provider::Neon => "create the relay's role in Neon's console or with its API, because a role that was \
+                               created with SQL cannot replicate"
+                .to_owned(),
             Provider::CloudNativePg => {
                 format!(
-                    "set replication: true for {role} under spec.managed.roles of the Cluster, or `ALTER ROLE {role} REPLICATION`"
+                    "set replication: true for {role} under spec.managed.roles of the Cluster, or `ALTER ROLE {role} \
+                     REPLICATION`"
                 )
             }
         }
     }
 
-    /// What a standby needs so that marked slots are copied to it, as lines; None where standbys are managed by the provider, or
-    /// take over with the disk and all slots on it.
+    /// Returns the settings that a standby server needs to synchronize failover slots. Returns `None` if the provider
+    /// manages the standbys, or if they take over the primary's disk with all its slots.
     pub fn standby_settings(self, physical_slot: &str) -> Option<String> {
         let slot = crate::names::quote_literal(physical_slot);
         match self {
             Provider::Owner => Some(format!(
-                "wal_level = logical  # takes a restart, the others a reload; not needed from PostgreSQL 19 on\nsync_replication_slots = on\nhot_standby_feedback = on\n\
-                primary_slot_name = {slot}\nprimary_conninfo = '... dbname=postgres'  # as it is, with a dbname"
+                "wal_level = logical  # needs a restart, the others a reload; not needed from PostgreSQL 19 on\n\
+                 sync_replication_slots = on\nhot_standby_feedback = on\nprimary_slot_name = {slot}\nprimary_conninfo \
+                 = '... dbname=postgres'  # the current value, with a dbname added"
             )),
             Provider::Rds => Some(
-                "in the replica's parameter group: rds.logical_replication = 1 (takes a reboot), sync_replication_slots = 1, \
-                hot_standby_feedback = 1, and rds.logical_slot_sync_dbname = a database that exists"
+                "in the replica's parameter group: rds.logical_replication = 1 (needs a reboot), \
+                 sync_replication_slots = 1, hot_standby_feedback = 1, and rds.logical_slot_sync_dbname = an existing \
+                 database"
                     .to_owned(),
             ),
-            Provider::Azure => {
-                Some(
-                    "among the server parameters: wal_level = logical (takes a restart), sync_replication_slots = on, \
-                    hot_standby_feedback = on"
-                        .to_owned(),
-                )
-            }
+            Provider::Azure => Some(
+                "in the server parameters: wal_level = logical (needs a restart), sync_replication_slots = on, \
+                 hot_standby_feedback = on"
+                    .to_owned(),
+            ),
             Provider::CloudNativePg => Some(
                 "spec.replicationSlots.highAvailability.synchronizeLogicalDecoding: true, and under \
                 spec.postgresql.parameters: sync_replication_slots: \"on\", hot_standby_feedback: \"on\""
@@ -151,8 +153,8 @@ impl Provider {
     }
 }
 
-/// How the owner of a server makes a setting that takes a reload. Two statements, because ALTER SYSTEM runs in no transaction, not even in
-/// that of one text with several.
+/// Returns the statements that change and reload a setting on a self-hosted server. They must be sent separately,
+/// because `ALTER SYSTEM` cannot run in a transaction, even an implicit one.
 pub fn set_and_reload(name: &str, value: &str) -> [String; 2] {
     [format!("ALTER SYSTEM SET {name} = {}", crate::names::quote_literal(value)), "SELECT pg_reload_conf()".to_owned()]
 }
@@ -162,10 +164,10 @@ mod tests {
     use super::Provider::{self, *};
 
     fn of(signs: &[&str]) -> Provider {
-        Provider::recognise(&signs.iter().map(|sign| (*sign).to_owned()).collect(), false)
+        Provider::detect(&signs.iter().map(|sign| (*sign).to_owned()).collect(), false)
     }
 
-    /// What each of them shows by its manual.
+    /// The signs are taken from each provider's manual.
     #[test]
     fn each_is_known_by_its_signs() {
         let cases: [(&[&str], Provider); 9] = [
@@ -187,9 +189,9 @@ mod tests {
     #[test]
     fn a_superuser_owns_the_server_whatever_a_dump_has_left_in_it() {
         let left = ["rds_superuser".to_owned()].into();
-        assert_eq!(Provider::recognise(&left, true), Owner);
+        assert_eq!(Provider::detect(&left, true), Owner);
         let operated = ["cnpg.config_sha256".to_owned()].into();
-        assert_eq!(Provider::recognise(&operated, true), CloudNativePg);
+        assert_eq!(Provider::detect(&operated, true), CloudNativePg);
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Whether a slot that nobody recorded can send every row that committed behind its position. It reads the catalogs as of each change: a
-//! publication that was made later is not found (an error up to PostgreSQL 17, a warning from 18 on), and rows of a table that
-//! came into it later are left out in silence.
+//! Determines whether a slot without a checkpoint can send every row that was committed after its position.
+//!
+//! A slot sees the catalogs as they were at each change. It therefore does not find a publication that was created
+//! later, which is an error up to PostgreSQL 17 and a warning from 18 on. It also silently omits the rows of a table
+//! that was added to the publication later.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use crate::postgres::replication::protocol::Frame;
 use crate::postgres::{Client, Connector, QueryError, StreamError, query};
 use crate::units::Lsn;
 
-/// The first change of a published table comes at once; other changes may lie before it.
+/// How long to wait for the first change to a published table, which other changes may precede.
 const FIRST_CHANGE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether the slot sends every row, according to the catalogs.
@@ -23,15 +25,17 @@ const FIRST_CHANGE_WITHIN: Duration = Duration::from_secs(10);
 enum SlotCoverage {
     /// Every row is sent.
     Complete,
-    /// Some may be left out.
+    /// Some rows may be omitted.
     Lacks(NewerThanSlot),
-    /// Table and publication were written at once, and perhaps before the slot was made: its catalog_xmin may be that of an older slot.
-    /// Then every row is sent; else the stream ends at its first change.
+    /// The publication was created together with the table's entry, possibly before the slot, whose `catalog_xmin` may
+    /// be inherited from an older slot. If so, every row is sent. Otherwise, the stream fails at its first change.
     Undecided,
 }
 
-/// The checkpoint that a slot without one would have if it may leave out rows. It is judged like any other, and identifies those rows.
-/// None: the slot sends all. With `ask_stream`, an idle slot is read if the catalogs cannot decide; that confirms nothing.
+/// Returns an implied checkpoint for a slot that has none and may omit rows, or `None` if the slot sends every row. The
+/// checkpoint identifies those rows, and is evaluated like a stored one.
+///
+/// If the catalogs are inconclusive and `ask_stream` is set, this reads from an idle slot without confirming anything.
 pub async fn implied_checkpoint(
     client: &Client,
     config: &Config,
@@ -47,7 +51,7 @@ pub async fn implied_checkpoint(
     let read = query::read(client, "the age of the publication");
     let ages: Option<(_, _, _, Option<i64>)> =
         read.first(&statement, &[&slot.name, &config.postgres.publication, &table_oid]).await?;
-    // No row: the slot was dropped just now.
+    // There is no row if the slot has just been dropped.
     let Some((publication_is_older, table_is_older, at_once, catalog_xmin)) = ages else { return Ok(None) };
     let younger = match judge(publication_is_older, table_is_older, at_once) {
         SlotCoverage::Lacks(younger) => younger,
@@ -72,9 +76,10 @@ pub async fn implied_checkpoint(
     }))
 }
 
-/// Whether the stream reports that the publication did not exist at the first change before `end`.
+/// Returns whether the stream reports that the publication did not exist at the first change before `end`.
 async fn stream_fails(config: &Config, end: Lsn) -> bool {
-    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let slot = &config.postgres.slot;
+    let publication = &config.postgres.publication;
     let Ok(connector) = Connector::new(&config.postgres) else { return false };
     let Ok(connection) = Connection::connect(&connector, "walpost look").await else { return false };
     let Ok(mut stream) = connection.start_replication(slot, publication, Lsn::INVALID).await else { return false };
@@ -82,7 +87,7 @@ async fn stream_fails(config: &Config, end: Lsn) -> bool {
         loop {
             match stream.next()? {
                 None => _ = stream.readable().await?,
-                // A relation or a row: what comes before them does not depend on publications.
+                // The messages before the first relation or row do not depend on the publication.
                 Some(Frame::XLogData { data, .. }) if matches!(data.first(), Some(b'R' | b'I')) => return Ok(()),
                 Some(frame) if frame.received() >= end => return Ok(()),
                 Some(_) => {}
@@ -90,7 +95,7 @@ async fn stream_fails(config: &Config, end: Lsn) -> bool {
         }
     };
     let outcome = timeout(FIRST_CHANGE_WITHIN, first_change).await;
-    // So that the next reader finds the slot free.
+    // Finishing the stream releases the slot for the next reader.
     let _ = stream.finish().await;
     matches!(outcome, Ok(Err(StreamError::Server(error))) if error.is_unknown_publication())
 }

@@ -1,4 +1,4 @@
-//! Whether the row filter that a publication stores agrees with `route.row_filter` and with the message key.
+//! Checks that a publication's row filter agrees with `route.row_filter` and with the message key.
 
 use super::setup_plan::alter_locked;
 use super::{PublicationFacts, TableFacts, columns};
@@ -9,8 +9,8 @@ use crate::names::quote_ident;
 use crate::postgres::error::may_pass;
 use crate::postgres::{Client, ErrorKind, QueryError, query};
 
-/// Returns None if the filters agree, or if the settings name none. `setup` never replaces a filter, because the rows that the old
-/// one left out would then be covered by the horizon.
+/// Returns a diagnosis unless the filters agree or the settings specify none. `setup` never replaces a filter, because
+/// the horizon would then cover the rows that the old filter omitted.
 pub async fn mismatch(
     client: &Client,
     config: &Config,
@@ -20,14 +20,16 @@ pub async fn mismatch(
     if let mismatch @ Some(_) = shard_key_mismatch(config, table, publication) {
         return Ok(mismatch);
     }
-    let (wanted, name, sql) = (&config.route.row_filter, quote_ident(&publication.name), table.sql());
+    let wanted = &config.route.row_filter;
+    let name = quote_ident(&publication.name);
+    let sql = table.sql();
     let filter = match publication.row_filter() {
         _ if wanted.is_empty() => return Ok(None),
         // A closing shard passes no new rows.
         Some(filter) if filter.starts_with("(false AND ") => return Ok(None),
         Some(filter) => filter,
         None => {
-            let reason = format!("the publication {name} has no row filter for {sql}, and route.row_filter names one");
+            let reason = format!("the publication {name} has no row filter for {sql}, but route.row_filter is set");
             return Ok(Some(Diagnosis::new(reason, "run `walpost setup`, which adds it")));
         }
     };
@@ -38,10 +40,12 @@ pub async fn mismatch(
     }
     let change = match of_shard {
         Some(_) => {
-            "stop all writers, let the relays catch up with the old filter, run `walpost teardown`, and set the shards up again"
+            "stop all writers, let the relays catch up with the old filter, run `walpost teardown`, and set the shards \
+             up again"
         }
         None => &format!(
-            "stop the relay, run `{}`, then `walpost setup --accept-gap`; the new filter applies to rows that are inserted afterwards",
+            "stop the relay, run `{}`, then `walpost setup --accept-gap`; the new filter applies to rows that are \
+             inserted afterwards",
             alter_locked(&name, &sql, &[format!("DROP TABLE {sql}"), format!("ADD TABLE {sql} WHERE ({wanted})")])
         ),
     };
@@ -49,7 +53,7 @@ pub async fn mismatch(
     Ok(Some(Diagnosis::new(reason, format!("change the setting back, or {change}"))))
 }
 
-/// A publication's row filter as Postgres prints it, taken apart.
+/// A publication's row filter as Postgres prints it, split into its two parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RowFilter {
     /// The user's condition.
@@ -74,7 +78,8 @@ impl RowFilter {
 
     /// Returns the columns of the table that a condition names.
     pub fn columns_in<'a>(condition: &str, table: &'a TableFacts) -> Vec<&'a str> {
-        // Every second part is a string literal. A quote within a column's name would shift that, so such names are searched whole.
+        // Every second part is a string literal. A quote within a column name would shift the parts, so quoted names
+        // are searched for in the whole condition.
         let code: Vec<&str> = condition.split('\'').step_by(2).collect();
         let words: Vec<&str> =
             code.iter().flat_map(|code| code.split(|c: char| !c.is_alphanumeric() && c != '_')).collect();
@@ -86,27 +91,32 @@ impl RowFilter {
     }
 }
 
-/// Returns a diagnosis if the publication selects a shard by another column than the message key. The rows of one key would
-/// then come through several slots, in no order.
+/// Returns a diagnosis if the publication selects a shard by a column other than the message key. The rows of one key
+/// would then arrive through several slots, in no defined order.
 fn shard_key_mismatch(config: &Config, table: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
     let shard = RowFilter::parse(publication.row_filter()).shard?;
     let mapping = columns::mapping(config, table).ok()?;
-    let (hashed, key) = (RowFilter::columns_in(&shard, table), mapping.found(Field::AggregateId)?);
+    let hashed = RowFilter::columns_in(&shard, table);
+    let key = mapping.found(Field::AggregateId)?;
     let is_hashed = key.alternatives().all(|it| it.plain().is_some() && hashed.contains(&&**it.name()));
-    let (hashed, key) = (hashed.join(", "), key.alternatives().map(|it| &**it.name()).collect::<Vec<_>>().join(" or "));
+    let hashed = hashed.join(", ");
+    let key = key.alternatives().map(|it| &**it.name()).collect::<Vec<_>>().join(" or ");
     (!is_hashed).then(|| {
         Diagnosis::new(
-            format!("the shards of {} are divided by {hashed}, but the message key is {key}, so its records would be reordered", table.sql()),
             format!(
-                "set columns.aggregate_id back to {hashed}. To change the key, merge the shards first (`walpost setup --shards 1`), \
-                 then change the setting and divide them again"
+                "{} is sharded by {hashed}, but the message key is {key}, so its records would be reordered",
+                table.sql()
+            ),
+            format!(
+                "set columns.aggregate_id back to {hashed}. To change the key, merge the shards first (`walpost setup \
+                 --shards 1`), then change the setting and shard the table again"
             ),
         )
     })
 }
 
-/// Postgres stores a filter in its own spelling, so the planner prints both. The table's row type stands in for the table, which needs no
-/// privilege on it.
+/// Compares two filters by having the planner print both, because Postgres normalizes a stored filter. The query uses
+/// the table's row type instead of the table, so it needs no privilege on the table.
 async fn are_equal(client: &Client, table: &TableFacts, one: &str, other: &str) -> Result<bool, QueryError> {
     let row = format!("jsonb_populate_record(NULL::{}, '{{}}') AS {}", table.sql(), quote_ident(&table.name));
     let plan = async |filter: &str| {
@@ -117,7 +127,7 @@ async fn are_equal(client: &Client, table: &TableFacts, one: &str, other: &str) 
         )
     };
     match (plan(one).await, plan(other).await) {
-        // Without USAGE on the table's schema a relay can stream, but not compare.
+        // Without USAGE on the table's schema, a relay can stream but cannot compare the filters.
         (_, Err(error)) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(true),
         (Err(error), _) if !may_pass(error.sqlstate()) => Ok(false),
         (one, other) => Ok(one? == other?),

@@ -1,5 +1,6 @@
-//! Updates that move a row to another partition. In the log such an UPDATE is a DELETE and an INSERT, and the INSERT looks like that of a new
-//! row. If new rows have no value in [`MARK`], that column identifies a moved row, so it is published where rows may move.
+//! Detects updates that move a row to another partition. In the WAL, such an UPDATE is a DELETE and an INSERT, and the
+//! INSERT looks like a new row. If new rows have no value in [`MARK`], that column identifies a moved row, so it is
+//! added to the publication of a table whose rows may move.
 
 use std::collections::BTreeSet;
 
@@ -9,25 +10,27 @@ use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::quote_ident;
 
-/// Whether new rows have a value in [`MARK`], for example because it is the time of the event. It then cannot identify a moved
-/// row, and every INSERT is published.
+/// Returns whether new rows have a value in [`MARK`], for example because it is the time of the event. The column then
+/// cannot identify a moved row, and every INSERT is published.
 pub fn new_rows_are_marked(table: &TableFacts) -> bool {
     table.columns.iter().any(|column| column.name == MARK && (column.not_null || column.has_default))
 }
 
-/// Of a table's [`TableFacts::moving_columns`] those that may be updated: what an event consists of never is.
+/// Returns those of a table's [`TableFacts::moving_columns`] that may be updated. The columns that make up an event are
+/// assumed never to change.
 pub fn moving_columns<'a>(columns: &'a [String], used: &BTreeSet<&str>) -> Vec<&'a str> {
     columns.iter().map(String::as_str).filter(|column| *column == MARK || !used.contains(column)).collect()
 }
 
-/// The same for rows of this mapping.
+/// Like [`moving_columns`], but takes the used columns from the settings and the mapping.
 pub fn moving_columns_of<'a>(columns: &'a [String], config: &Config, mapping: &Mapping) -> Vec<&'a str> {
     if columns.is_empty() { Vec::new() } else { moving_columns(columns, &used_columns(config, mapping)) }
 }
 
-/// Which updates would publish a row of this table once more, and what to do. None: none that are known of.
+/// Returns a diagnosis if an update could cause a row of this table to be published again.
 pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis> {
-    let (used, always_set) = (mapped.iter().map(String::as_str).collect(), new_rows_are_marked(table));
+    let used = mapped.iter().map(String::as_str).collect();
+    let always_set = new_rows_are_marked(table);
     let moving =
         moving_columns(&table.moving_columns, &used).into_iter().filter(|column| *column != MARK || always_set);
     let moving = moving.map(quote_ident).collect::<Vec<_>>().join(", ");
@@ -38,8 +41,9 @@ pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis
     if always_set {
         return Some(Diagnosis::new(
             format!(
-                "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the WAL, and the \
-                 row is published again, because {MARK} has a default or is NOT NULL and so cannot identify it"
+                "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the \
+                 WAL, and the row is published again, because {MARK} has a default or is NOT NULL and so cannot \
+                 identify it"
             ),
             format!("do not update {moving}"),
         ));
@@ -51,10 +55,12 @@ pub fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Diagnosis
     };
     Some(Diagnosis::new(
         format!(
-            "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the log, and the row is published \
-             again unless its {MARK} is set"
+            "{sql} is partitioned by {moving}: an UPDATE that moves a row to another partition is an INSERT in the \
+             WAL, and the row is published again unless its {MARK} is set"
         ),
-        format!("{add}set {MARK} in each UPDATE that changes {moving}; nothing, if no UPDATE does"),
+        format!(
+            "{add}set {MARK} in each UPDATE that changes {moving}; if there is no such UPDATE, no action is needed"
+        ),
     ))
 }
 
@@ -63,18 +69,19 @@ pub fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
     let partitions = Some(table.default_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
     Some(Diagnosis::new(
         format!(
-            "{} has a default partition, {partitions}: a row that is moved out of it is an INSERT in the WAL, and is published again",
+            "{} has a default partition, {partitions}: a row that is moved out of it is an INSERT in the WAL, and is \
+             published again",
             table.sql()
         ),
-        "create partitions before rows arrive for them. To move rows, insert them into a separate table and attach that table \
-         afterwards, which publishes nothing",
+        "create partitions before rows arrive for them. To move rows, insert them into a separate table and attach \
+         that table afterwards, which publishes nothing",
     ))
 }
 
-/// Of the columns that the mapping, the topic template and the headers use, those by which a table may be partitioned.
+/// Returns the columns that the mapping, the topic template and the headers use, as far as they can be partition keys.
 pub fn used_columns<'a>(config: &'a Config, mapping: &'a Mapping) -> BTreeSet<&'a str> {
     let fields = Field::ALL.into_iter().filter_map(|field| mapping.column_name(field)).map(|name| &**name);
-    // Without the filters. No table is partitioned by a column of JSON, so paths do not matter.
+    // This strips filters. JSON paths need no handling, because no table is partitioned by a JSON column.
     let in_template = config.route.topic.split('{').skip(1).filter_map(|part| part.split(['}', '|']).next());
     fields.chain(in_template).chain(config.headers.columns.values().map(String::as_str)).collect()
 }

@@ -1,5 +1,5 @@
-//! What the server is, what it allows, and what the connected role may do: the facts behind `doctor` and the start of a
-//! relay. It only reads.
+//! Reads the server's configuration and the connected role's privileges, for `doctor` and for the start of a relay.
+//! This module changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,41 +10,42 @@ use super::provider::Provider;
 use super::synchronous::{self, SynchronousStandbys};
 use crate::postgres::{Client, QueryError, query};
 
-/// The server as its settings and views describe it.
+/// The server as its settings and system views describe it.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct ServerFacts {
-    /// 170011 for 17.11.
+    /// The version as a number, such as 170011 for 17.11.
     pub version: u32,
     pub version_text: String,
     pub in_recovery: bool,
     pub database: String,
     pub database_oid: u32,
-    /// Of the database.
+    /// The encoding of the database.
     pub encoding: String,
-    /// Seconds since 1970 by the server's clock.
+    /// The server's clock, in Unix time.
     pub clock: f64,
-    /// Those of the settings that matter here and that this version has.
+    /// The settings that are relevant to walpost and exist in this version.
     pub settings: BTreeMap<String, ServerSetting>,
-    /// The connected role is a superuser.
+    /// Whether the connected role is a superuser.
     pub superuser: bool,
     /// Roles, settings and functions that identify a provider.
     pub signs: BTreeSet<String>,
-    /// Walsenders in use.
+    /// The number of WAL senders in use.
     pub senders_used: u32,
     pub slots: Vec<SlotSummary>,
     #[serde(skip)]
     pub synchronous: SynchronousStandbys,
 }
 
+/// A row of `pg_settings`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ServerSetting {
     pub setting: String,
     pub unit: Option<String>,
-    /// The configuration files hold another value, which a restart would bring into force.
+    /// Whether the configuration files contain a different value that takes effect after a restart.
     pub pending_restart: bool,
 }
 
-/// One of the server's replication slots, ours or another's.
+/// A summary of any replication slot on the server, including those of other programs.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct SlotSummary {
     pub name: String,
@@ -56,33 +57,34 @@ pub struct SlotSummary {
 }
 
 impl ServerFacts {
-    /// Who runs the server, and in whose words a remedy has to be said.
+    /// Returns the server's provider, which determines the wording of remedies.
     pub fn provider(&self) -> Provider {
-        Provider::recognise(&self.signs, self.superuser)
+        Provider::detect(&self.signs, self.superuser)
     }
 
-    /// A setting's text, without its unit.
+    /// Returns the value of a setting, without its unit.
     pub fn setting(&self, name: &str) -> Option<&str> {
         self.settings.get(name).map(|setting| setting.setting.as_str())
     }
 
-    /// Whether this `wal_level` allows logical decoding. From version 19 on, `replica` does: the first logical slot enables
-    /// decoding, so `effective_wal_level` says nothing until a slot exists.
+    /// Returns whether this `wal_level` allows logical decoding. From version 19 on, `replica` does, because the first
+    /// logical slot enables decoding. `effective_wal_level` is therefore uninformative until a slot exists.
     pub fn decodes_at(&self, wal_level: &str) -> bool {
         wal_level == "logical" || (wal_level == "replica" && self.version >= 190_000)
     }
 
-    /// A setting that is a number, in its own unit.
+    /// Returns the value of a numeric setting, in the setting's own unit.
     pub fn number(&self, name: &str) -> Option<i64> {
         self.setting(name)?.parse().ok()
     }
 
-    /// The bytes of WAL that a slot may hold back; None: there is no bound.
+    /// Returns how many bytes of WAL a slot may retain, or `None` if there is no limit.
     pub fn slot_wal_limit_bytes(&self) -> Option<u64> {
         self.number("max_slot_wal_keep_size").and_then(|megabytes| u64::try_from(megabytes).ok()).map(|mb| mb << 20)
     }
 
-    /// After how many seconds of disuse the server invalidates a slot (18+); None: never.
+    /// Returns the number of seconds after which Postgres 18 and later invalidate an idle slot, or `None` if they never
+    /// do.
     pub fn idle_slot_timeout_seconds(&self) -> Option<u64> {
         let unit = self.settings.get("idle_replication_slot_timeout")?.unit.as_deref();
         let seconds = match unit {
@@ -103,13 +105,13 @@ pub async fn server(client: &Client) -> Result<ServerFacts, QueryError> {
     Ok(ServerFacts { synchronous: synchronous::standbys(client).await?, ..server })
 }
 
-/// The value that the configuration files hold for a setting that waits for a restart; None where the role may not see
-/// it, which is no error: few may.
+/// Returns the value that a setting will have after a restart. Returns `None` if the role may not read the
+/// configuration files, which is the usual case.
 pub async fn pending_setting(client: &Client, name: &str) -> Option<String> {
     query::read(client, name).one(statement!(server, pending_setting), &[&name]).await.ok()
 }
 
-/// What the connected role may do. None: the object does not exist.
+/// The attributes and privileges of the connected role. A field is `None` if its object does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RoleFacts {
     pub name: String,
@@ -117,27 +119,24 @@ pub struct RoleFacts {
     /// The role's own REPLICATION attribute.
     pub replication: bool,
     pub bypass_row_security: bool,
-    /// Member of a role by which a managed host gives the right to replicate.
+    /// Whether it is a member of a role through which a provider grants the replication privilege.
     pub replication_member: bool,
-    /// CREATE on the database, which a new publication or schema needs.
-    pub create_in_database: bool,
     pub table_schema_usage: Option<bool>,
     pub table_select: Option<bool>,
     pub table_owner: Option<bool>,
-    pub walpost_usage: Option<bool>,
-    /// Privileges on `walpost.checkpoint` that are missing; None: there is no such table.
+    /// The missing privileges on `walpost.checkpoint`.
     pub checkpoint_missing: Option<Vec<String>>,
-    /// Privileges on `walpost.parked_messages` that are missing; None: there is no such table.
+    /// The missing privileges on `walpost.parked_messages`.
     pub parked_missing: Option<Vec<String>>,
 }
 
-/// Reads the role's rights.
+/// Reads the role's attributes and privileges.
 pub async fn role(client: &Client, table: Option<&TableFacts>) -> Result<RoleFacts, QueryError> {
     let (schema, oid) = table.map_or(("", 0), |table| (table.schema.as_str(), table.oid));
     query::read(client, "the role's privileges").json(statement!(server, role), &[&schema, &oid]).await
 }
 
-/// Who follows this server's log physically, or a slot that waits for such a one.
+/// A physical replica of this server, or a physical slot that waits for one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct PhysicalReplica {
     /// Its physical slot.
@@ -145,49 +144,49 @@ pub struct PhysicalReplica {
     pub application: Option<String>,
     pub address: Option<String>,
     pub attached: bool,
-    /// Its state may not be seen by this role.
+    /// Whether its state is hidden from this role.
     pub hidden: bool,
-    /// It applies the log: an archiver does not.
+    /// Whether it replays the WAL, which an archiver does not.
     pub replays: bool,
-    /// It tells which transactions it needs (`hot_standby_feedback`).
+    /// Whether it reports which transactions it needs (`hot_standby_feedback`).
     pub feedback: bool,
-    /// It has told what logical slots of its own need: copies of ours, as a rule.
+    /// Whether it reports logical slots of its own, which are usually synchronized copies of this server's slots.
     pub has_logical_slots: bool,
 }
 
 impl PhysicalReplica {
-    /// A standby that is connected now. One whose state is hidden counts where its slot shows that it is one.
+    /// Returns whether this is a connected standby server. If its state is hidden, its slot's feedback decides.
     pub fn is_standby(&self) -> bool {
         self.attached && (self.replays || self.feedback)
     }
 }
 
-/// Reads who follows this server.
+/// Reads the physical replicas of this server.
 pub async fn followers(client: &Client) -> Result<Vec<PhysicalReplica>, QueryError> {
     query::read(client, "the standbys").json(statement!(server, standbys), &[]).await
 }
 
-/// Whether there is a role of that name.
+/// Returns whether a role of that name exists.
 pub async fn role_exists(client: &Client, name: &str) -> Result<bool, QueryError> {
     query::read(client, "the roles").one("SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1)", &[&name]).await
 }
 
-/// Whether the role has the attributes LOGIN and REPLICATION.
+/// Returns whether the role has the attributes LOGIN and REPLICATION.
 pub async fn role_replicates(client: &Client, role: &str) -> Result<bool, QueryError> {
     let statement = "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text AND rolcanlogin AND rolreplication)";
     query::read(client, "the roles").one(statement, &[&role]).await
 }
 
-/// How a session runs, as the server sees it.
+/// Whether a session is encrypted or local, as the server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionEncryption {
-    /// The TLS version; None: unencrypted.
+    /// The TLS version, or `None` if the session is unencrypted.
     pub tls: Option<String>,
-    /// A Unix socket or the loopback interface.
+    /// Whether the session uses a Unix socket or the loopback interface.
     pub local: bool,
 }
 
-/// Reads how this session runs.
+/// Reads the encryption of this session.
 pub async fn link(client: &Client) -> Result<SessionEncryption, QueryError> {
     let (tls, local) = query::read(client, "pg_stat_ssl").one(statement!(server, link), &[]).await?;
     Ok(SessionEncryption { tls, local })

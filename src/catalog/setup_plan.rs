@@ -1,6 +1,6 @@
-//! What a database still lacks for walpost, as an ordered plan: the table, schema `walpost`, the publication, the
-//! grants, and the slot last, because a slot reads the catalog as of each change and must not be older than its
-//! publication. Pure: `setup` runs the plan, `setup --print` writes it out.
+//! Plans the steps that prepare a database for walpost: the table, the schema `walpost`, the publication, the grants
+//! and the slot. The slot comes last, because it sees the catalog as it was at each change and must not be older than
+//! its publication. This module does no I/O: `setup` runs the plan, and `setup --print` prints it.
 
 use super::checkpoint::SCHEMA_VERSION;
 use super::row_moves::{default_partition, unmarked_moves};
@@ -10,42 +10,42 @@ use crate::config::{Config, Preset};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{fill, without_comments};
 
-/// How long a statement of the plan waits for a lock on the table: writers queue behind it meanwhile.
+/// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time.
 pub const LOCK_TIMEOUT_S: u32 = 5;
 
-const SCHEMA_TOOLS: &str = "a tool that compares all schemas of the database must leave out schema walpost; Doctrine fails \
-                            without a schema_filter (docs/tables.md)";
+const SCHEMA_TOOLS: &str = "configure tools that compare all schemas of the database to ignore the schema walpost; \
+                            Doctrine fails without a schema_filter (docs/tables.md#tools-that-compare-schemas)";
 
-/// The state that setup is to reach.
+/// The state that `setup` should reach.
 #[derive(Clone, Debug)]
 pub struct DesiredState<'a> {
     pub table: &'a TableName,
     pub publication: &'a str,
     pub slot: &'a str,
-    /// The columns that the mapping uses; None: not known, all are published.
+    /// The columns that the mapping uses. If they are unknown, all columns are published.
     pub columns: Option<Vec<String>>,
-    /// Use no column list, whatever it saves.
+    /// Use no column list, even if it would keep large columns out of the stream.
     pub all_columns: bool,
     /// Remove a column list that is not wanted, even if nothing else requires a change of the publication.
     pub removes_list: bool,
-    /// Make the table, in this preset's form, where there is none.
+    /// Create the table in this preset's form if it does not exist.
     pub create_table: Option<Preset>,
-    /// With a partition for each day; of walpost's own form alone.
+    /// Create the table with daily partitions. Only walpost's own form supports this.
     pub by_day: bool,
-    /// Grant this role what a relay needs.
+    /// Grant this role the privileges that a relay needs.
     pub grants: Option<&'a str>,
-    /// The condition under which a row is published; None: every one.
+    /// The condition that a row must meet to be published.
     pub row_filter: Option<&'a str>,
     /// Add `row_filter` to an existing publication that has none.
     pub add_row_filter: bool,
     /// The column that the role may update, to mark published rows.
     pub grant_update: Option<String>,
-    /// The role may delete published rows.
+    /// Whether the role may delete published rows.
     pub grant_delete: bool,
 }
 
 impl<'a> DesiredState<'a> {
-    /// The publication and the slot of the settings, and nothing optional.
+    /// Requests only the publication and the slot that the settings name.
     pub fn new(config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
         DesiredState {
             table,
@@ -72,15 +72,15 @@ pub struct CurrentState<'a> {
     pub table: Option<&'a TableFacts>,
     pub publication: Option<&'a PublicationFacts>,
     pub slot: Option<&'a SlotFacts>,
-    /// The version of schema `walpost`.
+    /// The version of the schema `walpost`.
     pub schema_version: Option<i32>,
-    /// An earlier release has created the schema, and it lacks what [`schema_completion`] adds.
+    /// Whether an earlier release created the schema, so that it lacks what [`schema_completion`] adds.
     pub lacks_added_tables: bool,
-    /// Where a table without a schema is made.
+    /// The schema in which a table with an unqualified name is created.
     pub current_schema: &'a str,
 }
 
-/// What a step is about.
+/// The kind of object that a step creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepKind {
     Table,
@@ -88,19 +88,19 @@ pub enum StepKind {
     Publication,
     Grants,
     Slot,
-    /// Something for the application, on request.
+    /// An optional object for the application's use.
     Piece,
 }
 
-/// One object that must exist.
+/// One step of a plan, which creates an object unless it exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetupStep {
     pub kind: StepKind,
-    /// What it creates: "publication walpost for table public.outbox_messages".
+    /// A description of the object, such as "publication walpost for table public.outbox_messages".
     pub title: String,
-    /// The statements that create it; empty if it exists.
+    /// The statements that create the object. They are empty if it exists.
     pub sql: String,
-    /// The statements belong into one transaction of their own.
+    /// Whether the statements must run in a transaction of their own.
     pub transaction: bool,
     pub done: bool,
 }
@@ -118,26 +118,27 @@ impl SetupStep {
         SetupStep { transaction: true, ..self }
     }
 
-    /// The statements as a script for `psql` or a migration.
+    /// Returns the statements as a script for `psql` or a migration.
     pub fn script(&self) -> String {
         let sql = self.sql.trim_end();
         if self.transaction { format!("BEGIN;\n{sql}\nCOMMIT;") } else { sql.to_owned() }
     }
 }
 
-/// How to run a statement that changes the publication and costs no row. The relay cannot know that it costs none, so one
-/// that streams meanwhile stops in state `publication_changed`.
+/// Explains how to run a statement that changes the publication without losing rows. A relay cannot know that no rows
+/// are lost, so it would stop in the state `publication_changed` if it were streaming.
 pub fn altered_by_hand(statement: &str) -> String {
     format!("stop the relay, run {statement}, then walpost setup --accept-gap (no row is missed), and start the relay")
 }
 
-/// One transaction that alters a publication while nobody writes to `tables`: rows of open transactions would never be decoded.
+/// Returns a transaction that alters a publication while `tables` are locked against writes. Without the lock, the rows
+/// of open transactions would never be decoded.
 pub fn alter_locked(publication: &str, tables: &str, actions: &[String]) -> String {
     let alter: String = actions.iter().map(|action| format!("ALTER PUBLICATION {publication} {action}; ")).collect();
     format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {tables} IN SHARE MODE; {alter}COMMIT")
 }
 
-/// The steps in their order, and what works but should be known.
+/// The steps of a setup in their order, and notes for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetupPlan {
     pub steps: Vec<SetupStep>,
@@ -145,14 +146,14 @@ pub struct SetupPlan {
 }
 
 impl SetupPlan {
-    /// The SQL that fixes the publication; empty if nothing is missing.
+    /// Returns the SQL that fixes the publication. It is empty if nothing is missing.
     pub fn publication_script(&self) -> String {
         let missing = self.steps.iter().filter(|step| step.kind == StepKind::Publication && !step.done);
         missing.map(SetupStep::script).collect::<Vec<_>>().join("\n")
     }
 }
 
-/// What is missing, in the order in which it must be made.
+/// Plans the steps that lead from the current state to the desired one.
 pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan {
     let mut steps = Vec::new();
     let mut notes = Vec::new();
@@ -166,7 +167,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let create = |file| fill(file, &[("outbox_messages", &table)]);
         steps.push(match present.table {
             Some(_) => SetupStep::done(StepKind::Table, title),
-            // Before 17, no partitioned table has an identity column.
+            // Before Postgres 17, a partitioned table cannot have an identity column.
             None if wanted.by_day => {
                 SetupStep::todo(StepKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
             }
@@ -178,7 +179,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
             SetupStep::done(StepKind::Schema, title)
         }
-        // What an older version has stays as it is: its statements only add.
+        // The statements only add objects, so those of an older version remain unchanged.
         _ => {
             notes.push(SCHEMA_TOOLS.to_owned());
             let schema = without_comments(include_str!("../../sql/002_schema.sql"));
@@ -201,7 +202,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         for right in update.as_deref().into_iter().chain(wanted.grant_delete.then_some("DELETE")) {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
-        steps.push(SetupStep::todo(StepKind::Grants, format!("rights of a relay for role {role}"), sql));
+        steps.push(SetupStep::todo(StepKind::Grants, format!("relay privileges for role {role}"), sql));
         notes.push(replication_note(&role));
     }
     let title = format!("slot {}", wanted.slot);
@@ -212,8 +213,8 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     SetupPlan { steps, notes }
 }
 
-/// The publication is changed only where rows or mapped columns would not come; what else is odd about it may serve
-/// somebody else, and is said.
+/// Plans the changes to the publication. It is changed only if rows or mapped columns would otherwise be missing. Any
+/// other peculiarity may serve another subscriber, and only produces a note.
 fn publication_steps(
     wanted: &DesiredState<'_>,
     present: &CurrentState<'_>,
@@ -248,7 +249,7 @@ fn publication_steps(
         let create = fill(include_str!("../../sql/010_publication.sql"), &words);
         steps.push(match present.slot {
             None => SetupStep::todo(StepKind::Publication, title, create),
-            // A slot reads already: the rows of transactions that are open now would never be decoded.
+            // A slot already exists, so without the lock the rows of open transactions would never be decoded.
             Some(_) => locked(title, create),
         });
         return;
@@ -260,8 +261,8 @@ fn publication_steps(
         let added =
             if missing.is_empty() { "all columns".to_owned() } else { format!("columns {}", missing.join(", ")) };
         let title = format!("{added} of {table} in publication {name}");
-        // A filter goes with the entry that is dropped: without it, rows would come that somebody keeps away, such as those
-        // of other shards.
+        // Dropping the entry also drops its filter. It must be restored, or the publication would send rows that are
+        // meant to be excluded, such as those of other shards.
         let filter = publication.row_filter().map(filter_clause).unwrap_or_default();
         steps.push(locked(title, replace(&(entry + &filter))));
     } else {
@@ -280,23 +281,23 @@ fn publication_steps(
     let surplus = publication.surplus_operations();
     if !surplus.is_empty() {
         notes.push(format!(
-            "publication {name} also publishes {}, which walpost does not relay; if nobody else reads it: {}",
+            "publication {name} also publishes {}, which walpost does not relay; if no other program reads it: {}",
             surplus.join(", "),
             altered_by_hand(&format!("ALTER PUBLICATION {name} SET (publish = 'insert')"))
         ));
     }
     if let (Some(filter), None) = (publication.row_filter(), wanted.row_filter) {
-        notes.push(format!("publication {name} leaves out every row for which {filter} is not true"));
+        notes.push(format!("publication {name} omits every row for which {filter} is not true"));
     }
 }
 
-/// The condition as it follows a table in a publication.
+/// Returns the WHERE clause that follows a table in a publication.
 pub(crate) fn filter_clause(filter: &str) -> String {
     format!(" WHERE ({filter})")
 }
 
-/// The statements that create the tables for clean-up and for the stored mapping. Earlier releases ignore these tables, so the
-/// schema's version stays the same.
+/// Returns the statements that create the tables for cleanup and for the stored mapping. Earlier releases ignore these
+/// tables, so the schema's version stays the same.
 fn added_tables() -> String {
     let files = [
         include_str!("../../sql/005_first_rows.sql"),
@@ -306,11 +307,12 @@ fn added_tables() -> String {
     files.map(without_comments).join("\n")
 }
 
-/// The note for the quoted role that `--grants` names. It is unnecessary if that role is known to have the attribute.
+/// Returns the note for the quoted role that `--grants` names. It is unnecessary if the role is known to have the
+/// attribute.
 pub fn replication_note(role: &str) -> String {
     format!(
-        "role {role} must also be allowed to replicate; if it is not yet, a superuser grants it: ALTER ROLE {role} LOGIN REPLICATION \
-        (Amazon RDS: GRANT rds_replication TO {role})"
+        "role {role} also needs the replication privilege; if it lacks it, run this as a superuser: ALTER ROLE {role} \
+         LOGIN REPLICATION (Amazon RDS: GRANT rds_replication TO {role})"
     )
 }
 
@@ -321,7 +323,7 @@ pub fn schema_completion() -> String {
     format!("{}\n{}", added_tables(), privileges.lines().map(str::trim).collect::<Vec<_>>().join(" "))
 }
 
-/// The table as a publication names it, with a column list if one is given and the server supports it.
+/// Returns the table's entry in a publication, with a column list if one is given and the server supports it.
 pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32) -> String {
     match columns {
         Some(columns) if version >= COLUMN_LISTS && !columns.is_empty() => {
@@ -332,7 +334,7 @@ pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32)
     }
 }
 
-/// The statement by which roles that may insert into the table may also use the sequences of its serial columns.
+/// Returns the statement that lets roles with INSERT on the table also use the sequences of its serial columns.
 pub fn sequence_rights(table: &str) -> String {
     let statement = fill(statement!(setup, sequence_rights), &[("outbox_messages", table)]);
     statement.replace(&format!("'{table}'"), &quote_literal(table))
@@ -349,13 +351,14 @@ fn table_file(preset: Preset) -> &'static str {
     }
 }
 
-/// The table that a preset would make, as far as its columns' names go.
+/// Describes the table that a preset would create. Only the names of its columns are accurate.
 pub fn preset_table(preset: Preset) -> TableFacts {
     let statement = without_comments(table_file(preset));
     let definitions = statement.lines().filter_map(|line| line.strip_prefix("    "));
     let names = definitions.filter_map(|line| line.split_whitespace().next());
     let columns = names.map(|name| ColumnFacts { name: name.to_owned(), ..Default::default() }).collect();
-    let (name, replica_identity) = ("outbox_messages".to_owned(), "d".to_owned());
+    let name = "outbox_messages".to_owned();
+    let replica_identity = "d".to_owned();
     TableFacts { name, replica_identity, estimated_rows: -1, has_primary_key: true, columns, ..Default::default() }
 }
 

@@ -1,7 +1,7 @@
-//! The replication slot: what state it is in, who holds it, creating and dropping it.
+//! Inspects, creates, advances and drops a replication slot.
 //!
-//! The state is read from `pg_replication_slots`, never guessed from an error: 55000 is an invalidated slot, but also a
-//! slot of another database.
+//! The slot's state is read from `pg_replication_slots` and never inferred from an error, because SQLSTATE 55000 can
+//! mean either an invalidated slot or a slot of another database.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,26 +13,27 @@ use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::{Lsn, human_estimate};
 
-/// The first version that copies marked slots to standbys.
+/// The first Postgres version that synchronizes failover slots to standby servers.
 pub const FAILOVER_SLOTS: u32 = 170_000;
 
-/// A row of `pg_replication_slots`, with what belongs to it. Fields that a version does not have are false or None.
+/// A row of `pg_replication_slots` with related statistics. Fields that a version lacks are false or `None`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct SlotFacts {
     #[serde(rename = "slot_name")]
     pub name: String,
-    /// None: a physical slot.
+    /// `None` for a physical slot.
     pub plugin: Option<String>,
     pub database: Option<String>,
     pub active: bool,
     pub restart_lsn: Option<Lsn>,
-    /// From where it sends. None while it is being created, and for a physical one.
+    /// The position from which it streams. `None` for a physical slot, or while the slot is being created.
     pub confirmed_flush_lsn: Option<Lsn>,
     pub wal_status: Option<WalStatus>,
-    /// Bytes of WAL that may still be written before it is in danger; None: no bound, or it is lost.
+    /// The bytes of WAL that can be written before the slot may be invalidated. `None` if there is no limit or the slot
+    /// is lost.
     pub safe_wal_size: Option<i64>,
-    /// 17+: copied to standbys.
+    /// Whether the slot is synchronized to standby servers (Postgres 17 and later).
     pub failover: bool,
     #[serde(flatten)]
     pub flags: SlotFlags,
@@ -41,45 +42,46 @@ pub struct SlotFacts {
     /// The end of the server's WAL when this was read.
     pub current_lsn: Option<Lsn>,
     pub holder: Option<SlotHolder>,
-    /// Bytes that decoding has written to disk because transactions were larger than its memory.
+    /// The bytes that decoding has spilled to disk because transactions exceeded its memory.
     pub spill_bytes: Option<i64>,
-    /// There are divided outboxes in this database; this slot may be that of a shard.
+    /// Whether this database has sharded outboxes, so that this slot may belong to a shard.
     pub divisions: bool,
 }
 
-/// How a slot was created.
+/// The options with which a slot was created.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct SlotFlags {
     pub temporary: bool,
     pub two_phase: bool,
-    /// 17+: it is a standby's copy of a slot of the primary.
+    /// Whether it is a standby server's copy of a slot on the primary (Postgres 17 and later).
     pub synced: bool,
 }
 
 /// Signs that a slot is invalidated or neglected.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct SlotHealth {
-    /// 16+: it was in the way of a standby's recovery.
+    /// Whether it conflicted with a standby server's recovery (Postgres 16 and later).
     pub conflicting: Option<bool>,
-    /// 17+: `wal_removed`, `rows_removed`, `wal_level_insufficient`, `idle_timeout` (18+).
+    /// `wal_removed`, `rows_removed` or `wal_level_insufficient` from Postgres 17 on, and `idle_timeout` from 18 on.
     pub invalidation_reason: Option<String>,
-    /// 17+: since when nobody holds it.
+    /// The time since it was last held (Postgres 17 and later).
     pub inactive_seconds: Option<f64>,
-    /// How many transactions ago its `catalog_xmin` was: vacuum cannot clean the catalogs behind it.
+    /// The age of its `catalog_xmin` in transactions. Vacuum cannot remove catalog rows that were deleted since then.
     pub catalog_xmin_age: Option<i64>,
 }
 
+/// The availability of the WAL that a slot needs, from `pg_replication_slots.wal_status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WalStatus {
-    /// Within `max_wal_size`.
+    /// The WAL is within `max_wal_size`.
     Reserved,
-    /// Above `max_wal_size`, held for the slot.
+    /// The WAL exceeds `max_wal_size`, and is retained for the slot.
     Extended,
-    /// Above the cap: the next checkpoint may remove it.
+    /// The WAL exceeds the limit, and the next checkpoint may remove it.
     Unreserved,
-    /// Gone: the slot can never be read again.
+    /// The WAL was removed, so the slot can never be read again.
     Lost,
 }
 
@@ -94,14 +96,15 @@ impl WalStatus {
     }
 }
 
-/// The session that reads the slot. What a role may not see of it is None.
+/// The session that reads the slot. Fields that the role may not see are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct SlotHolder {
     pub pid: i32,
     pub user: Option<String>,
     pub application: Option<String>,
     pub address: Option<String>,
-    /// When it connected. A moment and not an age: a state that names its holder must hold still.
+    /// When it connected. This is a timestamp rather than an age, so that a state that names the holder does not keep
+    /// changing.
     pub since: Option<String>,
     pub wait_event: Option<String>,
 }
@@ -123,83 +126,83 @@ impl fmt::Display for SlotHolder {
 }
 
 impl SlotFacts {
-    /// Bytes of WAL that the server keeps because of it.
+    /// Returns the bytes of WAL that the server retains for the slot.
     pub fn retained_bytes(&self) -> Option<u64> {
         Some(self.current_lsn?.bytes_since(self.restart_lsn?))
     }
 
-    /// Bytes of WAL that it has not confirmed.
+    /// Returns the bytes of WAL beyond the slot's confirmed position.
     pub fn lag_bytes(&self) -> Option<u64> {
         Some(self.current_lsn?.bytes_since(self.confirmed_flush_lsn?))
     }
 
-    /// Whether it can never be read again, and why in the server's word.
+    /// Returns the invalidation reason, in Postgres' terms, if the slot can never be read again.
     pub fn lost(&self) -> Option<&str> {
         match (&self.health.invalidation_reason, self.wal_status, self.health.conflicting) {
             (Some(reason), _, _) => Some(reason),
-            // 16 calls every slot that it has invalidated conflicting, and takes this from the one whose WAL is gone.
+            // Postgres 16 marks every invalidated slot as conflicting, but clears `restart_lsn` if its WAL was removed.
             (None, _, Some(true)) if self.restart_lsn.is_some() => Some("rows_removed"),
             (None, Some(WalStatus::Lost), _) => Some("wal_removed"),
             _ => None,
         }
     }
 
-    /// Who holds it, in words; None while nobody does.
+    /// Describes the session that holds the slot, if there is one.
     pub fn held_by(&self) -> Option<String> {
         self.holder.as_ref().map(SlotHolder::to_string).or_else(|| self.active.then(|| "an unknown session".to_owned()))
     }
 }
 
-/// The setting or action that matches the server's reason for invalidating a slot.
+/// Explains an invalidation reason, and how to prevent it.
 pub fn invalidation_advice(reason: &str) -> &'static str {
     match reason {
         "wal_removed" => {
-            "it fell further behind than max_slot_wal_keep_size allows; raise the cap, or alarm on \
-            walpost_slot_safe_wal_bytes"
+            "it fell further behind than max_slot_wal_keep_size allows; raise that limit, or alert on \
+             walpost_slot_safe_wal_bytes"
         }
         "idle_timeout" => {
-            "nobody read it for longer than idle_replication_slot_timeout; raise that above your longest maintenance \
-            window"
+            "it was idle for longer than idle_replication_slot_timeout; raise that setting above your longest \
+             maintenance window"
         }
         "rows_removed" => {
-            "a standby's recovery removed catalog rows that it needed; set hot_standby_feedback = on there"
+            "recovery on a standby server removed catalog rows that it needed; set hot_standby_feedback = on there"
         }
         "wal_level_insufficient" => "wal_level was below logical on the primary; set wal_level = logical and restart",
-        _ => "see the server's log for the moment at which it was invalidated",
+        _ => "see the Postgres log at the time of the invalidation",
     }
 }
 
-/// Something about the slot could not be done.
+/// The reasons why an operation on a slot failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
     #[error(transparent)]
     Query(#[from] QueryError),
     #[error(
-        "slot {slot} could not be created within {} s, because it waits for transactions that are open: {}; end them, or \
-        try again",
+        "slot {slot} could not be created within {} s, because it is waiting for these open transactions: {}; end \
+         them, or try again",
         within.as_secs(), blockers.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     )]
     Blocked { slot: String, within: Duration, blockers: Vec<OpenTransaction> },
 }
 
 impl SlotError {
-    /// Postgres' code for the failure, where it answered.
+    /// Returns the SQLSTATE if Postgres reported the failure.
     pub fn sqlstate(&self) -> Option<&str> {
         if let SlotError::Query(error) = self { error.sqlstate() } else { None }
     }
 }
 
-/// A transaction with an id that is still open, or prepared.
+/// An open or prepared transaction that has a transaction id.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct OpenTransaction {
-    /// None: it is prepared, and no session holds it.
+    /// `None` for a prepared transaction, which no session holds.
     pub pid: Option<i32>,
     pub user: Option<String>,
     pub application: Option<String>,
     pub database: Option<String>,
     pub state: Option<String>,
     pub seconds: Option<f64>,
-    /// The name of a prepared one.
+    /// The name of a prepared transaction.
     pub prepared: Option<String>,
 }
 
@@ -226,18 +229,18 @@ impl fmt::Display for OpenTransaction {
     }
 }
 
-/// Reads the slot; None: there is none of that name in the whole cluster.
+/// Reads the slot. Returns `None` if the cluster has no slot of that name.
 pub async fn facts(client: &Client, name: &str) -> Result<Option<SlotFacts>, QueryError> {
     query::read(client, "the replication slot").json(statement!(slot, slot), &[&name]).await
 }
 
-/// Transactions that are open anywhere in the cluster, oldest first, at most `limit`.
+/// Returns up to `limit` open transactions from the whole cluster, with the oldest first.
 pub async fn open_transactions(client: &Client, limit: i64) -> Result<Vec<OpenTransaction>, QueryError> {
     let rows = query::read(client, "the open transactions").all(statement!(slot, open_transactions), &[&limit]).await?;
     Ok(rows.into_iter().map(|query::Json(transaction)| transaction).collect())
 }
 
-/// The statement that makes a slot of this name; the name is one that Postgres allows (`a-z`, `0-9`, `_`).
+/// Returns the statement that creates a slot. `name` must be a valid slot name (`a-z`, `0-9`, `_`).
 pub fn creation(version: u32, name: &str) -> String {
     let file = if version >= FAILOVER_SLOTS {
         include_str!("../../sql/012_slot_failover.sql")
@@ -247,15 +250,16 @@ pub fn creation(version: u32, name: &str) -> String {
     crate::sql::fill(file, &[("walpost", name)])
 }
 
-/// Creates the slot and says from where it streams. The server waits for every transaction that is open at that moment:
-/// at most `within`, then [`SlotError::Blocked`] names them, and no half-made slot is left behind.
+/// Creates the slot and returns its start position. Postgres first waits for all open transactions. If that takes
+/// longer than `within`, [`SlotError::Blocked`] lists them, and no partial slot is left behind.
 ///
-/// It runs in a transaction of its own, to bound the wait in the server: the client must not be in one, and must not be
-/// used any more if this is dropped before it ends.
+/// This opens its own transaction to set the timeout. The client must therefore not be in a transaction, and must not
+/// be used again if the future is dropped before it completes.
 pub async fn create(client: &Client, version: u32, name: &str, within: Duration) -> Result<Lsn, SlotError> {
     let slot = format!("slot {name}");
     let create = query::to(client, "create", &slot);
-    // If we stop waiting, the server must not go on to create a slot that has no checkpoint. Not every platform has this setting.
+    // If the client disconnects, the server must not continue and create a slot without a checkpoint. Some platforms
+    // lack this setting.
     let _ = create.batch("SET client_connection_check_interval = '2s'").await;
     let millis = within.as_millis().clamp(1, i32::MAX as u128);
     create.batch(&format!("BEGIN; SET LOCAL lock_timeout = 0; SET LOCAL statement_timeout = {millis}")).await?;
@@ -263,13 +267,13 @@ pub async fn create(client: &Client, version: u32, name: &str, within: Duration)
     let ended = create.batch(if created.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
     match (created, ended) {
         (Ok(lsn), Ok(())) => Ok(lsn),
-        // query_canceled
+        // 57014 is `query_canceled`.
         (Err(error), Ok(())) if error.sqlstate() == Some("57014") => Err(blocked(client, name, within).await),
         (Err(error), _) | (_, Err(error)) => Err(error.into()),
     }
 }
 
-/// Why a slot could not be created within that time.
+/// Builds the error for a slot that could not be created in time.
 pub async fn blocked(client: &Client, name: &str, within: Duration) -> SlotError {
     match open_transactions(client, 5).await {
         Ok(blockers) => SlotError::Blocked { slot: name.to_owned(), within, blockers },
@@ -277,12 +281,12 @@ pub async fn blocked(client: &Client, name: &str, within: Duration) -> SlotError
     }
 }
 
-/// Drops the slot. One that a session holds is refused by the server (55006).
+/// Drops the slot. Postgres refuses with SQLSTATE 55006 if a session holds it.
 pub async fn drop(client: &Client, name: &str) -> Result<(), QueryError> {
     query::to(client, "drop", &format!("slot {name}")).execute(statement!(slot, drop), &[&name]).await.map(|_| ())
 }
 
-/// Moves a free slot forward, so that it does not send what committed before `lsn`.
+/// Advances an idle slot, so that it does not send transactions that were committed before `lsn`.
 pub async fn advance(client: &Client, name: &str, lsn: Lsn) -> Result<(), QueryError> {
     query::to(client, "advance", &format!("slot {name}"))
         .execute(statement!(slot, advance), &[&name, &lsn.to_string()])
@@ -290,7 +294,8 @@ pub async fn advance(client: &Client, name: &str, lsn: Lsn) -> Result<(), QueryE
         .map(|_| ())
 }
 
-/// The publications that have a row filter for `table`: the name, the filter, and whether the slot's reader is seen to use it.
+/// Returns each publication that has a row filter for `table`, as its name, its filter, and whether the slot's reader
+/// is known to use it.
 pub async fn row_filters(
     client: &Client,
     name: &str,
@@ -301,9 +306,10 @@ pub async fn row_filters(
         .await
 }
 
-/// How many rows the slot has to send; None: that could not be counted within a few seconds.
+/// Counts the rows that the slot has yet to send. Returns `None` if that fails or takes more than a few seconds.
 pub async fn waiting_rows(client: &Client, name: &str, publication: &str) -> Option<i64> {
-    let (limit, statement) = ("SET LOCAL statement_timeout = '5s'", statement!(slot, waiting_rows));
+    let limit = "SET LOCAL statement_timeout = '5s'";
+    let statement = statement!(slot, waiting_rows);
     query::read(client, name).one_with(limit, statement, &[&name, &quote_ident(publication)]).await.ok()
 }
 

@@ -1,7 +1,7 @@
-//! Synchronous replication: commits wait for standbys, and to Postgres every walsender that reports a flushed position may be one, also
-//! one that only reads a logical slot. Where `synchronous_standby_names` counts the relay, every commit of every application would wait
-//! for Kafka, so the relay hides its flushed position there ([`StandbyStatusUpdate::without_flush`]): Postgres takes such a walsender for
-//! no standby.
+//! Inspects synchronous replication. Postgres can treat any WAL sender that reports a flushed position as a synchronous
+//! standby, even one that reads a logical slot. If `synchronous_standby_names` matched the relay, every commit of every
+//! application would wait for Kafka. In that case the relay omits its flushed position
+//! ([`StandbyStatusUpdate::without_flush`]), which disqualifies it as a standby.
 //!
 //! [`StandbyStatusUpdate::without_flush`]: crate::postgres::replication::protocol::StandbyStatusUpdate::without_flush
 
@@ -10,26 +10,26 @@ use serde::Deserialize;
 use super::provider::Provider;
 use crate::postgres::{Client, QueryError, query};
 
-/// Whom commits on this server wait for.
+/// The standby servers for which commits on this server wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct SynchronousStandbys {
     /// `synchronous_standby_names`.
     pub names: String,
-    /// The `application_name` of each standby that is connected; those that the role may not see are missing.
+    /// The `application_name` of each connected standby that the role can see.
     pub standbys: Vec<String>,
-    /// Commits need a standby, and nothing is connected that could be one.
+    /// Whether commits need a standby while no candidate is connected.
     pub none_connected: bool,
-    /// Some commit has waited for seconds.
+    /// Whether a commit has been waiting for several seconds.
     pub commits_wait: bool,
 }
 
-/// Reads whom commits wait for.
+/// Reads the state of synchronous replication.
 pub async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError> {
     query::read(client, "the synchronous standbys").json(statement!(server, synchronous_standbys), &[]).await
 }
 
 impl SynchronousStandbys {
-    /// Whether a walsender of that name is among them, as Postgres compares names.
+    /// Returns whether `synchronous_standby_names` matches this application name, by the rules of Postgres.
     pub fn count(&self, application: &str) -> bool {
         let mut rest = self.names.as_str();
         while let Some(start) = rest.find(|c: char| !c.is_whitespace() && !matches!(c, ',' | '(' | ')')) {
@@ -48,13 +48,13 @@ impl SynchronousStandbys {
         false
     }
 
-    /// How commits are made to wait for real standbys alone.
+    /// Explains how to make commits wait only for real standby servers.
     pub fn remedy(&self, provider: Provider) -> String {
         const NAME: &str = "synchronous_standby_names";
         if self.standbys.is_empty() {
             return format!(
-                "name the standbys by their application_name (SELECT application_name FROM pg_stat_replication); where there is \
-                 none: {}",
+                "list the standby servers by their application_name (SELECT application_name FROM \
+                 pg_stat_replication); if there are none: {}",
                 provider.setting(NAME, "")
             );
         }

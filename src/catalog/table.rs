@@ -1,4 +1,4 @@
-//! Finds the outbox table, and checks that its rows reach the WAL.
+//! Finds the outbox table, and checks that its rows are written to the WAL.
 
 use serde::Deserialize;
 
@@ -19,27 +19,28 @@ pub struct TableFacts {
     pub owner: String,
     pub kind: RelationKind,
     pub persistence: Persistence,
-    /// `d` primary key, `i` an index, `f` the whole row, `n` nothing.
+    /// `d` for the primary key, `i` for an index, `f` for the whole row, or `n` for nothing.
     pub replica_identity: String,
     pub row_security: bool,
-    /// The planner's estimate; -1 where nothing ever counted.
+    /// The planner's estimate, or -1 if the table has never been analyzed.
     pub estimated_rows: i64,
     pub has_primary_key: bool,
-    /// The partitioned tables above this one, if it is a partition itself.
+    /// The partitioned ancestors of this table, if it is a partition.
     pub ancestors: Vec<RelationName>,
-    /// Leaves that are not in the WAL.
+    /// The leaf partitions that are not written to the WAL.
     pub unlogged_partitions: Vec<String>,
     /// Partitions that are foreign tables. Their rows are not in this server's WAL.
     pub foreign_partitions: Vec<String>,
-    /// The partitions that take the rows for which there is no other.
+    /// The default partitions, which receive the rows that match no other partition.
     pub default_partitions: Vec<String>,
-    /// Tables that inherit from this one without being partitions, as time-series extensions make them.
+    /// Tables that inherit from this one without being partitions, as time-series extensions create them.
     pub children: Vec<RelationName>,
-    /// Columns that choose a row's partition and may be updated: see [`crate::catalog::row_moves`].
+    /// The partition key columns that may be updated. See [`crate::catalog::row_moves`].
     pub moving_columns: Vec<String>,
     pub columns: Vec<ColumnFacts>,
 }
 
+/// The kind of a relation, from `pg_class.relkind`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum RelationKind {
     #[default]
@@ -55,6 +56,7 @@ pub enum RelationKind {
     ForeignTable,
 }
 
+/// Whether a table is logged, from `pg_class.relpersistence`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum Persistence {
     #[default]
@@ -66,6 +68,7 @@ pub enum Persistence {
     Temporary,
 }
 
+/// The schema-qualified name of an existing relation.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RelationName {
     #[serde(default)]
@@ -75,30 +78,32 @@ pub struct RelationName {
 }
 
 impl RelationName {
-    /// As it is written in SQL.
+    /// Returns the qualified name, quoted for SQL.
     pub fn sql(&self) -> String {
         format!("{}.{}", quote_ident(&self.schema), quote_ident(&self.name))
     }
 }
 
+/// A column as the catalog describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct ColumnFacts {
     pub name: String,
     pub type_oid: u32,
-    /// The type behind a domain; else the same.
+    /// The base type if the column's type is a domain, and otherwise `type_oid`.
     pub value_type_oid: u32,
-    /// As SQL writes it: `character varying(255)`.
+    /// The type in SQL syntax, such as `character varying(255)`.
     #[serde(rename = "type")]
     pub type_name: String,
     pub not_null: bool,
-    /// The column has a default other than NULL.
+    /// Whether the column has a default other than NULL.
     pub has_default: bool,
     pub identity: bool,
     pub generated: GeneratedColumn,
-    /// Part of the primary key.
+    /// Whether the column is part of the primary key.
     pub key: bool,
 }
 
+/// Whether and how a column is generated, from `pg_attribute.attgenerated`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum GeneratedColumn {
     #[default]
@@ -111,25 +116,27 @@ pub enum GeneratedColumn {
 }
 
 impl TableFacts {
-    /// As it is written in SQL, with its schema.
+    /// Returns the qualified name, quoted for SQL.
     pub fn sql(&self) -> String {
         format!("{}.{}", quote_ident(&self.schema), quote_ident(&self.name))
     }
 
-    /// With its schema.
+    /// Returns the name together with its schema.
     pub fn table_name(&self) -> TableName {
         TableName { schema: Some(self.schema.clone()), name: self.name.clone() }
     }
 
-    /// Warns about partitions that are foreign tables. They may be an archive that takes no new rows, so a relay still streams.
+    /// Warns about partitions that are foreign tables. They may be an archive that receives no new rows, so a relay
+    /// still streams.
     pub fn unpublished_partitions(&self) -> Option<Diagnosis> {
         let partitions = Some(self.foreign_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
         Some(Diagnosis::new(
             format!(
-                "{} has foreign tables as partitions, and a row that is inserted there is never published: {partitions}",
+                "{} has foreign tables as partitions, and a row that is inserted there is never published: \
+                 {partitions}",
                 self.sql()
             ),
-            "let new rows go to local partitions only",
+            "make sure that new rows are routed only to local partitions",
         ))
     }
 
@@ -141,7 +148,7 @@ impl TableFacts {
         self.columns.iter().find(|column| column.name == name)
     }
 
-    /// The table as a Relation message would describe it, for whatever resolves columns before a stream is open.
+    /// Describes the table as a Relation message would, so that columns can be resolved before a stream is open.
     pub fn relation(&self) -> Relation {
         let columns =
             self.columns.iter().map(|c| Column { name: c.name.clone(), type_oid: c.type_oid, key: c.key }).collect();
@@ -149,11 +156,11 @@ impl TableFacts {
     }
 }
 
-/// What looking for the configured table found.
+/// The result of looking up the configured table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableLookup {
     Found(Box<TableFacts>),
-    /// Not under that name; but these schemas hold a table that is called so.
+    /// The table was not found, but these other schemas contain a table of that name.
     Elsewhere {
         schemas: Vec<SchemaHint>,
         search_path: String,
@@ -169,15 +176,16 @@ impl TableLookup {
     }
 }
 
+/// A schema that contains a table with the configured name, and that an error message can suggest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchemaHint {
     pub schema: String,
-    /// The role has USAGE on it.
+    /// Whether the role has USAGE on the schema.
     pub usable: bool,
 }
 
-/// Finds the table; without a schema, as the role's search path does. Where there is none of that name, the only one whose name differs in letter
-/// case alone is it: somebody left out its quotes.
+/// Looks up the table, using the role's search path if the name has no schema. If nothing matches exactly and one table
+/// differs only in letter case, that table is used, because the user probably omitted the quotes.
 pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, QueryError> {
     let read = query::read(client, "the table");
     if let Some(facts) = read.json(statement!(catalog, table), &[&table.schema, &table.name]).await? {
@@ -185,7 +193,8 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
     }
     let similar =
         read.all::<(String, String, bool, bool)>(statement!(catalog, table_elsewhere), &[&table.name]).await?;
-    let (mut schemas, mut in_other_case) = (Vec::new(), Vec::new());
+    let mut schemas = Vec::new();
+    let mut in_other_case = Vec::new();
     for (schema, name, usable, is_visible) in similar {
         if name == table.name {
             schemas.push(SchemaHint { schema: schema.clone(), usable });
@@ -206,7 +215,7 @@ pub async fn table(client: &Client, table: &TableName) -> Result<TableLookup, Qu
     Ok(TableLookup::Elsewhere { schemas, search_path })
 }
 
-/// The table that the slot's checkpoint is of: this one, or the first of several.
+/// Returns the table that the slot's checkpoint refers to, which is `facts` or the first of several tables.
 pub async fn recorded_table(
     client: &Client,
     postgres: &config::Postgres,
@@ -218,27 +227,27 @@ pub async fn recorded_table(
     table(client, &first).await?.found().cloned().ok_or_else(|| QueryError::NoRow { what: format!("table {first}") })
 }
 
-/// The application's tables, without partitions, in the order of their names.
+/// Returns the application's tables, without partitions, sorted by name.
 pub async fn all_tables(client: &Client) -> Result<Vec<CatalogTable>, QueryError> {
     Ok(query::read(client, "the tables").one::<Json<_>>(statement!(catalog, all_tables), &[]).await?.0)
 }
 
-/// Where this session makes a table that is named without a schema.
+/// Returns the schema in which this session creates a table with an unqualified name.
 pub async fn current_schema(client: &Client) -> Result<String, QueryError> {
     query::read(client, "the current schema").one("SELECT coalesce(current_schema(), 'public')::text", &[]).await
 }
 
-/// Counts the rows whose `xmin` is at or after the horizon: what may not have been published. Within a minute, and
-/// rather an error than a number that row security has cut down.
+/// Counts the rows that may be unpublished, because their `xmin` is at or after the horizon. The count fails after a
+/// minute, and also if row security would hide rows from it.
 ///
-/// It runs in a transaction of its own: the client must not be in one.
+/// This opens its own transaction, so the client must not be in one.
 pub async fn rows_at_risk(client: &Client, table: &TableFacts, horizon: u64) -> Result<i64, QueryError> {
     let settings = "SET LOCAL statement_timeout = '60s'; SET LOCAL row_security = off";
     let statement = statement!(catalog, rows_at_risk).replace("{table}", &table.sql());
     query::read(client, "the rows at risk").one_with(settings, &statement, &[&horizon.to_string()]).await
 }
 
-/// The planner's estimate of a table's rows, which needs no scan. None: it was never analyzed.
+/// Returns the planner's estimate of a table's rows, or `None` if it has never been analyzed.
 pub async fn estimated_rows(client: &Client, table_oid: u32) -> Result<Option<f64>, QueryError> {
     query::read(client, "the table's size").one(statement!(catalog, estimated_rows), &[&table_oid]).await
 }
@@ -248,7 +257,7 @@ pub async fn row_activity(client: &Client, table_oid: u32) -> Result<(i64, i64),
     query::read(client, "the table's statistics").one(statement!(catalog, row_activity), &[&table_oid]).await
 }
 
-/// What a statement does with the rows that it finds.
+/// The kind of statement whose access to rows is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowAccess {
     Select,
@@ -272,26 +281,32 @@ pub async fn hidden_rows(
     Ok(hides.then(|| {
         Diagnosis::new(
             format!("row security hides rows of {} from this role", table.sql()),
-            format!("as a superuser run ALTER ROLE ... BYPASSRLS, or give the role a policy with USING (true) for {commands}"),
+            format!(
+                "as a superuser run ALTER ROLE ... BYPASSRLS, or give the role a policy with USING (true) for \
+                 {commands}"
+            ),
         )
     }))
 }
 
-/// The table cannot be relayed.
+/// The reason why a table cannot be relayed.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{diagnosis}")]
 pub struct TableProblem {
     pub diagnosis: Diagnosis,
 }
 
-/// The table, if rows written to it reach the WAL.
+/// Returns the table, provided that its rows are written to the WAL.
 pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a TableFacts, TableProblem> {
     let problem = |reason: String, remedy: &str| Err(TableProblem { diagnosis: Diagnosis::new(reason, remedy) });
     let table = match lookup {
         TableLookup::Found(table) => table,
         TableLookup::Missing { search_path } => {
             let reason = format!("there is no table {name} (search path: {search_path})");
-            return problem(reason, "name it with postgres.table, or create it with `walpost setup --create-table`");
+            return problem(
+                reason,
+                "set postgres.table to an existing table, or create it with `walpost setup --create-table`",
+            );
         }
         TableLookup::Elsewhere { schemas, search_path } => {
             let first = schemas.iter().find(|hint| hint.usable).or(schemas.first());
@@ -299,7 +314,7 @@ pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a Table
             let listed = search_path.split(',').any(|part| part.trim().trim_matches('"') == schema);
             let schema = quote_ident(schema);
             if listed || first.is_some_and(|hint| !hint.usable) {
-                let reason = format!("the role has no USAGE on schema {schema}, which holds {name}");
+                let reason = format!("the role has no USAGE on schema {schema}, which contains {name}");
                 return problem(reason, &format!("run GRANT USAGE ON SCHEMA {schema} TO the role"));
             }
             let hint = format!("{schema}.{}", quote_ident(&name.name));
@@ -310,7 +325,7 @@ pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a Table
     let sql = table.sql();
     let not_a_table = |what| {
         let reason = format!("{sql} is {what}, and only the rows of a table or partitioned table are in the WAL");
-        problem(reason, "name the table behind it")
+        problem(reason, "set postgres.table to the underlying table")
     };
     let not_in_wal = |what| {
         let reason = format!("table {sql} is {what}, so its rows are not in the WAL");
@@ -325,7 +340,7 @@ pub fn usable<'a>(name: &TableName, lookup: &'a TableLookup) -> Result<&'a Table
         _ if table.unlogged_partitions.is_empty() => Ok(table),
         _ => problem(
             format!("partitions of {sql} are not in the WAL: {}", table.unlogged_partitions.join(", ")),
-            "run ALTER TABLE ... SET LOGGED for each",
+            "run ALTER TABLE ... SET LOGGED for each of them",
         ),
     }
 }

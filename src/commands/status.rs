@@ -278,7 +278,7 @@ mod tests {
     #[tokio::test]
     async fn another_program_at_the_address_is_no_relay() {
         for (answer, says) in [
-            ("HTTP/1.1 404 Not Found\r\n\r\n", "the code 404"),
+            ("HTTP/1.1 404 Not Found\r\n\r\n", "HTTP status 404"),
             ("HTTP/1.1 200 OK\r\n\r\n<html>", "expected value"),
             ("HTTP/1.1 200 OK\r\n\r\n{\"state\":\"dancing\"}", "dancing"),
             ("SSH-2.0\r\n", "not HTTP"),
@@ -292,7 +292,12 @@ mod tests {
                 stream.write_all(answer.as_bytes()).await.unwrap();
             };
             let (text, ()) = tokio::join!(printed(&config, false, None), stranger);
-            assert!(text.contains("not_running") && text.contains("is no walpost") && text.contains(says), "{text}");
+            assert!(
+                text.contains("not_running")
+                    && text.contains("is not a compatible version of walpost")
+                    && text.contains(says),
+                "{text}"
+            );
         }
     }
 
@@ -301,6 +306,6 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let http = config(listener.local_addr().ok()).http;
         let error = request_status(&http, Duration::from_millis(20)).await.err().unwrap();
-        assert!(error.to_string().ends_with("did not answer within 20ms"), "{error}");
+        assert!(error.to_string().ends_with("did not respond within 20ms"), "{error}");
     }
 }

@@ -236,7 +236,7 @@ mod tests {
         }
         assert!(sql_name("Odd Name").is_ok());
         assert!(table_name("app.\"Odd Name\"").is_ok());
-        assert!(table_name("Odd Name").unwrap_err().contains("quote odd parts"));
+        assert!(table_name("Odd Name").unwrap_err().contains("quote any unusual part"));
         assert!(sql_name("").is_err() && sql_name(&"é".repeat(32)).is_err());
     }
 

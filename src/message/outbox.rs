@@ -1,14 +1,6 @@
-//! A row of the outbox table becomes an [`OutboxMessage`]: columns are found by name, once per Relation message.
-//! Pure: no I/O, and no input makes it panic.
-//!
-//! ```text
-//!  field      what a column can mean, and the names that are usual for it
-//!  mapping    which column is which field, once per Relation; then row by row
-//!  expression what a setting may name: a column, a member of its JSON, the whole row; filters
-//!  reader     reads an expression from rows, with json, filters and whole_row
-//!  describe   a message or row as text for logs
-//!  poison     why a message can never be sent as it is
-//! ```
+//! Reads an [`OutboxMessage`] from a row of the outbox table. A [`Mapping`] assigns columns to each [`Field`] once per
+//! Relation message, and a [`FieldReader`] evaluates a field's column expression for each row. A row that cannot be
+//! sent results in a [`Poison`]. This module does no I/O, and no input makes it panic.
 
 use bytes::Bytes;
 
@@ -44,38 +36,39 @@ pub(crate) use filters::base64;
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
 pub(crate) use poison::REPLACE_ROW;
 
-/// One outbox row, by the meaning of its columns. The bytes are slices of the frame it came in, except a `bytea`
-/// payload, which arrives as hex.
+/// The fields of one outbox row. The values are slices of the row's frame, unless they had to be decoded, as a `bytea`
+/// does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutboxMessage {
-    /// `message_id`, or `id` where that is NULL or absent.
+    /// The `message_id` column, or `id` if that is NULL or absent.
     pub message_id: Bytes,
     pub aggregate_type: Option<Bytes>,
     pub aggregate_id: Option<Bytes>,
     pub event_type: Option<Bytes>,
-    /// The `topic` column; NULL and empty count as absent.
+    /// The `topic` column. NULL and the empty string are treated as absent.
     pub topic: Option<Bytes>,
-    /// The record's value; None for SQL NULL.
+    /// The record's value, or `None` for SQL NULL.
     pub payload: Option<Bytes>,
     /// The JSON text of the `headers` column.
     pub headers: Option<Bytes>,
     pub created_at: Option<Bytes>,
     pub available_at: Option<Bytes>,
-    /// The number of the payload's schema in a registry.
+    /// The id of the payload's schema in a schema registry.
     pub schema_id: Option<Bytes>,
-    /// The partition that the row names itself.
+    /// The partition that the row specifies.
     pub partition: Option<Bytes>,
 }
 
-/// The id of a row of which nothing else need be readable, as [`Mapping::message`] would find it.
+/// Returns the id that [`Mapping::message`] would find, even if the rest of the row is unreadable.
 pub fn row_id(row: &Row, columns: &Columns) -> Option<Bytes> {
-    let (message_id, id) = ("message_id".to_owned(), "id".to_owned());
+    let message_id = "message_id".to_owned();
+    let id = "id".to_owned();
     let names = columns.message_id.iter().chain([&message_id]).chain(&columns.id).chain([&id]);
     let column = |name: &String| row.relation.columns.iter().position(|column| column.name == *name);
     Mapping::id_of(row, columns).or_else(|| names.filter_map(column).find_map(|index| row.text(index)))
 }
 
-/// The text of a column without taking a hold on the frame; None for NULL or where there is no such column.
+/// Borrows the text of a column without cloning the frame. Returns `None` if the column is NULL or does not exist.
 pub(crate) fn column_bytes(row: &Row, index: usize) -> Option<&[u8]> {
     match row.values.get(index)? {
         Value::Null => None,

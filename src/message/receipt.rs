@@ -1,7 +1,7 @@
-//! A receipt identifies a row as it was sent, so that clean-up can find exactly that row later. This module does no I/O.
+//! A receipt identifies a row as it was sent, so that cleanup can find exactly that row later. This module does no I/O.
 //!
-//! The key finds the row through an index. The witness, a digest that SQL can compute too, proves that it is the same row: after
-//! `TRUNCATE ... RESTART IDENTITY`, a key alone would match a row that was never sent.
+//! The key finds the row through an index. The witness, a digest that SQL can also compute, proves that it is the same
+//! row. After `TRUNCATE ... RESTART IDENTITY`, the key alone would match a row that was never sent.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ const SEPARATOR: u8 = 31;
 /// The first half of a SHA-256 digest. `statement!(receipts, witness)` computes the same value.
 pub type Witness = [u8; 16];
 
-/// Which columns of a table the receipts should be made of.
+/// The columns from which a table's receipts should be built.
 #[derive(Clone, Debug, Default)]
 pub struct ReceiptPlan {
     pub table_oid: u32,
-    /// The first of these keys is used whose columns are all in the stream.
+    /// The candidate keys. The first one whose columns are all in the stream is used.
     pub keys: Vec<Vec<String>>,
     /// The columns that, together with the key, distinguish a row from every other.
     pub witness: Vec<String>,
@@ -29,7 +29,7 @@ pub struct ReceiptPlan {
     pub changing: Vec<String>,
 }
 
-/// The columns that some receipts were made of. They are stored with the receipts, because the table can change.
+/// The columns from which receipts were built. They are stored with the receipts, because the table can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceiptColumns {
     pub table_oid: u32,
@@ -37,16 +37,16 @@ pub struct ReceiptColumns {
     pub witness: Vec<String>,
 }
 
-/// The identity of one row.
+/// The key and the digest that identify one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     pub columns: Arc<ReceiptColumns>,
-    /// The texts of the key columns, each followed by a zero byte, which no text of Postgres contains.
+    /// The texts of the key columns, each followed by a zero byte, which Postgres text cannot contain.
     pub key: Vec<u8>,
     pub witness: Witness,
 }
 
-/// Makes receipts for the rows of one relation.
+/// Builds receipts for the rows of one relation.
 #[derive(Clone, Debug)]
 pub struct ReceiptReader {
     columns: Arc<ReceiptColumns>,
@@ -70,7 +70,7 @@ impl ReceiptReader {
         ReceiptReader { columns: Arc::new(columns), key, witness }
     }
 
-    /// Returns None if a column of the key is NULL, because such a row cannot be found again.
+    /// Builds a row's receipt. Returns `None` if a key column is NULL, because such a row cannot be found again.
     pub fn read(&self, row: &Row) -> Option<Receipt> {
         let mut key = Vec::new();
         for index in &self.key {

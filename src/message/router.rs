@@ -1,14 +1,5 @@
-//! An [`OutboxMessage`] becomes a [`Record`]: topic, key, value, headers and the hash that chooses the partition.
-//! Pure: no I/O, and no input makes it panic.
-//!
-//! ```text
-//!  binding    the settings for one relation's columns
-//!  template   route.topic, taken apart once             topic     which names Kafka allows
-//!  headers    the row's JSON object → Kafka headers     token     where a record stands in the stream
-//!  own_headers  what walpost writes on every record     event_time  times as CloudEvents requires them
-//!  partition  the hashes of Java, librdkafka, Sarama    intern    one copy of each name, bounded
-//!  connect    the formats of Debezium and Kafka Connect, if `connect.*` asks for them
-//! ```
+//! Builds a Kafka [`Record`] from an [`OutboxMessage`]: its topic, key, value and headers, and the hash that chooses
+//! its partition. This module does no I/O, and no input makes it panic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,14 +45,14 @@ pub use template::TemplateError;
 pub use token::{ParseTokenError, Token};
 pub use topic::{BadTopicName, check as check_topic_name};
 
-/// Why a row is published from the table: the value of the header `headers.origin`.
+/// The command that publishes a row from the table. It is the value of the header `headers.origin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Origin {
-    /// `walpost recover`: the slot was lost, and the log with it.
+    /// `walpost recover` publishes rows that the slot can no longer send.
     Recover,
-    /// `walpost backfill`: a polling relay has left it unpublished.
+    /// `walpost backfill` publishes rows that predate the slot.
     Backfill,
-    /// `walpost replay`: the user requests it again.
+    /// `walpost replay` publishes rows again at the user's request.
     Replay,
 }
 
@@ -75,29 +66,30 @@ impl Origin {
     }
 }
 
-/// Where a row was read, which its record tells: one from the log has a place in the stream, one from the table has none.
+/// Where a row was read. A row from the WAL has a token, and a row from the table has an origin instead.
 #[derive(Clone, Copy, Debug)]
 enum RecordProvenance {
-    Log(Token),
+    Wal(Token),
     Table(Origin),
 }
 
-/// What becomes of a message that is no poison.
+/// The result of routing a valid message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteResult {
     Publish(Record),
-    /// Not published, because the settings say so; counted by its reason.
+    /// The settings specify that the message is not published.
     Skip(SkipReason),
 }
 
+/// The reason why a valid message is not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SkipReason {
-    /// `on_null_payload = "skip"`.
+    /// The payload is NULL, and `on_null_payload` is `skip`.
     NullPayload,
 }
 
 impl SkipReason {
-    /// The label of the metric.
+    /// Returns the value of the metric label.
     pub fn as_str(self) -> &'static str {
         match self {
             SkipReason::NullPayload => "null_payload",
@@ -105,33 +97,33 @@ impl SkipReason {
     }
 }
 
-/// Makes records. One for the life of the relay; each Relation is bound before its first row is routed.
+/// Builds Kafka records from messages. Each relation must be bound before its first row is routed.
 #[derive(Debug)]
 pub struct Router {
     template: Template,
-    /// Only the default template yields to a column that is named like a topic.
+    /// Only the default template gives way to a column that is named like a topic.
     template_is_default: bool,
     partitioner: Partitioner,
     on_null_payload: OnNullPayload,
     on_null_key: OnNullKey,
     own: OwnHeaders,
-    /// None unless the settings convert a part of the record.
+    /// `None` unless the settings convert a part of the record.
     connect: Option<ConnectFormat>,
-    /// By the relation's OID.
+    /// The routing of each bound relation, by OID.
     bindings: BTreeMap<u32, RelationRouting>,
     topics: InternedNames,
     header_names: InternedNames,
-    /// Where a topic's name is put together; kept for its capacity.
+    /// A reusable buffer in which topic names are built.
     scratch: Vec<u8>,
-    /// Of the further tables.
+    /// The routers of the additional tables.
     further: Vec<(TableName, Router)>,
 }
 
 impl Router {
-    /// Parses the topic template.
+    /// Creates a router, and parses its topic templates.
     pub fn new(config: &Config) -> Result<Router, TemplateError> {
         let of_table = |own: &Config| {
-            // The loader has parsed it before.
+            // Loading the settings has already validated the name.
             let name = TableName::parse(&own.postgres.table).ok()?;
             Some(Router::new(own).map(|router| (name, router)))
         };
@@ -151,7 +143,7 @@ impl Router {
         })
     }
 
-    /// The one for rows of this relation.
+    /// Returns the router that is responsible for this relation.
     fn of(&mut self, relation: &Relation) -> &mut Router {
         let index = self.further.iter().position(|(name, _)| name.is(&relation.schema, &relation.name));
         match index {
@@ -160,8 +152,8 @@ impl Router {
         }
     }
 
-    /// Finds the columns that the topic template and `headers.columns` name. Once per Relation message, and again
-    /// when a relation is sent again; rows of other relations are not touched by it.
+    /// Resolves the columns that the topic template and `headers.columns` name. Call it for every Relation message. The
+    /// bindings of other relations are not affected.
     pub fn bind(&mut self, relation: &Relation, mapping: &Mapping) -> Result<(), MappingError> {
         self.of(relation).bind_own(relation, mapping)
     }
@@ -171,10 +163,10 @@ impl Router {
             let columns = relation.columns.iter().map(|column| column.name.as_str());
             nearest_name(name, columns).map(str::to_owned)
         };
-        // Of a field that some tables have, not of a name that nobody knows.
+        // Only a known field may be absent, not an arbitrary name.
         let may_lack = |name: &str| {
             let field = name.split('|').next().and_then(Field::by_name);
-            field.is_some() && mapping.found(Field::Topic).is_some() || mapping.is_of_the_log()
+            field.is_some() && mapping.found(Field::Topic).is_some() || mapping.is_from_wal()
         };
         let place = |setting: &str, text: &str| {
             let expression =
@@ -203,8 +195,8 @@ impl Router {
         };
         let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
             Some(found) => Ok(Some(found)),
-            // A logical message has no further columns: the header is null.
-            None if relation.oid == MESSAGES_OID || mapping.is_of_the_log() => Ok(None),
+            // A logical message or an older row lacks the column, so the header is null.
+            None if relation.oid == MESSAGES_OID || mapping.is_from_wal() => Ok(None),
             None => Err(MappingError::Header {
                 header: header.to_string(),
                 table: table_name(relation),
@@ -236,7 +228,7 @@ impl Router {
         Ok(())
     }
 
-    /// Which columns of the relation the mapping, the topic and the headers read, by their places.
+    /// Returns the indexes of the columns that the mapping, the topic and the headers read.
     pub fn columns_read(&mut self, relation: &Relation, mapping: &Mapping) -> Result<BTreeSet<usize>, MappingError> {
         self.bind(relation, mapping)?;
         let mut read: BTreeSet<usize> = BTreeSet::new();
@@ -258,22 +250,22 @@ impl Router {
         Ok(read)
     }
 
-    /// The record of a message. `row` is the row that the message was made of.
+    /// Builds the record for `message`, which was read from `row`.
     ///
     /// # Panics
     ///
-    /// When the row's relation was never bound: that is a fault of the caller, not of the row, and going on would
-    /// park a valid row.
+    /// Panics if the row's relation was never bound. That is a bug in the caller, and continuing would park a valid
+    /// row.
     pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<RouteResult, Poison> {
-        self.of(&row.relation).record(message, row, RecordProvenance::Log(token))
+        self.of(&row.relation).record(message, row, RecordProvenance::Wal(token))
     }
 
-    /// The record of a message that was read from the table: the same, but with its origin for a token, because the table
-    /// knows no order of commits.
+    /// Builds the record for a message that was read from the table. It carries its origin instead of a token, because
+    /// the table does not record the order of commits.
     ///
     /// # Panics
     ///
-    /// As [`Router::route`].
+    /// Panics if the row's relation was never bound.
     pub fn route_from_table(
         &mut self,
         message: &OutboxMessage,
@@ -297,13 +289,14 @@ impl Router {
         let topic = topic_name(binding, &self.template, &mut self.topics, &mut self.scratch, message, row)?;
         let headers = self.own.write(binding, &mut self.header_names, message, row, read)?;
         if let Some(connect) = &binding.connect {
-            let (key, value) = (message.aggregate_id.clone(), message.payload.clone());
+            let key = message.aggregate_id.clone();
+            let value = message.payload.clone();
             let record = Record { topic, key, value, headers, partition_hash: 0, timestamp: None };
             return self.converted(connect, record, message, row).map(RouteResult::Publish);
         }
         let partition_hash = match &message.partition {
             None => self.partition_hash(message.aggregate_id.as_ref(), &message.message_id),
-            // The partition is the hash modulo the number of partitions, so a number below that is its own.
+            // The partition is the hash modulo the number of partitions, so a valid partition number is its own hash.
             Some(number) => partition_number(number)?,
         };
         Ok(RouteResult::Publish(Record {
@@ -335,38 +328,38 @@ impl Router {
         Ok(Record { value: framed(record.value.as_ref(), message.schema_id.as_ref())?, ..record })
     }
 
-    /// The key that the message's record has, or would have if the rest of the row could be sent.
+    /// Returns the key that the message's record has, or would have if the rest of the row could be sent.
     ///
     /// # Panics
     ///
-    /// As [`Router::route`].
+    /// Panics if the row's relation was never bound.
     pub fn key(&mut self, message: &OutboxMessage, row: &Row) -> Option<Bytes> {
         let connect = bound(&self.of(&row.relation).bindings, row).connect.as_ref();
         connect.and_then(|connect| connect.key(message, row).ok()).unwrap_or_else(|| message.aggregate_id.clone())
     }
 
-    /// The id of the message that a record was made of, if the record has a header for it.
+    /// Returns the id of the message from which a record was built, if the record has a header for it.
     pub fn message_id(&self, record: &Record) -> Option<Bytes> {
         let id = record.header(self.own.id.as_ref()?)?;
         Some(connect::plain_id(self.connect.as_ref().and_then(|format| format.headers), id))
     }
 
-    /// The hash that chooses the partition of a key; without one, of the message's id.
+    /// Returns the hash that chooses a record's partition. Without a key, the message id is hashed.
     pub fn partition_hash(&self, key: Option<&Bytes>, message_id: &[u8]) -> u32 {
         match key {
             Some(key) if !key.is_empty() => partition::hash(self.partitioner, key),
-            // There is no earlier producer whose placement could be kept, so the partitioner's setting has no say.
+            // Keyless records have no placement to preserve, so `route.partitioner` does not apply.
             _ => partition::murmur2(message_id),
         }
     }
 
-    /// What is known of a message that has no record: for the dead letters. The topic is empty where none can be told; the
-    /// value is the payload, else the whole row.
+    /// Builds the basis of a dead letter for a row that could not be routed. The topic is empty if it cannot be
+    /// determined. The value is the payload, or else the whole row.
     pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
-        self.of(&row.relation).bare(row, message, RecordProvenance::Log(token))
+        self.of(&row.relation).bare(row, message, RecordProvenance::Wal(token))
     }
 
-    /// The same of a row of the table.
+    /// Like [`Router::fallback_record`], but for a row that was read from the table.
     pub fn fallback_record_from_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
         self.of(&row.relation).bare(row, message, RecordProvenance::Table(origin))
     }
@@ -379,7 +372,7 @@ impl Router {
             headers.push(Header { name: name.clone(), value: Some(id.clone()) });
         }
         let (name, value) = match read {
-            RecordProvenance::Log(token) => (&self.own.token, token.to_bytes()),
+            RecordProvenance::Wal(token) => (&self.own.token, token.to_bytes()),
             RecordProvenance::Table(origin) => (&self.own.origin, Bytes::from_static(origin.as_str().as_bytes())),
         };
         if let Some(name) = name {
@@ -398,11 +391,11 @@ impl Router {
         Record { topic, key, value: Some(value), headers, partition_hash, timestamp: None }
     }
 
-    /// The topic alone, for what is told about a message that has no record.
+    /// Returns only the topic, for reporting a message that has no record.
     ///
     /// # Panics
     ///
-    /// As [`Router::route`].
+    /// Panics if the row's relation was never bound.
     pub fn topic(&mut self, message: &OutboxMessage, row: &Row) -> Result<Arc<str>, Poison> {
         let router = self.of(&row.relation);
         let binding = bound(&router.bindings, row);
@@ -410,8 +403,8 @@ impl Router {
     }
 }
 
-/// The payload, with the frame of a schema registry where the row names a schema: a zero byte and the schema's number, four bytes with the
-/// highest first (Confluent's wire format).
+/// Returns the payload, in Confluent's wire format if the row names a schema. That format prepends a zero byte and the
+/// schema id as four big-endian bytes.
 #[inline]
 fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<Bytes>, Poison> {
     let (Some(payload), Some(schema_id)) = (payload, schema_id) else { return Ok(payload.cloned()) };
@@ -419,7 +412,7 @@ fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<B
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
         return Err(Poison::new(
             PoisonReason::BadPayload,
-            format!("the schema's id is {}, which is no number from 0 to {}", QuotedBytes(schema_id), i32::MAX),
+            format!("the schema id is {}, but must be an integer from 0 to {}", QuotedBytes(schema_id), i32::MAX),
         ));
     };
     let mut value = BytesMut::with_capacity(5 + payload.len());
@@ -429,12 +422,12 @@ fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<B
     Ok(Some(value.freeze()))
 }
 
-/// A partition that the row itself names.
+/// Parses the partition that a row specifies.
 fn partition_number(text: &[u8]) -> Result<u32, Poison> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<u32>().ok());
     number.ok_or_else(|| {
         let sentence = format!(
-            "the row's partition is {}, which is no number from 0 on; columns.partition names its column",
+            "the row's partition (columns.partition) is {}, but must be a non-negative integer",
             QuotedBytes(text)
         );
         Poison::new(PoisonReason::BadKey, sentence)
@@ -446,8 +439,8 @@ fn null_key(column: &str, empty: bool) -> Poison {
     Poison::new(
         PoisonReason::NullKey,
         format!(
-            "column \"{column}\" is {what}, and a record without a key has no place in any order; {REPLACE_ROW}, or \
-             allow it with on_null_key = \"allow\""
+            "column \"{column}\" is {what}, and a record without a key is not ordered; {REPLACE_ROW}, or allow it with \
+             on_null_key = \"allow\""
         ),
     )
 }
@@ -456,8 +449,8 @@ fn null_payload(column: &str) -> Poison {
     Poison::new(
         PoisonReason::NullPayload,
         format!(
-            "column \"{column}\" is NULL; say what that means with on_null_payload = \"tombstone\" (a record without \
-             a value) or \"skip\""
+            "column \"{column}\" is NULL; to allow that, set on_null_payload = \"tombstone\" (a record without a \
+             value) or \"skip\""
         ),
     )
 }

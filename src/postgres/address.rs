@@ -1,8 +1,8 @@
-//! The address of Postgres: a libpq URL or key=value text, what libpq's `PG*` variables add to it, and libpq's
-//! defaults. Reads no file and opens no connection, so that all of it can be tested as a table.
+//! Parses a connection string, which is a libpq URL or a list of key=value pairs, and completes it from libpq's `PG*`
+//! variables and defaults. This module opens no connection.
 //!
-//! An error here never repeats a value that could hold a part of a password: a forgotten `%40` or a missing quote
-//! moves the password's end to any place of the text.
+//! An error never repeats a value that could contain part of a password. A forgotten `%40` or a missing quote can move
+//! the end of the password to any place in the text.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,22 +15,23 @@ use crate::postgres::dsn::pairs;
 use crate::postgres::settings::ConnectionSettings;
 use crate::postgres::tls::TlsSettings;
 
-/// One of the address' servers.
+/// One of the servers that a connection string lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     pub host: Host,
-    /// `hostaddr`: connect there, without asking a name server; the host is still what the certificate must name.
+    /// The IP address to connect to without a DNS lookup. The certificate must still match the host.
     pub hostaddr: Option<IpAddr>,
     pub port: u16,
 }
 
+/// The `host` setting of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Host {
-    /// Name or IP address.
+    /// A host name or an IP address.
     Tcp(String),
-    /// The folder of the Unix socket.
+    /// The directory of a Unix socket.
     Unix(PathBuf),
-    /// Nothing was given: the usual socket folders, then localhost.
+    /// No host was given, so the usual socket directories are tried, and then localhost.
     Default,
 }
 
@@ -46,6 +47,7 @@ impl fmt::Display for Server {
     }
 }
 
+/// The kind of server that `target_session_attrs` requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionAttrs {
     Any,
@@ -56,6 +58,7 @@ pub enum SessionAttrs {
     PreferStandby,
 }
 
+/// The setting `channel_binding`, which ties SCRAM authentication to the TLS connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChannelBinding {
     Disable,
@@ -63,7 +66,7 @@ pub enum ChannelBinding {
     Require,
 }
 
-/// How a dead peer is noticed on an idle or a blocked connection.
+/// The TCP settings that detect a dead peer on an idle or blocked connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
     pub enabled: bool,
@@ -81,22 +84,22 @@ impl Default for Keepalive {
     }
 }
 
-/// Where a password is written.
+/// The origin of a password, so that an error can say where to correct it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PasswordSource {
-    /// The text that was read, wherever that came from.
+    /// The password is part of the connection string.
     Address,
     Variable(&'static str),
-    /// A setting of walpost.
+    /// The password is a setting of walpost.
     Setting(&'static str),
-    /// Read again at each connect.
+    /// The password is in a file, which is read again for each connection.
     File(PathBuf),
-    /// A token is obtained for each server when it is connected to.
+    /// A token is obtained for each server when connecting to it.
     Token(TokenMethod),
 }
 
 impl PasswordSource {
-    /// That of a secret, which `setting` gives.
+    /// Returns the origin of a secret that `setting` provides.
     pub(super) fn of(secret: Option<&SecretSource>, setting: &'static str) -> PasswordSource {
         match secret {
             Some(SecretSource::File(path)) => PasswordSource::File(path.clone()),
@@ -104,14 +107,14 @@ impl PasswordSource {
         }
     }
 
-    /// How the password is corrected, as the end of a sentence.
+    /// Returns a clause that explains how to correct the password.
     pub(super) fn correction(&self) -> String {
         match self {
-            PasswordSource::Address => "correct it in the address, then start walpost again".to_owned(),
-            PasswordSource::Variable(name) => format!("correct it in {name}, then start walpost again"),
-            PasswordSource::Setting(key) => format!(
-                "correct it in {key} (`walpost config show` says where that is written), then start walpost again"
-            ),
+            PasswordSource::Address => "correct it in the connection string, then restart walpost".to_owned(),
+            PasswordSource::Variable(name) => format!("correct it in {name}, then restart walpost"),
+            PasswordSource::Setting(key) => {
+                format!("correct it in {key} (`walpost config show` shows where that is set), then restart walpost")
+            }
             PasswordSource::File(path) => {
                 format!("correct it in {}, which a relay reads again automatically", path.display())
             }
@@ -121,27 +124,28 @@ impl PasswordSource {
                     .to_owned()
             }
             PasswordSource::Token(method) => format!(
-                "check that postgres.{} provides a token for this server, and that the role belongs to the token's identity",
+                "check that postgres.{} provides a token for this server, and that the role belongs to the token's \
+                 identity",
                 method.key()
             ),
         }
     }
 }
 
-/// Everything that a connection needs to know. `Debug` shows no secret.
+/// A parsed connection string, with everything that a connection needs. Its `Debug` output contains no secret.
 #[derive(Clone, Debug)]
 pub struct Address {
     pub servers: Vec<Server>,
     pub user: String,
     pub database: String,
     pub password: Option<Secret>,
-    /// For anyone who has to correct the password.
+    /// The origin of the password, for error messages.
     pub password_from: PasswordSource,
-    /// `passfile`; None: `~/.pgpass`.
+    /// The setting `passfile`. `None` stands for `~/.pgpass`.
     pub passfile: Option<PathBuf>,
-    /// `options`: the user's own server settings; ours are put after them and win.
+    /// The user's server settings from `options`. walpost's own settings follow them and take precedence.
     pub options: Option<String>,
-    /// For one IP address of one host, from the first packet to the end of authentication.
+    /// The timeout for one IP address of one host, from the first packet to the end of authentication.
     pub connect_timeout: Option<Duration>,
     pub session_attrs: SessionAttrs,
     pub channel_binding: ChannelBinding,
@@ -151,11 +155,11 @@ pub struct Address {
     pub home: Option<PathBuf>,
 }
 
-/// Where `PG*` variables and `HOME` come from: the process, or a test's table.
+/// Looks up `PG*` variables and `HOME`, either in the process environment or in a test's table.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Address {
-    /// Reads `text`; what it leaves out comes from `environment`, then from libpq's defaults.
+    /// Parses `text`. Settings that it omits come from `environment`, and then from libpq's defaults.
     pub fn parse(text: &str, environment: Environment) -> Result<Address, AddressError> {
         let mut settings = ConnectionSettings::default();
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
@@ -171,12 +175,12 @@ impl Address {
         Ok(Address { password_from, ..address })
     }
 
-    /// `host:port/database as user`, without a secret.
+    /// Returns `host:port/database as user`, which contains no secret.
     pub fn describe(&self) -> String {
         format!("{} as {}", self.place(), self.user)
     }
 
-    /// `host:port/database`.
+    /// Returns `host:port/database`.
     pub fn place(&self) -> String {
         let servers: Vec<String> = self.servers.iter().map(Server::to_string).collect();
         format!("{}/{}", servers.join(","), self.database)

@@ -1,26 +1,26 @@
-//! Why no connection to Postgres was made, over all the servers and addresses that were tried.
+//! The error of a failed connection to Postgres, which lists every server and IP address that was tried.
 
 use crate::postgres::address::{AddressError, PasswordSource};
 use crate::postgres::error::{ConnectionFailure, ErrorKind};
 
-/// One try to connect: to what, and how it ended.
+/// The target and the failure of one connection attempt.
 #[derive(Debug)]
 pub struct ConnectAttempt {
-    /// Host, port and IP address, or the path of the socket.
+    /// The host, port and IP address, or the path of the socket.
     pub target: String,
     pub failure: ConnectionFailure,
 }
 
-/// A connection could not be made, or a command on it failed.
+/// A connection could not be established, or a command on it failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("the address of Postgres cannot be used")]
+    #[error("the Postgres connection string cannot be used")]
     Address(#[from] AddressError),
     #[error("cannot connect to Postgres as {user:?} to database {database:?}: {}", list(attempts))]
     Connect {
         user: String,
         database: String,
-        /// Where the password is written that was sent.
+        /// The origin of the password that was sent.
         password_from: PasswordSource,
         attempts: Vec<ConnectAttempt>,
     },
@@ -35,8 +35,8 @@ fn list(attempts: &[ConnectAttempt]) -> String {
 }
 
 impl ConnectError {
-    /// The failure that says most: with several tries, the last that got an answer from a server. That a standby is one says
-    /// least: where hosts are listed for a failover, one always does.
+    /// Returns the most informative failure, which is the last response from a server. A server that was rejected as a
+    /// standby ranks below other responses, because a list of failover hosts always includes one.
     pub fn failure(&self) -> Option<&ConnectionFailure> {
         match self {
             ConnectError::Address(_) => None,
@@ -60,14 +60,14 @@ impl ConnectError {
         self.failure().and_then(ConnectionFailure::sqlstate)
     }
 
-    /// Whether an authentication method refused the password. PAM, which RDS uses for tokens, reports this without the
-    /// SQLSTATE of a wrong password.
+    /// Returns whether an authentication method rejected the password. PAM, which RDS uses for tokens, reports this
+    /// without the SQLSTATE of a wrong password.
     pub(super) fn is_refused_login(&self) -> bool {
         matches!(self.failure(), Some(ConnectionFailure::Server(error))
             if error.sqlstate == "28P01" || error.routine.as_deref() == Some("auth_failed"))
     }
 
-    /// What to do about it, in one sentence.
+    /// Returns the remedy in one sentence.
     pub fn remedy(&self) -> String {
         match self {
             ConnectError::Address(error) => error.remedy(),
@@ -118,8 +118,8 @@ mod tests {
         assert_eq!((mixed.kind(), mixed.sqlstate()), (ErrorKind::ShuttingDown, Some("57P03")));
         assert_eq!(
             mixed.to_string(),
-            "cannot connect to Postgres as \"relay\" to database \"shop\": h0:5432 (IPv4 10.0.0.0): connection refused; \
-             h1:5432 (IPv4 10.0.0.1): ERROR: no (SQLSTATE 57P03); h2:5432 (IPv4 10.0.0.2): connection refused"
+            "cannot connect to Postgres as \"relay\" to database \"shop\": h0:5432 (IPv4 10.0.0.0): connection \
+             refused; h1:5432 (IPv4 10.0.0.1): ERROR: no (SQLSTATE 57P03); h2:5432 (IPv4 10.0.0.2): connection refused"
         );
         let standby = || ConnectionFailure::SessionAttrs { wanted: "read-write", found: "read-only" };
         assert_eq!(error(vec![server("57P03"), standby()]).kind(), ErrorKind::ShuttingDown);

@@ -1,5 +1,5 @@
-//! From an address to a socket on which a session can begin: hosts in order, every IP address of each, TLS as the
-//! mode says, all within `connect_timeout`. The replication connection and the SQL sessions differ only in the
+//! Opens the socket for a session. It tries each host in order and each of its IP addresses, negotiates TLS according
+//! to `sslmode`, and applies `connect_timeout`. The replication connection and the SQL sessions differ only in the
 //! `Login` that they run on the socket.
 
 use std::future::Future;
@@ -20,10 +20,10 @@ use crate::postgres::socket::Socket;
 use crate::postgres::tls::{SslMode, Tls, TlsError};
 use crate::postgres::{passfile, token};
 
-/// Where libpq as Debian and as upstream builds it looks for a socket.
+/// The default socket directories of Debian's libpq and of upstream libpq.
 const SOCKET_FOLDERS: &[&str] = &["/var/run/postgresql", "/tmp"];
 
-/// What a kind of session does on a fresh socket: startup and authentication.
+/// The startup and authentication that a kind of session performs on a new socket.
 pub(crate) trait Login: Sync {
     type Session: Send;
     fn begin(
@@ -33,18 +33,18 @@ pub(crate) trait Login: Sync {
     ) -> impl Future<Output = Result<Self::Session, ConnectionFailure>> + Send;
 }
 
-/// With what to enter at the server that was reached.
+/// The settings and the password for logging in to one server.
 pub(crate) struct LoginContext<'a> {
     pub address: &'a Address,
     pub password: Option<Secret>,
     pub session_attrs: SessionAttrs,
-    /// For messages: host, port, IP address.
+    /// The host, port and IP address, for use in messages.
     pub target: String,
 }
 
 impl LoginContext<'_> {
-    /// Is this the kind of server that target_session_attrs asks for? Since PostgreSQL 14 it says so by itself, in two
-    /// parameters; where it does not, it is taken.
+    /// Checks that the server is of the kind that `target_session_attrs` requires. From PostgreSQL 14 on, a server
+    /// reports its kind in two parameters. A server that does not is accepted.
     pub(crate) fn check_attrs(&self, parameter: impl Fn(&str) -> Option<String>) -> Result<(), ConnectionFailure> {
         let on = |name| parameter(name).map(|value| value == "on");
         let standby = on("in_hot_standby");
@@ -63,7 +63,7 @@ impl LoginContext<'_> {
     }
 }
 
-/// Tries servers until one lets us in; the error names every try.
+/// Tries the servers until one accepts the login. The error lists every attempt.
 pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L::Session, ConnectError> {
     match search(address, login, false).await {
         // The cached token may have been revoked, or may have expired without saying when it would.
@@ -91,7 +91,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
             return Err(refused(attempts));
         }
     };
-    // prefer-standby: first only standbys, then whatever there is.
+    // With prefer-standby, the first pass accepts only standbys and the second accepts any server.
     let passes: &[SessionAttrs] = match address.session_attrs {
         SessionAttrs::PreferStandby => &[SessionAttrs::Standby, SessionAttrs::Any],
         _ => std::slice::from_ref(&address.session_attrs),
@@ -132,7 +132,8 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
                         Ok(session) => return Ok(session),
                         Err(failure) => failure,
                     };
-                    let (ends, other_way) = (ends_the_search(&failure), helped_by_other_way(step, &failure));
+                    let ends = ends_the_search(&failure);
+                    let other_way = helped_by_other_way(step, &failure);
                     attempts.push(ConnectAttempt { target: entry.target.clone(), failure });
                     if other_way {
                         continue;
@@ -160,7 +161,7 @@ async fn within<T>(
     }
 }
 
-/// A server that answered and refused us will refuse us everywhere; the others may be tried for the rest.
+/// Returns whether to stop trying other servers. If one has rejected the login, the others would reject it too.
 fn ends_the_search(failure: &ConnectionFailure) -> bool {
     use ErrorKind::*;
     !matches!(failure.kind(), Unreachable | ShuttingDown | TooManyConnections | ReadOnly | Tls | Protocol)
@@ -171,7 +172,7 @@ fn shuffled<T>(items: &[T], shuffle: bool) -> Vec<&T> {
     if shuffle {
         let mut random = [0; 8];
         for at in (1..order.len()).rev() {
-            // Without randomness the order stays, which is no reason to fail.
+            // If no random bytes are available, an unshuffled order is acceptable.
             let _ = openssl::rand::rand_bytes(&mut random);
             order.swap(at, (u64::from_ne_bytes(random) % (at as u64 + 1)) as usize);
         }
@@ -179,6 +180,7 @@ fn shuffled<T>(items: &[T], shuffle: bool) -> Vec<&T> {
     order
 }
 
+/// One resolved socket address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Endpoint {
     Tcp(SocketAddr),
@@ -230,7 +232,7 @@ fn passfile(address: &Address) -> Option<PathBuf> {
     address.passfile.clone().or_else(|| Some(address.home.as_ref()?.join(".pgpass")))
 }
 
-/// Where the password is written that was sent.
+/// Returns the origin of the password that was sent.
 fn password_from(address: &Address) -> PasswordSource {
     match (&address.password, passfile(address)) {
         _ if matches!(address.password_from, PasswordSource::Token(_)) => address.password_from.clone(),
@@ -244,7 +246,7 @@ fn password(address: &Address, server: &Server) -> Option<Secret> {
         return address.password.clone();
     }
     let path = passfile(address)?;
-    // As in libpq, the usual socket folder goes by the name of localhost.
+    // As in libpq, a default socket directory matches the host name localhost.
     let host = match (&server.host, server.hostaddr) {
         (Host::Tcp(name), _) => name.clone(),
         (Host::Unix(folder), _) if SOCKET_FOLDERS.iter().any(|usual| folder == Path::new(usual)) => "localhost".into(),
@@ -255,12 +257,12 @@ fn password(address: &Address, server: &Server) -> Option<Secret> {
     passfile::look_up(&path, &host, server.port, &address.database, &address.user)
 }
 
-/// One way of using TLS. A mode is a list of ways.
+/// How one connection attempt uses TLS. Each `sslmode` is a sequence of these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TlsAttempt {
     Plain,
     Tls,
-    /// TLS if the server offers it, else plain on the same socket.
+    /// Use TLS if the server offers it, and otherwise continue unencrypted on the same socket.
     Offered,
 }
 
@@ -274,7 +276,8 @@ fn steps(mode: SslMode, endpoint: &Endpoint) -> &'static [TlsAttempt] {
     }
 }
 
-/// Would the mode's next way have a chance? Not after a wrong password: it would be sent a second time.
+/// Returns whether the mode's next attempt could succeed. It cannot after a wrong password, which would only be sent a
+/// second time.
 fn helped_by_other_way(step: TlsAttempt, failure: &ConnectionFailure) -> bool {
     let refused = failure
         .sqlstate()
@@ -316,22 +319,22 @@ async fn open(
     Ok(raw.encrypt(tls, host).await?)
 }
 
-/// Asks whether the server speaks TLS. Exactly one byte is read: what a man in the middle puts behind it goes into the
-/// handshake and breaks it.
+/// Asks whether the server supports TLS. Exactly one byte is read, so that any data that a man in the middle appends
+/// goes into the handshake and breaks it.
 async fn offers_tls(raw: &mut Socket) -> Result<bool, ConnectionFailure> {
-    const DURING: &str = "asking for TLS";
+    const DURING: &str = "requesting TLS";
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     raw.write_all(&request).await.map_err(|error| ConnectionFailure::io(DURING, error))?;
     match raw.read_u8().await.map_err(|error| ConnectionFailure::io(DURING, error))? {
         b'S' => Ok(true),
         b'N' => Ok(false),
-        // An error text before TLS could come from anybody and is not read.
-        tag => Err(ProtocolError::Unexpected { tag, during: "as the answer to the request for TLS" }.into()),
+        // An error message before TLS is unauthenticated, so it is not read.
+        tag => Err(ProtocolError::Unexpected { tag, during: "in response to the TLS request" }.into()),
     }
 }
 
-/// SO_RCVBUF stays as it is: setting it would switch the kernel's own tuning off.
+/// Sets the socket options. SO_RCVBUF is left alone, because setting it would disable the kernel's automatic tuning.
 fn tune(stream: &TcpStream, keepalive: &Keepalive) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);

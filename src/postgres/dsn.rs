@@ -1,7 +1,6 @@
-//! The forms in which people write an address, as text: libpq's URL and its `key=value key='va lue'`, and what other programs make of
-//! them (`jdbc:`, `Host=h;Username=u`, a password with a bare `@`). Gives names and values in order; what they mean is a matter of
-//! `settings`, and the tests are those of `address`. A text is split in the one way that gives an address, or refused; nothing is
-//! guessed.
+//! Splits a connection string into names and values, which `settings` then interprets. It accepts libpq's URL and
+//! key=value forms, and the variants of other programs, such as `jdbc:`, `Host=h;Username=u` and a password with an
+//! unescaped `@`. A string is accepted only if it can be split in exactly one way. The tests are in `address`.
 
 use std::net::Ipv6Addr;
 
@@ -9,13 +8,14 @@ use crate::config::redact;
 use crate::postgres::address_error::AddressError;
 use crate::postgres::keys;
 
+/// The settings of a connection string, in the order in which they were written.
 type KeyValuePairs = Vec<(String, String)>;
 
-/// In what stands before `://`: `postgresql`, `django.db.backends.postgresql`, `pdo_pgsql`.
+/// Substrings that identify a Postgres scheme, as in `postgresql`, `django.db.backends.postgresql` and `pdo_pgsql`.
 const IN_SCHEMES: &[&str] = &["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
 const SCHEMES: &[&str] = &["pg", "pgx", "pgx4", "pgx5", "ecto"];
 
-/// Schemes of other servers and places. These alone may be repeated: any other could be a part of a secret.
+/// Schemes of other systems. An error may quote only these, because any other text could be part of a secret.
 const OTHER_SCHEMES: &[&str] = &[
     "mysql",
     "mariadb",
@@ -36,7 +36,7 @@ const OTHER_SCHEMES: &[&str] = &[
     "prisma+postgres",
 ];
 
-/// Splits an address into its settings, in order.
+/// Splits a connection string into its settings, in order.
 pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let text = text.trim();
     let text = if text.starts_with(is_quote) { text.trim_matches(is_quote) } else { text };
@@ -52,13 +52,13 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
             false => Err(AddressError::Scheme(url.of_others())),
         };
     }
-    // Of a server on this machine.
+    // This JDBC form refers to a local server.
     if let Some((scheme, database)) = text.split_at_checked("jdbc:postgresql:".len())
         && scheme.eq_ignore_ascii_case("jdbc:postgresql:")
     {
         return url_pairs(&format!("/{}", database.trim_start_matches('/')));
     }
-    // `pgsql:host=...`, as PHP has it, and `DATABASE_URL="host=..."`.
+    // This handles PHP's `pgsql:host=...`, and `DATABASE_URL="host=..."`.
     if let Some((name, rest)) = text.split_once([':', '='])
         && (is_scheme(name) || (is_name(name) && keys::known(name).is_none()))
         && begins_setting(rest.trim_start_matches(is_quote))
@@ -69,7 +69,7 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     if text.is_empty() || (name.len() < text.len() && is_name(name)) {
         return key_value_pairs(text);
     }
-    // `user:password@host:port/database`; a name alone could be anything, also a password.
+    // This handles `user:password@host:port/database`. A bare name could be anything, including a password.
     let bare = text.strip_prefix("//").unwrap_or(text);
     let has_port = |server: &str| server.rsplit_once(':').is_some_and(|(_, port)| !port.is_empty() && is_port(port));
     let begins_with_server = bare.split_once('/').is_some_and(|(server, _)| has_port(server));
@@ -77,19 +77,20 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     if is_url && !bare.contains("://") && !begins_with_scheme(bare) {
         return url_pairs(bare);
     }
-    // `postgres`, `host=` and `jdbc:postgres`.
+    // These are the base64 encodings of `postgres`, `host=` and `jdbc:postgres`.
     let is_base64 = ["cG9zdGdyZ", "aG9zdD", "amRiYzpwb3N0Z3"].iter().any(|start| text.starts_with(start));
     Err(if is_base64 { AddressError::Base64 } else { AddressError::Form })
 }
 
-/// Does it stand for Postgres, with or without a driver (`postgresql+psycopg`)?
+/// Returns whether a scheme denotes Postgres, with or without a driver as in `postgresql+psycopg`.
 fn is_scheme(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let name = text.split('+').next().unwrap_or_default();
     SCHEMES.contains(&name) || (is_name(name) && IN_SCHEMES.iter().any(|part| name.contains(part)))
 }
 
-/// `postgres:/host`, `postgres//host` and `postgres:user:password@host`, which would all be something else without a scheme.
+/// Detects a mistyped scheme such as `postgres:/host`, `postgres//host` or `postgres:user:password@host`, which would
+/// otherwise be misread as a URL without a scheme.
 fn begins_with_scheme(text: &str) -> bool {
     let (scheme, rest) = text.split_at(text.find([':', '/']).unwrap_or(text.len()));
     let login = rest.split('@').next().unwrap_or_default();
@@ -97,7 +98,7 @@ fn begins_with_scheme(text: &str) -> bool {
         && (rest.starts_with(":/") || rest.starts_with("//") || login.matches(':').count() > 1)
 }
 
-/// `${PASSWORD}`, `$(PASSWORD)` or `{{ password }}`: whatever should have filled it in did not.
+/// Detects an unexpanded variable such as `${PASSWORD}`, `$(PASSWORD)` or `{{ password }}`.
 fn holds_placeholder(text: &str) -> bool {
     [("${", "}"), ("$(", ")"), ("{{", "}}")].iter().any(|(open, close)| {
         let inner = text.split_once(open).and_then(|(_, rest)| rest.split_once(close)).map(|(inner, _)| inner.trim());
@@ -105,7 +106,7 @@ fn holds_placeholder(text: &str) -> bool {
     })
 }
 
-/// As managers of secrets keep it: `{"username": ..., "password": ..., "host": ...}`.
+/// Parses the JSON form that secret managers use: `{"username": ..., "password": ..., "host": ...}`.
 fn json_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let members: serde_json::Map<String, serde_json::Value> =
         serde_json::from_str(text).map_err(|_| AddressError::Form)?;
@@ -121,13 +122,14 @@ fn is_quote(c: char) -> bool {
     matches!(c, '"' | '\'' | '`' | '\u{2018}'..='\u{201f}')
 }
 
+/// A URL that was split at its `://`.
 struct Url<'a> {
     scheme: &'a str,
     rest: &'a str,
 }
 
 impl<'a> Url<'a> {
-    /// The URL that `text` is, or that a name stands before (`DATABASE_URL=...`, `psql '...'`).
+    /// Finds the URL in `text`. It may follow a label, as in `DATABASE_URL=...` or `psql '...'`.
     fn find(text: &'a str) -> Option<Url<'a>> {
         let (before, rest) = text.split_once("://")?;
         let of_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '.' | '_' | '-' | ':');
@@ -152,27 +154,27 @@ impl<'a> Url<'a> {
         is_scheme(&self.name())
     }
 
-    /// The scheme, where it is a well-known one.
+    /// Returns the scheme if it is one of [`OTHER_SCHEMES`].
     fn of_others(&self) -> Option<&'static str> {
         OTHER_SCHEMES.iter().copied().find(|other| *other == self.name())
     }
 }
 
 fn url_pairs(rest: &str) -> Result<KeyValuePairs, AddressError> {
-    // A line break is no part of a URL: it came with a value that was put in.
+    // A URL cannot contain a line break, so one can only have come from a substituted value.
     let rest: String = rest.trim_start().chars().filter(|c| !matches!(c, '\r' | '\n' | '\t')).collect();
     let rest = rest.as_str();
     let reading = |at: Option<usize>| match at.and_then(|at| Some((rest.get(..at)?, rest.get(at + 1..)?))) {
         Some((login, place)) => read_url(Some(login), place),
         None => read_url(None, rest),
     };
-    // libpq's own reading: a login ends at the first `@`, if that comes before any `/`.
+    // In libpq, the credentials end at the first `@`, provided that it precedes any `/`.
     let first = rest.find(['@', '/']).filter(|at| rest.get(*at..).is_some_and(|rest| rest.starts_with('@')));
     let strict = reading(first);
     if strict.is_ok() {
         return strict;
     }
-    // A password with a bare `@` or `/` in it ends at the one `@` behind which a server can be.
+    // A password with an unescaped `@` or `/` ends at the only `@` that a valid server can follow.
     let others = std::iter::once(None).chain(rest.match_indices('@').map(|(at, _)| Some(at)));
     let is_one = |at: &Option<usize>| at.is_none_or(|at| rest.get(..at).is_some_and(|login| !login.contains("://")));
     let mut readings = others.filter(|at| *at != first).filter(is_one).filter_map(|at| reading(at).ok());
@@ -183,23 +185,23 @@ fn url_pairs(rest: &str) -> Result<KeyValuePairs, AddressError> {
     }
 }
 
-/// Where the settings begin: at a `?`, or at another mark with one of them behind it.
+/// Finds the start of the parameters, which is a `?` or another separator that a known setting follows.
 fn parameters_at(text: &str) -> Option<usize> {
     let begins = |(at, c): &(usize, char)| *c == '?' || (is_mark(*c) && begins_setting(after(text, *at)));
     text.char_indices().find(begins).map(|(at, _)| at)
 }
 
-/// What people put between settings instead of libpq's `&` or blank.
+/// Returns whether a character is commonly used to separate settings.
 fn is_mark(c: char) -> bool {
     matches!(c, ';' | '&' | ',' | '|' | '?') || c.is_whitespace()
 }
 
-/// What follows the ASCII character at `at`.
+/// Returns the text after the ASCII character at `at`.
 fn after(text: &str, at: usize) -> &str {
     text.get(at + 1..).unwrap_or_default()
 }
 
-/// `place` is what follows the login: `host:port/database?key=value`.
+/// Parses a URL. `place` is the part after the credentials: `host:port/database?key=value`.
 fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressError> {
     let mut pairs = Vec::new();
     let mut add = |name: &str, value: &str| -> Result<(), AddressError> {
@@ -209,7 +211,7 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
         Ok(())
     };
     let (user, password) = login.map_or(("", ""), |login| login.split_once(':').unwrap_or((login, "")));
-    // The beginning of something else: a server, settings, or a text around the address.
+    // These characters show that the text is not a user, but a server, a setting or surrounding text.
     if let Some(found) = redact::first(user.trim(), |c| "/?=&;#\"'< ".contains(c)) {
         return Err(AddressError::Authority(format!("a user with {found}")));
     }
@@ -220,7 +222,8 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
         None => (place, ""),
     };
     let (authority, database) = place.split_once('/').unwrap_or((place, ""));
-    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for server in authority.trim_end_matches([';', ' ']).split(',') {
         let (host, port) = host_and_port(server.trim())?;
         hosts.push(host);
@@ -251,7 +254,7 @@ fn read_url(login: Option<&str>, place: &str) -> Result<KeyValuePairs, AddressEr
     Ok(pairs)
 }
 
-/// A value without the mark that ends the whole text, which may be a part of a password.
+/// Removes a trailing separator from the last value, unless the value is a password.
 fn without_end<'a>(name: &str, value: &'a str) -> &'a str {
     match keys::known(name) {
         Some(key) if key.name.ends_with("password") => value,
@@ -272,7 +275,8 @@ fn host_and_port(server: &str) -> Result<(&str, &str), AddressError> {
         };
     }
     let (host, port) = server.rsplit_once(':').unwrap_or((server, ""));
-    let (host, port) = (host.trim(), port.trim());
+    let host = host.trim();
+    let port = port.trim();
     match (is_ip(server), is_ip(host) && is_port(port)) {
         (true, true) => return Err(AddressError::Brackets),
         (true, false) => return Ok((server, "")),
@@ -290,19 +294,20 @@ fn is_port(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Could it be the name of a setting, in any program's spelling?
+/// Returns whether the text could be the name of a setting, in any program's spelling.
 fn is_name(text: &str) -> bool {
     let text = text.trim();
     let in_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | ' ');
     (1..=64).contains(&text.len()) && text.chars().all(in_name)
 }
 
-/// Does a setting that we know begin here?
+/// Returns whether the text begins with a known setting.
 fn begins_setting(text: &str) -> bool {
     text.split_once('=').is_some_and(|(name, _)| is_name(name) && keys::known(name).is_some())
 }
 
-/// libpq's own form with blanks between the pairs, or that of ADO.NET and others, with `;` (or `,`, `&`, `|`).
+/// Parses key=value pairs that are separated by whitespace, as in libpq, or by `;`, `,`, `&` or `|`, as in ADO.NET and
+/// others.
 fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     let separator = separator(text);
     let is_separator = |c: char| separator.map_or(c.is_whitespace(), |separator| c == separator);
@@ -328,7 +333,7 @@ fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
             match chars.next() {
                 Some((_, '\\')) if separator.is_none() => value.extend(chars.next().map(|(_, escaped)| escaped)),
                 Some((at, c)) if Some(c) == quote => match chars.peek() {
-                    // ADO.NET doubles a quote that is meant.
+                    // ADO.NET escapes a quote by doubling it.
                     Some((_, next)) if separator.is_some() && *next == c => value.extend(chars.next().map(|(_, c)| c)),
                     _ => break at + 1,
                 },
@@ -358,9 +363,10 @@ fn key_value_pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     Ok(pairs)
 }
 
-/// The mark between the pairs where it is no blank: one behind which a setting that we know begins.
+/// Returns the separator if it is not whitespace. It is recognized by the known setting that follows it.
 fn separator(text: &str) -> Option<char> {
-    let (mut quote, mut value_begins) = (None, false);
+    let mut quote = None;
+    let mut value_begins = false;
     for (at, c) in text.char_indices() {
         match quote {
             Some(open) => quote = quote.filter(|_| c != open),
@@ -373,7 +379,8 @@ fn separator(text: &str) -> Option<char> {
     None
 }
 
-/// Does the double quote that begins the text end with its value? To libpq alone it would be a part of it.
+/// Returns whether the opening double quote is closed at the end of the value. libpq would treat both quotes as part of
+/// the value.
 fn closes(text: &str, is_separator: impl Fn(char) -> bool) -> bool {
     let inner = text.get(1..).unwrap_or_default();
     let rest = inner.split_once('"').map(|(_, rest)| rest);
@@ -381,19 +388,14 @@ fn closes(text: &str, is_separator: impl Fn(char) -> bool) -> bool {
 }
 
 fn percent_decoded(what: &str, text: &str) -> Result<String, AddressError> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let mut digit = || rest.next().and_then(|byte| char::from(byte).to_digit(16));
-        let (Some(high), Some(low)) = (digit(), digit()) else { return Err(AddressError::Percent) };
-        bytes.push((high * 16 + low) as u8);
+    // The crate keeps a malformed escape as it is, but libpq rejects it.
+    let is_escape =
+        |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err(AddressError::Percent);
     }
-    match String::from_utf8(bytes) {
-        // A line break at the end was encoded with the file that it ends.
+    match percent_encoding::percent_decode_str(text).decode_utf8() {
+        // A trailing line break was encoded along with the file that contained the value.
         Ok(text) if !text.contains('\0') => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
         _ => Err(AddressError::Text(keys::known(what).map_or("a part", |key| key.name))),
     }

@@ -1,5 +1,5 @@
-//! What can go wrong between us and Postgres: what failed, on which of the
-//! addresses, why, and (`remedy`) what to do. `ErrorKind` is the part that code decides by.
+//! The errors of Postgres connections, each with its cause and its remedy. Code that reacts to an error should match on
+//! [`ErrorKind`].
 
 use std::fmt;
 use std::io;
@@ -9,39 +9,39 @@ use crate::postgres::remedy::{POOLER, auth_remedy, server_remedy};
 use crate::postgres::replication::protocol::{ProtocolError, take_text};
 use crate::postgres::tls::TlsError;
 
-/// Why it failed, as far as the reaction differs.
+/// The categories of errors that walpost handles differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
-    /// No server answered: name, network, refused, timed out, connection broken.
+    /// No server responded, because of DNS, the network, a refused connection, a timeout or a broken connection.
     Unreachable,
-    /// 57P01 to 57P03: stopping, crashed, or not up yet.
+    /// The server is stopping, has crashed or is still starting (SQLSTATE 57P01 to 57P03).
     ShuttingDown,
-    /// 53300: also `max_wal_senders`.
+    /// A connection limit such as `max_wal_senders` was reached (53300).
     TooManyConnections,
-    /// 55006.
+    /// Another session holds the slot (55006).
     SlotInUse,
-    /// Class 28: password, pg_hba.conf, role.
+    /// The password, pg_hba.conf or the role prevented the login (class 28).
     Auth,
-    /// 3D000.
+    /// The database does not exist (3D000).
     NoDatabase,
-    /// 42501.
+    /// The role lacks a privilege (42501).
     NotPermitted,
     Tls,
-    /// Something between us and Postgres that does not pass replication on.
+    /// A pooler or proxy in front of Postgres does not support replication.
     Pooler,
-    /// 25006, and a server that target_session_attrs does not want.
+    /// The server is read-only (25006), or does not match `target_session_attrs`.
     ReadOnly,
-    /// 42704 and 42P01: no such slot, publication, table.
+    /// A slot, publication or table does not exist (42704 and 42P01).
     UndefinedObject,
-    /// 55000: slot invalidated, wal_level too low.
+    /// The slot was invalidated, or `wal_level` is too low (55000).
     ObjectNotInState,
-    /// The other side does not speak as Postgres speaks.
+    /// The peer does not follow the Postgres protocol.
     Protocol,
     Other,
 }
 
 impl ErrorKind {
-    /// The kind that a SQLSTATE stands for.
+    /// Classifies a SQLSTATE.
     pub fn of_sqlstate(sqlstate: &str) -> ErrorKind {
         match sqlstate {
             "57P01" | "57P02" | "57P03" => ErrorKind::ShuttingDown,
@@ -59,7 +59,7 @@ impl ErrorKind {
         }
     }
 
-    /// The label of the metric.
+    /// Returns the value of the metric label.
     pub fn as_str(self) -> &'static str {
         match self {
             ErrorKind::Unreachable => "unreachable",
@@ -79,30 +79,31 @@ impl ErrorKind {
         }
     }
 
-    /// It may pass by itself, without anybody changing anything.
+    /// Returns whether the error may resolve without intervention.
     pub fn is_temporary(self) -> bool {
         use ErrorKind::*;
         matches!(self, Unreachable | ShuttingDown | TooManyConnections | SlotInUse)
     }
 }
 
-/// May a statement that failed with this code succeed when it is repeated, with nobody changing anything? Without a code the
-/// connection broke under it.
+/// Returns whether a statement that failed with this SQLSTATE may succeed if it is retried unchanged. A missing
+/// SQLSTATE means that the connection broke.
 pub fn may_pass(sqlstate: Option<&str>) -> bool {
     sqlstate.is_none_or(|code| {
-        // Conflicts with others, resources, interventions; a lock; a standby that is being promoted.
+        // These are transaction conflicts, exhausted resources, operator interventions, a lock timeout, and a standby
+        // that is being promoted.
         let passes =
             ["40", "53", "57"].iter().any(|class| code.starts_with(class)) || ["55P03", "25006"].contains(&code);
         passes || ErrorKind::of_sqlstate(code).is_temporary()
     })
 }
 
-/// The kind of an error that the SQL client returned.
+/// Classifies an error that the SQL client returned.
 pub fn kind_of(error: &tokio_postgres::Error) -> ErrorKind {
     ConnectionFailure::from_client(error).kind()
 }
 
-/// An ErrorResponse or NoticeResponse of the server.
+/// An ErrorResponse or NoticeResponse from the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerError {
     pub severity: String,
@@ -110,12 +111,12 @@ pub struct ServerError {
     pub message: String,
     pub detail: Option<String>,
     pub hint: Option<String>,
-    /// The function of Postgres that reported it, which is never translated.
+    /// The name of the Postgres function that reported the error, which is never translated.
     pub routine: Option<String>,
 }
 
 impl ServerError {
-    /// Reads the body of the message; what is missing or cut short stays empty.
+    /// Parses the body of the message. Missing or truncated fields are left empty.
     pub fn parse(mut body: &[u8]) -> ServerError {
         let mut error = ServerError::default();
         while let Some((&field, rest)) = body.split_first().filter(|(field, _)| **field != 0) {
@@ -135,8 +136,8 @@ impl ServerError {
         error
     }
 
-    /// Whether a stream reports that the publication did not exist yet at the slot's position: an error up to PostgreSQL 17, a
-    /// warning from 18 on. Waiting for a standby is a warning with the same code.
+    /// Returns whether a stream reports that the publication did not yet exist at the slot's position. That is an error
+    /// up to PostgreSQL 17, and a warning from 18 on. The warning about waiting for a standby has the same code.
     pub fn is_unknown_publication(&self) -> bool {
         match self.severity.as_str() {
             "WARNING" => self.routine.as_deref() == Some("LoadPublications"),
@@ -145,7 +146,7 @@ impl ServerError {
     }
 
     pub fn kind(&self) -> ErrorKind {
-        // Connection poolers know only a few startup parameters, and say so in these words.
+        // Connection poolers accept only a few startup parameters, and reject others with this text.
         if self.message.to_ascii_lowercase().contains("unsupported startup parameter") {
             return ErrorKind::Pooler;
         }
@@ -182,31 +183,31 @@ impl fmt::Display for ServerError {
 
 impl std::error::Error for ServerError {}
 
-/// Authentication did not even get to an answer of the server.
+/// The reasons why authentication failed on the client's side.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
-    #[error("the server asks for a password and none is given")]
+    #[error("the server requires a password, but none is configured")]
     PasswordMissing,
-    #[error("the server asks for {0} authentication, which walpost does not speak")]
+    #[error("the server requires {0} authentication, which walpost does not support")]
     Unsupported(String),
     #[error("channel_binding=require, but {0}")]
     ChannelBinding(&'static str),
     #[error(
-        "the server's scram_iterations is above 100000, the most that walpost accepts \
-         (more would let a false server keep us busy)"
+        "the server's scram_iterations exceeds 100000, the most that walpost accepts to protect itself from a \
+         malicious server"
     )]
     ScramIterations,
     #[error("SCRAM failed: {0}")]
     Scram(String),
 }
 
-/// Why one try, or one command, failed. The texts are whole: they hold their cause, because several of them are
-/// listed in one sentence.
+/// The reasons why one connection attempt or one command failed. Each message includes its cause, because several
+/// failures may be listed in one sentence.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionFailure {
     #[error("the host name cannot be resolved ({0})")]
     Resolve(io::Error),
-    #[error("no answer within {0} s")]
+    #[error("no response within {0} s")]
     Timeout(u64),
     #[error("{0}")]
     Connect(io::Error),
@@ -224,13 +225,11 @@ pub enum ConnectionFailure {
     Token(Box<Diagnosis>),
     #[error("{0}")]
     Protocol(#[from] ProtocolError),
-    #[error("the server is {found}, and target_session_attrs={wanted}")]
+    #[error("the server is {found}, but target_session_attrs={wanted}")]
     SessionAttrs { wanted: &'static str, found: &'static str },
-    #[error("it does not understand replication commands ({0})")]
+    #[error("the server does not understand replication commands ({0})")]
     Pooler(Box<ServerError>),
-    #[error(
-        "a pooler stands between here and Postgres, and drops the settings of the session (the startup parameter `options`)"
-    )]
+    #[error("a pooler in front of Postgres drops the session settings (the startup parameter `options`)")]
     OptionsLost,
     #[error("{0}")]
     Other(String),
@@ -248,17 +247,17 @@ impl ConnectionFailure {
         }
     }
 
-    /// Sorts an error of the SQL client. It tells its own causes apart only by text.
+    /// Classifies an error of the SQL client, which distinguishes its own causes only by their text.
     pub(crate) fn from_client(error: &tokio_postgres::Error) -> ConnectionFailure {
         if let Some(error) = error.as_db_error() {
             return ConnectionFailure::server(error.into());
         }
         if error.is_closed() {
-            return ConnectionFailure::Closed("waiting for an answer");
+            return ConnectionFailure::Closed("waiting for a response");
         }
         let cause = std::error::Error::source(error);
         if let Some(cause) = cause.and_then(|cause| cause.downcast_ref::<io::Error>()) {
-            return ConnectionFailure::io("waiting for an answer", io::Error::new(cause.kind(), cause.to_string()));
+            return ConnectionFailure::io("waiting for a response", io::Error::new(cause.kind(), cause.to_string()));
         }
         let text = match cause {
             Some(cause) => format!("{error}: {cause}"),
@@ -271,7 +270,7 @@ impl ConnectionFailure {
         } else if text.contains("iteration count") {
             AuthError::ScramIterations.into()
         } else if text.contains("unsupported authentication method") {
-            AuthError::Unsupported("GSSAPI, SSPI or another unknown".to_owned()).into()
+            AuthError::Unsupported("GSSAPI, SSPI or an unknown kind of".to_owned()).into()
         } else if text.contains("SASL mechanism") {
             AuthError::Unsupported("an unknown SASL".to_owned()).into()
         } else if text.contains("authentication error") {
@@ -308,31 +307,36 @@ impl ConnectionFailure {
     pub(super) fn remedy(&self, user: &str, database: &str) -> String {
         match self {
             ConnectionFailure::Resolve(_) => {
-                "check the host's spelling in the address, and this machine's name server".into()
+                "check the host name in the connection string, and the DNS configuration of this host".into()
             }
             ConnectionFailure::Timeout(_) => {
-                "check host and port, firewalls between here and there, and that the server is not \
-                                    overloaded; connect_timeout in the address sets how long to wait"
+                "check the host and port, any firewalls, and that the server is not overloaded; connect_timeout in the \
+                 connection string sets how long to wait"
                     .into()
             }
             ConnectionFailure::Connect(cause) if cause.kind() == io::ErrorKind::ConnectionRefused => {
-                "nothing listens there: check host and port, that Postgres runs, and that its listen_addresses covers \
-                 that address (IPv4 and IPv6 are separate)"
+                "nothing is listening there: check the host and port, that Postgres is running, and that its \
+                 listen_addresses includes that address (IPv4 and IPv6 are separate)"
                     .into()
             }
             ConnectionFailure::Connect(cause) if cause.kind() == io::ErrorKind::NotFound => {
-                "no socket file there: check that Postgres runs and its unix_socket_directories, or name a host".into()
+                "the socket file does not exist: check that Postgres is running and its unix_socket_directories, or \
+                 specify a host"
+                    .into()
             }
             ConnectionFailure::Connect(_) | ConnectionFailure::Io { .. } | ConnectionFailure::Closed(_) => {
-                "check that the server is up (its log says why it closed a connection) and reachable from here".into()
+                "check that the server is running and reachable from this host; its log shows why it closed a \
+                 connection"
+                    .into()
             }
             ConnectionFailure::Tls(error) => error.remedy(),
             ConnectionFailure::Auth(error) => auth_remedy(error, user),
             ConnectionFailure::Token(failure) => failure.remedy.clone(),
             ConnectionFailure::Server(error) => server_remedy(error, user, database),
-            ConnectionFailure::Protocol(_) => "check that host and port belong to a Postgres server".into(),
+            ConnectionFailure::Protocol(_) => "check that the host and port belong to a Postgres server".into(),
             ConnectionFailure::SessionAttrs { .. } => {
-                "name the primary in the address, or all servers with target_session_attrs=read-write".into()
+                "specify the primary in the connection string, or list all servers with target_session_attrs=read-write"
+                    .into()
             }
             ConnectionFailure::Pooler(_) | ConnectionFailure::OptionsLost => POOLER.into(),
             ConnectionFailure::Other(_) => "see the server's log".into(),
@@ -340,11 +344,10 @@ impl ConnectionFailure {
     }
 }
 
-/// How a session ended.
+/// The reason why an SQL session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CloseReason {
-    /// What the server said, if it said something. When a statement was running, the server's word went to that
-    /// statement as its error, and is not here.
+    /// The server's error, if it sent one. If a statement was running, that statement received the error instead.
     pub server: Option<ServerError>,
     pub reason: String,
 }
@@ -365,20 +368,20 @@ impl fmt::Display for CloseReason {
     }
 }
 
-/// The stream ended, or cannot go on. It has to be dropped.
+/// The reasons why the replication stream ended or cannot continue. After any of them, it must be dropped.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
     #[error("Postgres ended the replication stream: {0}")]
     Server(Box<ServerError>),
-    #[error("Postgres closed the replication connection without a word")]
+    #[error("Postgres closed the replication connection without an error message")]
     Closed,
-    #[error("Postgres ended the replication stream in good order, as it does when it shuts down")]
+    #[error("Postgres ended the replication stream gracefully, as it does when it shuts down")]
     Ended,
     #[error("the replication connection broke while {during}")]
     Io { during: &'static str, source: io::Error },
-    #[error("a status frame could not be written within {0} s: Postgres, or the network to it, does not take it")]
+    #[error("a status update could not be sent within {0} s, because Postgres or the network is not accepting data")]
     WriteTimeout(u64),
-    #[error("the replication stream is out of step: {0}")]
+    #[error("the replication stream violates the protocol: {0}")]
     Protocol(#[from] ProtocolError),
 }
 
@@ -399,16 +402,16 @@ impl StreamError {
         }
     }
 
-    /// What to do about it, in one sentence.
+    /// Returns the remedy in one sentence.
     pub fn remedy(&self) -> String {
         match self {
             StreamError::Server(error) if error.sqlstate == "58P01" => {
-                "the WAL that the slot needs is gone: see `walpost doctor`, then `walpost recover`".into()
+                "the WAL that the slot needs was removed: run `walpost doctor`, then `walpost recover`".into()
             }
-            // Who and where are settled once a stream runs; no remedy for what can happen then names them.
+            // The errors of a running stream have no remedy that names the user or the database.
             StreamError::Server(error) => server_remedy(error, "", ""),
-            StreamError::Protocol(_) => "this is a defect of walpost or of something between it and Postgres".into(),
-            _ => "nothing: walpost connects again".into(),
+            StreamError::Protocol(_) => "this is a defect in walpost, or in a proxy between it and Postgres".into(),
+            _ => "no action is needed: walpost reconnects automatically".into(),
         }
     }
 }

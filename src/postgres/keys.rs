@@ -1,26 +1,29 @@
-//! The settings that an address can have: libpq's, with their variables, and how other drivers and frameworks spell them. What such a
-//! program means for itself alone (its pool, its cache of statements) is left out; what would protect and cannot be done is refused.
+//! The settings of a connection string: libpq's names and variables, and the spellings of other drivers and frameworks.
+//! Settings that concern only such a program, like its pool or statement cache, are ignored. Security settings that
+//! walpost cannot honor are rejected.
 
+/// One known setting of a connection string.
 pub(super) struct ConnectionKey {
-    /// libpq's name.
+    /// The name that libpq uses.
     pub name: &'static str,
     pub variable: &'static str,
-    /// Other programs' names, in the form that [`bare`] gives.
+    /// The names that other programs use, normalized by [`bare`].
     also: &'static [&'static str],
     pub treatment: KeySupport,
 }
 
 impl ConnectionKey {
-    /// May any character stand in its value?
+    /// Returns whether its value may contain any character.
     pub(super) fn is_free_text(&self) -> bool {
         self.name == "options" || self.name.ends_with("password")
     }
 }
 
+/// How walpost treats a setting of a connection string.
 #[derive(Clone, Copy)]
 pub(super) enum KeySupport {
     Used,
-    /// Says nothing that matters here, or is set by walpost itself.
+    /// The setting is irrelevant to walpost, or walpost sets it itself.
     Ignored,
     Unsupported(&'static str),
 }
@@ -31,16 +34,16 @@ const fn used(name: &'static str, variable: &'static str, also: &'static [&'stat
 const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> ConnectionKey {
     ConnectionKey { name, variable, also: &[], treatment: KeySupport::Unsupported(why) }
 }
-/// Names that are well known and change nothing here.
+/// Defines a well-known setting that has no effect.
 const fn ignored(name: &'static str, also: &'static [&'static str]) -> ConnectionKey {
     ConnectionKey { name, variable: "", also, treatment: KeySupport::Ignored }
 }
 
-const SERVICE: &str = "write the service's settings into the address itself";
-const OAUTH: &str = "walpost does not speak OAuth: give a password or a client certificate";
-const SCRAM_KEY: &str = "give the password";
-const VERIFY: &str = "write sslmode=verify-full, with sslrootcert=FILE or sslrootcert=system";
-const PEM: &str = "write sslcert=FILE and sslkey=FILE, both PEM";
+const SERVICE: &str = "copy the service's settings into the connection string";
+const OAUTH: &str = "walpost does not support OAuth: use a password or a client certificate";
+const SCRAM_KEY: &str = "use the password instead";
+const VERIFY: &str = "use sslmode=verify-full, with sslrootcert=FILE or sslrootcert=system";
+const PEM: &str = "use sslcert=FILE and sslkey=FILE, both in PEM format";
 
 pub(super) const KEYS: &[ConnectionKey] = &[
     used("host", "PGHOST", &["server", "hostname", "datasource", "addr", "socketdir", "unixsocket"]),
@@ -62,7 +65,7 @@ pub(super) const KEYS: &[ConnectionKey] = &[
     used("keepalives_count", "", &[]),
     used("tcp_user_timeout", "", &[]),
     used("sslmode", "PGSSLMODE", &[]),
-    // Of JDBC, Node, asyncpg and Ecto; of Django; libpq's of old.
+    // These names come from JDBC, Node, asyncpg, Ecto, Django and old versions of libpq.
     used("ssl", "", &["usessl", "sslrequire", "requiressl", "encrypt"]),
     used("sslnegotiation", "PGSSLNEGOTIATION", &[]),
     used("sslrootcert", "PGSSLROOTCERT", &["rootcertificate", "sslrootcertificate", "sslca"]),
@@ -78,7 +81,7 @@ pub(super) const KEYS: &[ConnectionKey] = &[
     used("gssencmode", "PGGSSENCMODE", &["gssencryptionmode"]),
     unsupported("service", "PGSERVICE", SERVICE),
     unsupported("servicefile", "", SERVICE),
-    unsupported("requirepeer", "PGREQUIREPEER", "walpost does not ask who owns a Unix socket"),
+    unsupported("requirepeer", "PGREQUIREPEER", "walpost does not check the owner of a Unix socket"),
     unsupported("require_auth", "PGREQUIREAUTH", "use channel_binding=require or sslmode=verify-full"),
     unsupported("scram_client_key", "", SCRAM_KEY),
     unsupported("scram_server_key", "", SCRAM_KEY),
@@ -90,9 +93,9 @@ pub(super) const KEYS: &[ConnectionKey] = &[
     unsupported("sslfactory", "", VERIFY),
     unsupported("sslhostnameverifier", "", VERIFY),
     unsupported("sslaccept", "", VERIFY),
-    unsupported("check_certificate_revocation", "", "write sslcrl=FILE"),
+    unsupported("check_certificate_revocation", "", "use sslcrl=FILE"),
     unsupported("sslidentity", "", PEM),
-    // The names and settings of the session are walpost's own; compression is gone from TLS.
+    // walpost sets the session's name and settings itself, and TLS no longer has compression.
     ignored("application_name", &["fallbackapplicationname", "appname", "applicationintent"]),
     ignored("client_encoding", &["encoding", "charset", "characterencoding", "useunicode", "collation"]),
     ignored("timezone", &["tz", "datestyle", "intervalstyle", "extrafloatdigits", "byteaoutput", "usetimezone"]),
@@ -104,10 +107,10 @@ pub(super) const KEYS: &[ConnectionKey] = &[
     ignored("gssdelegation", &["gsslib", "krbsrvname", "krbspn", "kerberosservicename", "kerberosservername"]),
     ignored("include_realm", &["integratedsecurity", "jaasapplicationname", "jaaslogin", "usespnego"]),
     ignored("min_protocol_version", &["maxprotocolversion", "protocol", "protocolversion"]),
-    // What names the program or the server for others.
+    // These describe the driver or the server for other programs.
     ignored("server_version", &["assumeminserverversion", "servercompatibilitymode", "driver", "adapter", "engine"]),
     ignored("dbinstanceidentifier", &["dbclusteridentifier", "masterarn", "supa", "provider", "dialect", "type"]),
-    // Of pools, caches and logs.
+    // These configure pools, caches and logs.
     ignored("pgbouncer", &["connmaxage", "connhealthchecks", "disableserversidecursors", "atomicrequests"]),
     ignored("connection_limit", &["connectionlifetime", "connectionidlelifetime", "connectionpruninginterval"]),
     ignored("max_connections", &["minconnections", "maxoverflow", "maxlifetime", "maxidletime", "max", "min"]),
@@ -134,16 +137,16 @@ pub(super) const KEYS: &[ConnectionKey] = &[
     ignored("socket_receive_buffer_size", &["socketsendbuffersize", "maxsendbuffersize", "asyncfallback"]),
 ];
 
-/// Parts of names that every framework has for its pool of connections or its prepared statements.
+/// Substrings of the names that frameworks use for their connection pools and prepared statements.
 const OF_POOLS: &[&str] = &["pool", "cache", "prepare", "lifetime", "idle", "timeout"];
 const POOL: ConnectionKey = ignored("pool", &[]);
 
-/// `SSL Mode`, `ssl_mode` and `sslMode` are one name.
+/// Normalizes a name, so that `SSL Mode`, `ssl_mode` and `sslMode` are equal.
 pub(super) fn bare(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, ' ' | '_' | '-' | '.')).map(|c| c.to_ascii_lowercase()).collect()
 }
 
-/// The setting that `name` stands for, in any program's spelling, or as a variable (`PGHOST`, `POSTGRES_HOST`, `DB_HOST`).
+/// Looks up a setting by any program's spelling, or by a variable name such as `PGHOST`, `POSTGRES_HOST` or `DB_HOST`.
 pub(super) fn known(name: &str) -> Option<&'static ConnectionKey> {
     let bare_name = bare(name);
     let find = |wanted: &str| KEYS.iter().find(|key| bare(key.name) == wanted || key.also.contains(&wanted));
@@ -152,13 +155,13 @@ pub(super) fn known(name: &str) -> Option<&'static ConnectionKey> {
     find(&bare_name).or_else(prefixed)
 }
 
-/// As [`known`], and the many settings of pools.
+/// Like [`known`], but also accepts any name that looks like a pool setting.
 pub(super) fn find(name: &str) -> Option<&'static ConnectionKey> {
     let of_pool = || OF_POOLS.iter().any(|part| bare(name).contains(part)) && nearest(name).is_none();
     known(name).or_else(|| of_pool().then_some(&POOL))
 }
 
-/// The setting of libpq that was probably meant.
+/// Returns the libpq setting that was probably meant.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
     let libpq = KEYS.iter().filter(|key| !matches!(key.treatment, KeySupport::Ignored));
     libpq

@@ -1,23 +1,23 @@
-//! libpq's password file: lines of `host:port:database:user:password`, where `*` fits everything and `\` escapes a
-//! colon or a backslash. Read again at each connect.
+//! Reads libpq's password file. Each line has the form `host:port:database:user:password`, where `*` matches anything
+//! and `\` escapes a colon or a backslash. The file is read again for each connection.
 
 use std::path::Path;
 
 use crate::config::Secret;
 use crate::files::{SETTINGS_BYTES_MAX, read_limited};
 
-/// The password of the first line that fits; None also where there is no file, or one that others could read.
+/// Returns the password of the first matching line. A file that is missing or readable by other users yields none.
 pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: &str) -> Option<Secret> {
     let metadata = std::fs::metadata(path).ok()?;
     if !metadata.is_file() {
-        tracing::warn!(path = %path.display(), "the Postgres password file is not a plain file and is not used");
+        tracing::warn!(path = %path.display(), "the Postgres password file is not a regular file and is ignored");
         return None;
     }
     #[cfg(unix)]
     if std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077 != 0 {
         tracing::warn!(
             path = %path.display(),
-            "the Postgres password file can be read by others and is not used; run chmod 600 on it"
+            "the Postgres password file is readable by other users and is ignored; run chmod 600 on it"
         );
         return None;
     }
@@ -40,7 +40,7 @@ fn find(text: &str, wanted: [&str; 4]) -> Option<Secret> {
             }
             rest = after;
         }
-        // The password ends at the line's end; a colon in it needs no escape but may have one.
+        // The password extends to the end of the line, so escaping a colon in it is optional.
         Some(Secret::new(unescaped(rest))).filter(|password| !password.expose().is_empty())
     })
 }

@@ -1,4 +1,5 @@
-//! Runs a statement in one round trip and converts its result. Every failure is a [`QueryError`] that names what was accessed.
+//! Runs a statement in one round trip and converts its result. Every failure is a [`QueryError`] that names what
+//! was accessed.
 //!
 //! ```text
 //!  let (epoch, lsn): (i64, Lsn) = query::read(client, "the checkpoint").one(statement, &[&slot]).await?;
@@ -18,6 +19,7 @@ use crate::units::Lsn;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason why a result could not be converted.
 type QueryErrorCause = Box<dyn Error + Send + Sync>;
 
 /// A statement failed, or its result cannot be used.
@@ -37,39 +39,40 @@ pub enum QueryError {
     NotPermitted { operation: &'static str, source: SqlError },
     #[error("the server is read-only, so walpost.checkpoint cannot be written")]
     ReadOnly { source: SqlError },
-    #[error("schema walpost has version {found}: a newer walpost created it; use that version")]
+    #[error("schema walpost has version {found}, which a newer walpost created; use that version")]
     TooNew { found: i32 },
     #[error("schema walpost has no version, so it is incomplete or was not created by walpost; run `walpost setup`")]
     Unversioned,
-    #[error("slot {slot} is gone, unusable or being recovered, or another process has replaced its checkpoint")]
+    #[error("slot {slot} is missing, unusable or being recovered, or another process has replaced its checkpoint")]
     NoSlot { slot: String },
-    #[error("{0} messages cannot be parked any more: another relay has taken the slot over, or a new epoch has begun")]
+    #[error("{0} messages can no longer be parked: another relay has taken over the slot, or a new epoch has begun")]
     Superseded(i64),
 }
 
 impl QueryError {
-    /// The SQLSTATE, if the server sent one.
+    /// Returns the SQLSTATE, if the server sent one.
     pub fn sqlstate(&self) -> Option<&str> {
         Some(self.source()?.downcast_ref::<SqlError>()?.code()?.code())
     }
 
-    /// None if neither the server nor the connection reported the failure.
+    /// Classifies the failure. Returns `None` if neither the server nor the connection reported it.
     pub fn kind(&self) -> Option<ErrorKind> {
         self.source()?.downcast_ref().map(kind_of)
     }
 
-    /// Whether `walpost.checkpoint` is missing or forbidden.
+    /// Returns whether `walpost.checkpoint` is missing or not accessible to the role.
     pub fn is_absent(&self) -> bool {
         matches!(self, QueryError::NotSetUp { .. } | QueryError::NotPermitted { .. })
     }
 }
 
-/// Waits at most ten seconds. After a timeout the statement may still run, so the connection must be dropped.
+/// Waits at most ten seconds for a statement. After a timeout it may still be running, so the connection must be
+/// dropped.
 pub async fn within<T>(statement: impl Future<Output = Result<T, QueryError>>) -> Result<T, QueryError> {
     tokio::time::timeout(TIMEOUT, statement).await.unwrap_or(Err(QueryError::TimedOut))
 }
 
-/// A client, and the words for a failure: "could not `operation` `what`".
+/// Runs statements on a client, and reports a failure as "could not `operation` `what`".
 #[derive(Clone, Copy)]
 pub struct Query<'a> {
     client: &'a Client,
@@ -90,35 +93,38 @@ pub fn write<'a>(client: &'a Client, what: &'a str) -> Query<'a> {
     to(client, "write", what)
 }
 
-/// For `walpost.checkpoint`, where a missing table, a missing privilege and a read-only server are errors of their own.
+/// Prepares a query on `walpost.checkpoint`, for which a missing table, a missing privilege and a read-only server are
+/// distinct errors.
 pub fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> Query<'a> {
     Query { on_checkpoint: true, ..to(client, operation, "walpost.checkpoint") }
 }
 
 impl Query<'_> {
-    /// All rows.
+    /// Returns all rows.
     pub async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
         let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
         rows.iter().map(|row| T::from_row(row).map_err(|source| self.unreadable(source))).collect()
     }
 
-    /// The first row, if there is one.
+    /// Returns the first row, if there is one.
     pub async fn first<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Option<T>, QueryError> {
         Ok(self.all(statement, params).await?.into_iter().next())
     }
 
-    /// The first row, which must exist.
+    /// Returns the first row, which must exist.
     pub async fn one<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.first(statement, params).await?.ok_or_else(|| QueryError::NoRow { what: self.what.to_owned() })
     }
 
-    /// The JSON text of the first row; `null` without a row. System views differ between versions, and as JSON one statement serves all.
+    /// Parses the first row as JSON, or `null` if there is no row. JSON lets one statement serve all Postgres versions,
+    /// whose system views differ.
     pub async fn json<T: DeserializeOwned>(self, statement: &str, params: Params<'_>) -> Result<T, QueryError> {
         let text: Option<String> = self.first(statement, params).await?;
         serde_json::from_str(text.as_deref().unwrap_or("null")).map_err(|source| self.unreadable(source))
     }
 
-    /// [`Query::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be in a transaction.
+    /// Runs [`Query::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client must not be in a
+    /// transaction.
     pub async fn one_with<T: FromRow>(self, settings: &str, sql: &str, params: Params<'_>) -> Result<T, QueryError> {
         self.batch(&format!("BEGIN READ ONLY; {settings}")).await?;
         let rows = self.one(sql, params).await;
@@ -130,7 +136,7 @@ impl Query<'_> {
         self.client.execute_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))
     }
 
-    /// Several statements, without parameters.
+    /// Runs several statements without parameters.
     pub async fn batch(self, statements: &str) -> Result<(), QueryError> {
         self.client.batch_execute(statements).await.map_err(|source| self.failed(source))
     }
@@ -138,7 +144,7 @@ impl Query<'_> {
     pub fn failed(self, source: SqlError) -> QueryError {
         let operation = self.operation;
         match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {
-            // undefined_table, invalid_schema_name
+            // These are `undefined_table` and `invalid_schema_name`.
             Some("42P01" | "3F000") => QueryError::NotSetUp { source },
             Some("42501") => QueryError::NotPermitted { operation, source },
             Some("25006") => QueryError::ReadOnly { source },
@@ -151,6 +157,7 @@ impl Query<'_> {
     }
 }
 
+/// The parameters of a statement.
 pub type Params<'a> = &'a [&'a dyn Param];
 
 pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
@@ -204,7 +211,7 @@ impl<T: SqlType> SqlType for Vec<T> {
     const TYPE: Type = T::ARRAY;
 }
 
-/// What a row converts to: its first column, a tuple of its first columns, or a struct that implements this.
+/// A type that can be built from a row: a single value from its first column, a tuple, or a struct.
 pub trait FromRow: Sized {
     fn from_row(row: &Row) -> Result<Self, SqlError>;
 }
@@ -218,7 +225,8 @@ macro_rules! first_column {
         }
     )*};
 }
-first_column!(String, Vec<T> where T, Lsn, bool, i32, i64, u32, f64, Option<T> where T, ParsedText<T> where T, Json<T> where T);
+first_column!(String, Vec<T> where T, Lsn, bool, i32, i64, u32, f64);
+first_column!(Option<T> where T, ParsedText<T> where T, Json<T> where T);
 
 macro_rules! tuples {
     ($(($($t:ident $column:tt),*))*) => {$(
@@ -231,10 +239,10 @@ macro_rules! tuples {
 }
 tuples!((A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3) (A 0, B 1, C 2, D 3, E 4) (A 0, B 1, C 2, D 3, E 4, F 5));
 
-/// A `text` column that is read with [`FromStr`], such as `xid8::text`.
+/// A `text` column that is parsed with [`FromStr`], such as `xid8::text`.
 pub struct ParsedText<T>(pub T);
 
-/// A `text` column that holds JSON.
+/// A `text` column that contains JSON.
 pub struct Json<T>(pub T);
 
 macro_rules! from_text {

@@ -1,4 +1,4 @@
-//! From names and values to an [`Address`]: what `PG*` variables add to them, and libpq's defaults. No error repeats a value.
+//! Builds an [`Address`] from names and values, the `PG*` variables and libpq's defaults. No error repeats a value.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,17 +16,17 @@ use crate::postgres::address_error::AddressError;
 use crate::postgres::keys::{self, KEYS, KeySupport, bare};
 use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
-/// libpq waits for ever; a relay that is to report its state must not.
+/// libpq waits indefinitely by default, but a relay must be able to report its state.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_PORT: u16 = 5432;
 
-/// Values by libpq's names.
+/// The settings of a connection string, keyed by libpq's names.
 #[derive(Default)]
 pub(super) struct ConnectionSettings {
     values: BTreeMap<&'static str, String>,
-    /// The variables that values came from, by the names of their settings.
+    /// The variable from which each setting was taken, if any.
     variables: BTreeMap<&'static str, &'static str>,
-    /// The name that was read last, as it was written.
+    /// The most recently read name, in its original spelling.
     last: Option<String>,
 }
 
@@ -36,7 +36,7 @@ impl ConnectionSettings {
         self.last = Some(name.to_owned());
         match known.treatment {
             _ if value.contains('\0') => Err(AddressError::Text(known.name)),
-            // How JDBC and Prisma say that any certificate will do, as without them.
+            // JDBC and Prisma use these values to accept any certificate, which is also the default.
             KeySupport::Unsupported(_)
                 if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" =>
             {
@@ -51,7 +51,7 @@ impl ConnectionSettings {
         }
     }
 
-    /// `ssl=true` is what other drivers have for `sslmode`, which wins over it.
+    /// Merges `ssl`, which other drivers use, into `sslmode`. An explicit `sslmode` takes precedence.
     pub(super) fn prefer_sslmode(&mut self) {
         let ssl = self.values.remove("ssl").filter(|ssl| !ssl.is_empty());
         let Some(mode) = self.get("sslmode").map(str::to_owned).or(ssl) else { return };
@@ -73,26 +73,27 @@ impl ConnectionSettings {
                     self.values.insert(known.name, value);
                     self.variables.insert(known.name, known.variable);
                 }
-                // A service is for other programs where the address has the server; a protection holds for all of them.
+                // PGSERVICE is ignored if the host is given, because it is then meant for other programs. A security
+                // setting always applies.
                 (KeySupport::Unsupported(why), Some(_)) if known.name != "service" || self.get("host").is_none() => {
                     return Err(AddressError::Unsupported { key: known.variable, why });
                 }
                 _ => {}
             }
         }
-        // What libpq had before PGSSLMODE, and still obeys.
+        // libpq still honors this predecessor of PGSSLMODE.
         if self.get("sslmode").is_none() && environment("PGREQUIRESSL").is_some_and(|value| value.starts_with('1')) {
             self.values.insert("sslmode", "require".to_owned());
         }
         Ok(())
     }
 
-    /// An empty value means "not set", as in libpq.
+    /// Returns a setting. As in libpq, an empty value means that it is not set.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         self.values.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Is it in the address itself?
+    /// Returns whether the setting is in the connection string itself.
     fn is_written(&self, key: &str) -> bool {
         self.get(key).is_some() && !self.variables.contains_key(key)
     }
@@ -101,15 +102,16 @@ impl ConnectionSettings {
         self.get(key).map(PathBuf::from)
     }
 
-    /// That the value of `key` is none of those that are allowed.
+    /// Builds the error for a value of `key` that is not allowed.
     fn wrong(&self, key: &'static str, allowed: &'static str) -> AddressError {
         match self.variables.get(key) {
             Some(variable) => AddressError::Value { key: variable, place: "the environment", allowed },
-            None => AddressError::Value { key, place: "the Postgres address", allowed },
+            None => AddressError::Value { key, place: "the Postgres connection string", allowed },
         }
     }
 
-    /// Letter case and the marks between words differ from program to program: `verify-full`, `VerifyFull`.
+    /// Parses an enumerated setting. It ignores case and separators, because programs write both `verify-full` and
+    /// `VerifyFull`.
     fn choice<T: Copy>(
         &self,
         key: &'static str,
@@ -124,16 +126,16 @@ impl ConnectionSettings {
 
     fn number(&self, key: &'static str) -> Result<Option<u64>, AddressError> {
         let Some(value) = self.get(key) else { return Ok(None) };
-        // libpq takes negative time-outs for "none"; Go's programs write the unit.
+        // libpq treats a negative timeout as none, and Go programs append the unit.
         let number = value.trim().trim_end_matches('s').trim_end_matches(".0").parse::<i64>();
-        let number = number.map_err(|_| self.wrong(key, "a whole number"))?;
+        let number = number.map_err(|_| self.wrong(key, "an integer"))?;
         Ok(Some(number.max(0) as u64))
     }
 
     pub(super) fn address(self, environment: Environment) -> Result<Address, AddressError> {
         let home = environment("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
         let user = match self.get("user") {
-            // `user%3Apassword@host`: the whole would be shown wherever the user is.
+            // With `user%3Apassword@host`, the password would be shown wherever the user is.
             Some(user) if user.contains(':') && !self.is_written("password") => {
                 return Err(AddressError::UserWithPassword);
             }
@@ -148,7 +150,7 @@ impl ConnectionSettings {
         use SessionAttrs::*;
         let session_attrs = self.choice(
             "target_session_attrs",
-            "any, read-write, read-only, primary, standby, prefer-standby",
+            "one of any, read-write, read-only, primary, standby, prefer-standby",
             &[
                 ("any", Any),
                 ("read-write", ReadWrite),
@@ -166,7 +168,7 @@ impl ConnectionSettings {
         )?;
         let channel_binding = self.choice(
             "channel_binding",
-            "disable, prefer, require",
+            "one of disable, prefer, require",
             &[
                 ("disable", ChannelBinding::Disable),
                 ("prefer", ChannelBinding::Prefer),
@@ -176,7 +178,7 @@ impl ConnectionSettings {
         )?;
         let shuffle = self.choice(
             "load_balance_hosts",
-            "disable, random",
+            "disable or random",
             &[("disable", false), ("false", false), ("random", true), ("true", true)],
             false,
         )?;
@@ -201,7 +203,7 @@ impl ConnectionSettings {
         })
     }
 
-    /// The server's settings, with the schema that other programs name beside them.
+    /// Returns `options`, extended by the schema that other programs specify separately.
     fn options(&self) -> Option<String> {
         let path = self.get("search_path").map(|path| option("search_path", path));
         let parts: Vec<&str> = self.get("options").into_iter().chain(path.as_deref()).collect();
@@ -210,7 +212,9 @@ impl ConnectionSettings {
 
     fn servers(&self) -> Result<Vec<Server>, AddressError> {
         let list = |key| self.get(key).map(|value| value.split(',').map(str::trim).collect::<Vec<_>>());
-        let (hosts, ips, ports) = (list("host"), list("hostaddr"), list("port").unwrap_or_default());
+        let hosts = list("host");
+        let ips = list("hostaddr");
+        let ports = list("port").unwrap_or_default();
         let count = hosts.as_ref().or(ips.as_ref()).map_or(1, Vec::len);
         if let Some(ips) = ips.as_ref().filter(|ips| ips.len() != count) {
             return Err(AddressError::Count { key: "hostaddr", found: ips.len(), hosts: count });
@@ -223,7 +227,7 @@ impl ConnectionSettings {
                 host(hosts.as_ref().and_then(|hosts| hosts.get(index)).copied().unwrap_or_default())?;
             let hostaddr = match ips.as_ref().and_then(|ips| ips.get(index)).copied().unwrap_or_default() {
                 "" => None,
-                ip => Some(ip.parse().map_err(|_| self.wrong("hostaddr", "the IP addresses"))?),
+                ip => Some(ip.parse().map_err(|_| self.wrong("hostaddr", "a list of IP addresses"))?),
             };
             let port = match (ports.get(index).or(ports.first()).copied().unwrap_or_default(), own_port) {
                 ("", None) => DEFAULT_PORT,
@@ -232,7 +236,7 @@ impl ConnectionSettings {
                     .parse()
                     .ok()
                     .filter(|port| *port > 0 && own_port.is_none_or(|own_port| own_port == *port))
-                    .ok_or_else(|| self.wrong("port", "1 to 65535"))?,
+                    .ok_or_else(|| self.wrong("port", "a number from 1 to 65535"))?,
             };
             Ok(Server { host, hostaddr, port })
         };
@@ -262,7 +266,7 @@ impl ConnectionSettings {
         let system = self.get("sslrootcert") == Some("system");
         let mode = self.choice(
             "sslmode",
-            "disable, allow, prefer, require, verify-ca, verify-full",
+            "one of disable, allow, prefer, require, verify-ca, verify-full",
             &[
                 ("disable", SslMode::Disable),
                 ("disabled", SslMode::Disable),
@@ -271,7 +275,7 @@ impl ConnectionSettings {
                 ("preferred", SslMode::Prefer),
                 ("require", SslMode::Require),
                 ("required", SslMode::Require),
-                // Of Node: encrypted, anyone who answers.
+                // Node uses this for encryption without verification.
                 ("no-verify", SslMode::Require),
                 ("verify-ca", SslMode::VerifyCa),
                 ("verify-full", SslMode::VerifyFull),
@@ -279,14 +283,13 @@ impl ConnectionSettings {
             if system { SslMode::VerifyFull } else { SslMode::Prefer },
         )?;
         if system && mode != SslMode::VerifyFull {
-            let why =
-                "with it sslmode must be verify-full, because anybody can get a certificate of a public authority";
+            let why = "it requires sslmode=verify-full, because anyone can obtain a certificate from a public CA";
             return Err(AddressError::Unsupported { key: "sslrootcert=system", why });
         }
         let direct =
-            self.choice("sslnegotiation", "postgres, direct", &[("postgres", false), ("direct", true)], false)?;
+            self.choice("sslnegotiation", "postgres or direct", &[("postgres", false), ("direct", true)], false)?;
         if direct && mode < SslMode::Require {
-            let why = "it needs sslmode=require or stronger, because it cannot fall back to no TLS";
+            let why = "it needs sslmode=require or stronger, because it cannot fall back to an unencrypted connection";
             return Err(AddressError::Unsupported { key: "sslnegotiation=direct", why });
         }
         let versions = [
@@ -297,7 +300,7 @@ impl ConnectionSettings {
         ];
         let version = |key, default: Option<SslVersion>| {
             let choices = versions.map(|(name, version)| (name, Some(version)));
-            self.choice(key, "TLSv1, TLSv1.1, TLSv1.2, TLSv1.3", &choices, default)
+            self.choice(key, "one of TLSv1, TLSv1.1, TLSv1.2, TLSv1.3", &choices, default)
         };
         Ok(TlsSettings {
             mode,
@@ -308,20 +311,21 @@ impl ConnectionSettings {
             key_password: self.get("sslpassword").map(Secret::new),
             certificate_mode: self.choice(
                 "sslcertmode",
-                "disable, allow, require",
+                "one of disable, allow, require",
                 &[("disable", CertMode::Disable), ("allow", CertMode::Allow), ("require", CertMode::Require)],
                 CertMode::Allow,
             )?,
             revoked: self.path("sslcrl"),
             revoked_folder: self.path("sslcrldir"),
-            sni: self.choice("sslsni", "0, 1", &[("0", false), ("1", true)], true)?,
+            sni: self.choice("sslsni", "0 or 1", &[("0", false), ("1", true)], true)?,
             version_min: version("ssl_min_protocol_version", Some(SslVersion::TLS1_2))?,
             version_max: version("ssl_max_protocol_version", None)?,
         })
     }
 }
 
-/// One host, and the port that may stand with it, as in Npgsql's `Host=h:5432`. What is no host may be the end of a password.
+/// Parses a host with an optional port, as in Npgsql's `Host=h:5432`. An invalid host is never quoted, because it may
+/// be the end of a password.
 fn host(text: &str) -> Result<(Host, Option<u16>), AddressError> {
     let is_name = |name: &str| {
         name.parse::<IpAddr>().is_ok()
@@ -347,7 +351,7 @@ fn host(text: &str) -> Result<(Host, Option<u16>), AddressError> {
     }
 }
 
-/// One of the server's settings, as the startup parameter `options` has it.
+/// Formats a server setting for the startup parameter `options`.
 fn option(name: &str, value: &str) -> String {
     let escaped = value.chars().flat_map(|c| (c.is_whitespace() || c == '\\').then_some('\\').into_iter().chain([c]));
     format!("-c {name}={}", escaped.collect::<String>())
@@ -361,7 +365,7 @@ fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// The name of the operating system's user, as Postgres' own programs take it.
+/// Returns the name of the operating system user, which libpq uses as the default.
 pub(super) fn os_user(environment: Environment) -> Option<String> {
     if let Ok(users) = read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX) {
         let users = String::from_utf8_lossy(&users);

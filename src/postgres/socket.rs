@@ -1,4 +1,4 @@
-//! A connected socket: TCP or Unix, with or without TLS.
+//! A connected TCP or Unix socket, with or without TLS.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -10,31 +10,35 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::postgres::tls::{Tls, TlsError, server_end_point};
 
-/// On loopback the walsender runs both ends of TCP for each message, which takes as long as decoding it. While our buffer is
-/// full, it only appends to its own. So ours is kept small. Linux doubles the number; much less would not hold two segments.
+/// On loopback, the WAL sender executes both ends of TCP for each message, which takes as long as decoding it. While
+/// the receive buffer is full, it only appends to its own send buffer, so the receive buffer is kept small. Linux
+/// doubles this number, and a much smaller buffer would not hold two segments.
 const LOOPBACK_RECEIVE_BUFFER: usize = 128 * 1024;
 
+/// Any stream of bytes on which a [`Socket`] can be based.
 trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> ByteStream for T {}
 
-/// What lies between walpost and the server. It decides how much can wait unread before the server blocks.
+/// The transport between walpost and the server. It determines how much data can remain unread before the server
+/// blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketKind {
-    /// Holds only a few hundred messages.
+    /// A Unix socket buffers only a few hundred messages.
     Unix,
     Tcp,
-    /// TCP within one machine, on Linux 5.14 or later. The server's send buffer holds megabytes.
+    /// TCP within one host, on Linux 5.14 or later. The server's send buffer holds megabytes.
     Loopback,
 }
 
+/// A connection to a Postgres server, before or after TLS was established.
 pub struct Socket {
     pub(super) kind: SocketKind,
     stream: Box<dyn ByteStream>,
-    /// The descriptor under `stream`, if that is TCP.
+    /// The file descriptor of `stream`, if it uses TCP.
     tcp: Option<RawFd>,
     pub(super) is_tls: bool,
-    /// The hash for SCRAM's channel binding: only with TLS, and only where the certificate has one.
+    /// The hash for SCRAM channel binding. It exists only with TLS, and only if the certificate's signature has a hash.
     pub(super) server_end_point: Option<Vec<u8>>,
 }
 
@@ -57,14 +61,15 @@ impl Socket {
     }
 
     pub(super) async fn encrypt(self, tls: &Tls, host: Option<&str>) -> Result<Socket, TlsError> {
-        let (kind, tcp) = (self.kind, self.tcp);
-        // OpenSSL reads a record's header and its body apart; the buffer halves the system calls.
+        let kind = self.kind;
+        let tcp = self.tcp;
+        // OpenSSL reads a record's header and its body separately, so the buffer halves the number of system calls.
         let stream = tls.handshake(host, BufReader::with_capacity(64 * 1024, self)).await?;
         let server_end_point = stream.ssl().peer_certificate().and_then(|certificate| server_end_point(&certificate));
         Ok(Socket { kind, stream: Box::new(stream), tcp, is_tls: true, server_end_point })
     }
 
-    /// Every byte wakes the reader, also those that have arrived meanwhile.
+    /// Makes any available byte wake the reader, including those that arrived during the pause.
     pub(super) fn resume_reading(&self) {
         let Some(socket) = self.tcp else { return };
         if self.kind == SocketKind::Loopback {
@@ -73,25 +78,25 @@ impl Socket {
         set_option(socket, libc::SO_RCVLOWAT, 1);
     }
 
-    /// Fewer than `bytes` wake nobody, except on a Unix socket.
+    /// Keeps the reader asleep until `bytes` are available. This has no effect on a Unix socket.
     pub(super) fn pause_reading(&self, bytes: usize) {
         let Some(socket) = self.tcp else { return };
         set_option(socket, libc::SO_RCVLOWAT, bytes);
         if self.kind == SocketKind::Loopback {
-            // A buffer of fixed size may drop a segment that its window had allowed, and the connection then breaks during a long
-            // pause. This comes second, because the low-water mark would enlarge an unlocked buffer.
+            // A buffer of fixed size may drop a segment that its window had allowed, and the connection then breaks
+            // during a long pause. This comes second, because the low-water mark would enlarge an unlocked buffer.
             unlock_buffers(socket);
         }
     }
 }
 
-/// A server on loopback has the same limit as we do: 4 MiB by default.
+/// Returns whether send buffers can grow large. A server on loopback shares this limit, which is 4 MiB by default.
 fn send_buffers_are_large() -> bool {
     let limits = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").unwrap_or_default();
     limits.split_whitespace().last().and_then(|max| max.parse::<usize>().ok()).is_some_and(|max| max >= 2 << 20)
 }
 
-/// Lets the kernel size the socket's buffers again. False if it cannot.
+/// Lets the kernel size the socket's buffers again. Returns false if that is not supported.
 #[cfg(target_os = "linux")]
 fn unlock_buffers(socket: RawFd) -> bool {
     set_option(socket, libc::SO_BUF_LOCK, 0)
@@ -102,7 +107,7 @@ fn unlock_buffers(_socket: RawFd) -> bool {
     false
 }
 
-/// False if the kernel refuses it.
+/// Sets a socket option. Returns false if the kernel rejects it.
 fn set_option(socket: RawFd, option: libc::c_int, value: usize) -> bool {
     let value = libc::c_int::try_from(value).unwrap_or(libc::c_int::MAX);
     let size = size_of::<libc::c_int>() as libc::socklen_t;

@@ -1,9 +1,7 @@
-//! TLS as libpq does it: its six modes, its default files, its rules for names. One implementation for the
-//! replication connection and for SQL, on OpenSSL, because libpq's behaviour is OpenSSL's and librdkafka links it
-//! anyway.
+//! TLS with libpq's six modes, default files and host name rules. The replication connection and the SQL sessions share
+//! this implementation. It uses OpenSSL, because libpq's behavior depends on it and librdkafka links it anyway.
 //!
-//! A vendored OpenSSL does not know where this machine keeps its certificate authorities, so
-//! that place is looked for.
+//! A vendored OpenSSL does not know where the system's CA certificates are, so this module searches for them.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -24,7 +22,7 @@ use tokio_openssl::SslStream;
 use crate::config::{Secret, redact};
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
-/// libpq's `sslmode`, weakest first.
+/// The values of libpq's `sslmode`, from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SslMode {
     Disable,
@@ -48,7 +46,7 @@ impl fmt::Display for SslMode {
     }
 }
 
-/// libpq's `sslcertmode`: whether our certificate is shown.
+/// The values of libpq's `sslcertmode`, which controls whether a client certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CertMode {
     Disable,
@@ -56,21 +54,21 @@ pub enum CertMode {
     Require,
 }
 
-/// The `ssl*` settings of an address.
+/// The `ssl*` settings of a connection string.
 #[derive(Clone, Debug)]
 pub struct TlsSettings {
     pub mode: SslMode,
-    /// `sslnegotiation=direct`.
+    /// Whether `sslnegotiation` is `direct`.
     pub direct: bool,
-    /// `sslrootcert`; the name `system` stands for the machine's own authorities.
+    /// The setting `sslrootcert`. The name `system` stands for the system's CA certificates.
     pub root: Option<PathBuf>,
     pub certificate: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub key_password: Option<Secret>,
     pub certificate_mode: CertMode,
-    /// `sslcrl`.
+    /// The setting `sslcrl`.
     pub revoked: Option<PathBuf>,
-    /// `sslcrldir`.
+    /// The setting `sslcrldir`.
     pub revoked_folder: Option<PathBuf>,
     pub sni: bool,
     pub version_min: Option<SslVersion>,
@@ -78,41 +76,41 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// The file of our own certificate, if it may be shown.
+    /// Returns the path of the client certificate, if the settings allow presenting one.
     pub(crate) fn own_certificate(&self, home: Option<&Path>) -> Option<PathBuf> {
         let may_be_shown = self.mode != SslMode::Disable && self.certificate_mode != CertMode::Disable;
         self.certificate.clone().or_else(|| default_file(home, "postgresql.crt")).filter(|_| may_be_shown)
     }
 }
 
-/// TLS was refused, or the other side is not who it must be, or our own files are wrong.
+/// The reasons why a TLS connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("the server does not offer TLS, and sslmode={0}")]
+    #[error("the server does not offer TLS, but sslmode={0}")]
     Refused(SslMode),
     #[error("TLS handshake failed ({0})")]
     Handshake(String),
-    #[error("the server's certificate is not trusted ({reason}; authorities from {authorities})")]
+    #[error("the server's certificate is not trusted ({reason}; CA certificates from {authorities})")]
     Untrusted { reason: String, authorities: String },
     #[error("the server's certificate is for {}, not for {host:?}", names(.found))]
     Name { host: String, found: Vec<String> },
-    #[error("sslmode={mode} needs a file of certificate authorities, and {} does not exist", redact::path(path))]
+    #[error("sslmode={mode} needs a file of CA certificates, but {} does not exist", redact::path(path))]
     NoRoot { mode: SslMode, path: PathBuf },
-    #[error("sslmode={0} needs a host name, and the address has none")]
+    #[error("sslmode={0} needs a host name, but the connection string has none")]
     NoHost(SslMode),
-    #[error("no certificate authorities of this machine were found")]
+    #[error("the system's CA certificates were not found")]
     NoSystemRoots,
     #[error("{what} {} cannot be used ({cause})", redact::path(path))]
     File { what: &'static str, path: PathBuf, cause: String },
-    #[error("the server does not speak direct TLS for PostgreSQL (17 and later do)")]
+    #[error("the server does not support direct TLS, which requires PostgreSQL 17 or later")]
     NotDirect,
-    #[error("TLS cannot be set up ({0})")]
+    #[error("cannot set up TLS ({0})")]
     Setup(#[from] ErrorStack),
 }
 
 fn names(found: &[String]) -> String {
     match found {
-        [] => "no name at all".to_owned(),
+        [] => "no host name".to_owned(),
         found => found.join(", "),
     }
 }
@@ -121,39 +119,37 @@ impl TlsError {
     pub(crate) fn remedy(&self) -> String {
         match self {
             TlsError::Refused(_) => {
-                "switch ssl on in postgresql.conf, or use sslmode=prefer where the network is trusted".into()
+                "set ssl = on in postgresql.conf, or use sslmode=prefer if the network is trusted".into()
             }
             TlsError::Handshake(_) => {
                 "see the server's log: it may require a client certificate (sslcert, sslkey), or other TLS versions"
                     .into()
             }
             TlsError::Untrusted { .. } => {
-                "give the certificate of the authority that signed the server's as sslrootcert (`system` for a public \
-                 one), and check that neither has expired (a renewed one of the server's is read after SELECT \
+                "set sslrootcert to the CA certificate that signed the server's certificate (`system` for a public \
+                 CA), and check that neither has expired (Postgres loads a renewed certificate after SELECT \
                  pg_reload_conf())"
                     .into()
             }
-            TlsError::Name { .. } => {
-                "use one of the names in the certificate as host, or have it reissued; sslmode=verify-ca does not \
-                 look at the name"
-                    .into()
-            }
+            TlsError::Name { .. } => "use one of the names in the certificate as the host, or have it reissued; \
+                                      sslmode=verify-ca does not check the name"
+                .into(),
             TlsError::NoRoot { .. } | TlsError::NoSystemRoots => {
-                "set sslrootcert to the authority's certificate file, or to `system` with sslmode=verify-full (package \
+                "set sslrootcert to the CA certificate file, or to `system` with sslmode=verify-full (package \
                  ca-certificates, or SSL_CERT_FILE)"
                     .into()
             }
             TlsError::NoHost(_) => "add host=... to hostaddr=...".into(),
-            TlsError::File { .. } => {
-                "check the path, its permissions, and that it is PEM; sslpassword opens a key".into()
-            }
-            TlsError::NotDirect => "leave sslnegotiation out".into(),
-            TlsError::Setup(_) => "check the ssl settings of the address".into(),
+            TlsError::File { .. } => "check the path, its permissions, and that the file is in PEM format; an \
+                                      encrypted key needs sslpassword"
+                .into(),
+            TlsError::NotDirect => "remove sslnegotiation".into(),
+            TlsError::Setup(_) => "check the ssl settings in the connection string".into(),
         }
     }
 }
 
-/// Everything that a handshake needs, files read.
+/// A TLS client context with its certificates loaded, and the settings that a handshake needs.
 pub(crate) struct Tls {
     context: SslContext,
     verifies: bool,
@@ -164,18 +160,18 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Reads the files. Blocks for as long as that takes.
+    /// Builds the context. This blocks while it reads the files.
     pub(crate) fn new(settings: &TlsSettings, home: Option<&Path>) -> Result<Tls, TlsError> {
         let mut context = SslContext::builder(SslMethod::tls_client())?;
         context.set_options(SslOptions::NO_COMPRESSION | SslOptions::NO_RENEGOTIATION);
         context.set_min_proto_version(settings.version_min)?;
         context.set_max_proto_version(settings.version_max)?;
-        // Needed for direct negotiation; older servers pass over it.
+        // Direct negotiation requires ALPN, and older servers ignore it.
         context.set_alpn_protos(b"\x0apostgresql")?;
         let authorities = authorities(&mut context, settings, home)?;
         revocation(&mut context, settings, home, authorities.is_some())?;
         identity(&mut context, settings, home)?;
-        // Whatever the mode: authorities that are given are used (so `require` with a root file is `verify-ca`).
+        // CA certificates are used in every mode if they exist, so `require` with a root file behaves like `verify-ca`.
         let verifies = authorities.is_some();
         context.set_verify(if verifies { SslVerifyMode::PEER } else { SslVerifyMode::NONE });
         Ok(Tls {
@@ -188,7 +184,7 @@ impl Tls {
         })
     }
 
-    /// Shakes hands and checks who is there. `host` is the name of the address, None for a Unix socket.
+    /// Performs the handshake and verifies the server. `host` is the configured host name, or `None` for a Unix socket.
     pub(crate) async fn handshake<S>(&self, host: Option<&str>, socket: S) -> Result<SslStream<S>, TlsError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -223,7 +219,8 @@ impl Tls {
     }
 }
 
-/// The hash that SCRAM-SHA-256-PLUS binds to; None where the signature has no hash of its own (Ed25519).
+/// Returns the hash that SCRAM-SHA-256-PLUS binds to, or `None` if the signature has no hash of its own, as with
+/// Ed25519.
 pub(crate) fn server_end_point(certificate: &X509Ref) -> Option<Vec<u8>> {
     let algorithm = certificate.signature_algorithm().object().nid().signature_algorithms()?;
     let digest = match algorithm.digest {
@@ -242,7 +239,7 @@ fn unusable(what: &'static str, path: &Path) -> impl FnOnce(ErrorStack) -> TlsEr
     move |error| TlsError::File { what, path: path.to_owned(), cause: first_reason(&error) }
 }
 
-/// OpenSSL stacks a reason for every layer; the first is the cause.
+/// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
 fn first_reason(error: &ErrorStack) -> String {
     let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
     reason.unwrap_or_else(|| error.to_string())
@@ -256,7 +253,7 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-/// Loads the trusted authorities; says from where, or None where there are none and none are needed.
+/// Loads the trusted CA certificates and returns their location. Returns `None` if there are none and none are needed.
 fn authorities(
     context: &mut SslContextBuilder,
     settings: &TlsSettings,
@@ -268,10 +265,10 @@ fn authorities(
     let path = settings.root.clone().or_else(|| default_file(home, "root.crt"));
     match path.filter(|path| path.exists()) {
         Some(path) => {
-            let what = "the file of certificate authorities";
+            let what = "the file of CA certificates";
             let certificates = X509::stack_from_pem(&read(what, &path)?).map_err(unusable(what, &path))?;
             if certificates.is_empty() {
-                return Err(TlsError::File { what, path, cause: "it holds no PEM certificate".into() });
+                return Err(TlsError::File { what, path, cause: "it contains no PEM certificate".into() });
             }
             for certificate in certificates {
                 context.cert_store_mut().add_cert(certificate)?;
@@ -298,13 +295,14 @@ const SYSTEM_FILES: &[&str] = &[
 
 fn system_authorities(context: &mut SslContextBuilder) -> Result<String, TlsError> {
     let given = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let (file, folder) = (given("SSL_CERT_FILE"), given("SSL_CERT_DIR"));
+    let file = given("SSL_CERT_FILE");
+    let folder = given("SSL_CERT_DIR");
     let usual = || SYSTEM_FILES.iter().map(PathBuf::from).find(|path| path.exists());
     let file = if folder.is_none() { file.or_else(usual) } else { file };
     let path = file.as_ref().or(folder.as_ref()).ok_or(TlsError::NoSystemRoots)?;
     context
         .load_verify_locations(file.as_deref(), folder.as_deref())
-        .map_err(unusable("the system's certificate authorities", path))?;
+        .map_err(unusable("the system's CA certificates", path))?;
     Ok(path.display().to_string())
 }
 
@@ -320,7 +318,7 @@ fn revocation(
     if !verifies || (file.is_none() && settings.revoked_folder.is_none()) {
         return Ok(());
     }
-    let what = "the list of revoked certificates";
+    let what = "the certificate revocation list";
     let store = context.cert_store_mut();
     if let Some(file) = file {
         read(what, &file)?;
@@ -335,7 +333,7 @@ fn revocation(
     Ok(())
 }
 
-/// Our own certificate and key, if the server asks.
+/// Loads the client certificate and its key, in case the server requests them.
 fn identity(context: &mut SslContextBuilder, settings: &TlsSettings, home: Option<&Path>) -> Result<(), TlsError> {
     let must = settings.certificate.is_some() || settings.certificate_mode == CertMode::Require;
     let Some(certificate) = settings.own_certificate(home).filter(|file| must || file.exists()) else { return Ok(()) };
@@ -343,7 +341,7 @@ fn identity(context: &mut SslContextBuilder, settings: &TlsSettings, home: Optio
     read(what, &certificate)?;
     context.set_certificate_chain_file(&certificate).map_err(unusable(what, &certificate))?;
     let key = settings.key.clone().or_else(|| default_file(home, "postgresql.key")).unwrap_or_else(|| {
-        // Without a home there is no default; one file may hold both.
+        // Without a home directory there is no default key, but the certificate file may contain it.
         certificate.clone()
     });
     let what = "the key of the client certificate";
@@ -357,7 +355,7 @@ fn identity(context: &mut SslContextBuilder, settings: &TlsSettings, home: Optio
 fn private_key(bytes: &[u8], password: Option<&Secret>) -> Result<PKey<Private>, ErrorStack> {
     let password = password.map(|password| password.expose().as_bytes()).unwrap_or_default();
     if bytes.starts_with(b"-----") || bytes.windows(11).any(|window| window == b"-----BEGIN ") {
-        // With a passphrase, even an empty one, OpenSSL never asks on the terminal.
+        // Given a passphrase, even an empty one, OpenSSL never prompts on the terminal.
         PKey::private_key_from_pem_passphrase(bytes, password)
     } else {
         PKey::private_key_from_der(bytes).or_else(|_| PKey::private_key_from_pkcs8_passphrase(bytes, password))
@@ -368,7 +366,8 @@ fn warn_if_shared(key: &Path) {
     #[cfg(unix)]
     if let Ok(metadata) = std::fs::metadata(key) {
         use std::os::unix::fs::MetadataExt;
-        // As libpq: a file of root's may be readable for a group. It refuses the file; mounted secrets are often wider.
+        // As in libpq, a file that root owns may be readable by its group. Unlike libpq, this only warns, because
+        // mounted secrets often have wider permissions.
         let allowed = if metadata.uid() == 0 { 0o640 } else { 0o600 };
         if metadata.mode() & 0o777 & !allowed != 0 {
             tracing::warn!(path = %key.display(), "the TLS key can be read by other users; run chmod 600 on it");
@@ -376,7 +375,7 @@ fn warn_if_shared(key: &Path) {
     }
 }
 
-/// The names that a certificate vouches for.
+/// The host names and IP addresses for which a certificate is valid.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct CertificateNames {
     dns: Vec<String>,
@@ -402,8 +401,8 @@ impl CertificateNames {
         names
     }
 
-    /// libpq's rule: an IP address may stand among the IP or the DNS names; the common name counts only where there is
-    /// no alternative name of the host's sort.
+    /// Matches a host by libpq's rules. An IP address may appear among the IP or the DNS names. The common name applies
+    /// only if there is no alternative name of the host's kind.
     fn allow(&self, host: &str) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host);
         let ip = host.parse::<IpAddr>().ok();
@@ -425,7 +424,7 @@ impl CertificateNames {
     }
 }
 
-/// A `*` stands for exactly the first label.
+/// Matches a DNS name, in which `*` stands for exactly the first label.
 fn fits(pattern: &str, host: &str) -> bool {
     let pattern = pattern.strip_suffix('.').unwrap_or(pattern);
     match pattern.strip_prefix("*.") {

@@ -1,4 +1,4 @@
-//! An access token as the password. The server receives it in clear text, so it is never sent without TLS.
+//! Uses an access token as the password. The server receives it in clear text, so it is never sent without TLS.
 
 use crate::config::{Secret, TokenMethod};
 use crate::diagnosis::Diagnosis;
@@ -7,7 +7,8 @@ use crate::postgres::error::ConnectionFailure;
 use crate::postgres::tls::SslMode;
 use crate::token::{Audience, TokenSource};
 
-/// Turns the default, `sslmode=prefer`, into `require`, and refuses every address that would connect without TLS.
+/// Upgrades the default, `sslmode=prefer`, to `require`, and rejects any connection string that would connect without
+/// TLS.
 pub(super) fn require_tls(address: &mut Address) -> Result<(), AddressError> {
     let is_tcp = |server: &Server| matches!(server.host, Host::Tcp(_)) || server.hostaddr.is_some();
     if address.tls.mode < SslMode::Prefer || !address.servers.iter().all(is_tcp) {
@@ -19,7 +20,7 @@ pub(super) fn require_tls(address: &mut Address) -> Result<(), AddressError> {
     Ok(())
 }
 
-/// The token for one server. With `refused`, the server has just refused the cached one.
+/// Obtains the token for one server. `refused` means that the server has just rejected the cached token.
 pub(super) async fn obtain(
     method: &TokenMethod,
     address: &Address,

@@ -1,5 +1,5 @@
-//! The validity periods of the certificates that this process presents. Something else renews them, and a failed renewal
-//! otherwise goes unnoticed until they expire.
+//! The validity periods of the certificates that this process presents. Something else renews them, and a failed
+//! renewal otherwise goes unnoticed until they expire.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,12 +14,12 @@ use prometheus::{GaugeVec, Opts, Registry};
 use super::metrics::add;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
-/// Renewal has failed where less than this is left, and less than [`LEFT_SHARE`] of the whole time.
+/// A renewal is overdue if less than this time and less than [`LEFT_SHARE`] of the validity period remain.
 const LEFT_SECONDS: f64 = 7.0 * 86_400.0;
 const LEFT_SHARE: f64 = 0.2;
 
 label_enum! {
-    /// Whom a certificate is shown to.
+    /// The peer to which a certificate is presented.
     CertificatePeer {
         /// Clients of the admin server.
         Http = "http",
@@ -28,23 +28,23 @@ label_enum! {
     }
 }
 
-/// Where a certificate is stored, as PEM.
+/// The source of a certificate in PEM format.
 #[derive(Clone, Debug)]
 pub enum Pem {
     File(PathBuf),
     Text(String),
-    /// The one that is in use, which its owner replaces. A renewed file may not be in use yet.
+    /// The certificate that is in use, which its owner replaces. A renewed file may not be in use yet.
     InUse(Arc<Mutex<String>>),
 }
 
-/// A certificate that this process shows.
+/// A certificate that this process presents to a peer.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     pub shown_to: CertificatePeer,
     pub pem: Pem,
 }
 
-/// When a certificate is valid, in Unix time.
+/// The validity period of a certificate, in Unix time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Validity {
     pub not_before: f64,
@@ -52,24 +52,26 @@ pub struct Validity {
 }
 
 impl Certificate {
-    /// As it is now. None where it cannot be read: its user reports that.
+    /// Reads the current validity period. Returns `None` if the certificate is unreadable, which the connection that
+    /// uses it reports.
     pub fn validity(&self) -> Option<Validity> {
         let pem = match &self.pem {
             Pem::File(path) => read_limited(path, TLS_BYTES_MAX).ok()?,
             Pem::InUse(text) => text.lock().ok()?.as_bytes().to_vec(),
             Pem::Text(text) => text.as_bytes().to_vec(),
         };
-        // Of a chain the first is one's own.
+        // The first certificate of a chain is the leaf.
         let own = X509::stack_from_pem(&pem).ok()?.into_iter().next()?;
         Some(Validity { not_before: unix(own.not_before()).ok()?, not_after: unix(own.not_after()).ok()? })
     }
 }
 
 impl Validity {
-    /// Seconds that are left of it, where they are too few for a renewal that works. Negative: it has ended.
+    /// Returns the remaining seconds if the renewal is overdue. The number is negative if the certificate has expired.
     pub fn ends_soon(&self) -> Option<f64> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let (left, whole) = (self.not_after - now, self.not_after - self.not_before);
+        let left = self.not_after - now;
+        let whole = self.not_after - self.not_before;
         (left < LEFT_SECONDS && left < LEFT_SHARE * whole).then_some(left)
     }
 }
@@ -79,14 +81,14 @@ fn unix(time: &Asn1TimeRef) -> Result<f64, ErrorStack> {
     Ok(f64::from(since.days) * 86_400.0 + f64::from(since.secs))
 }
 
-/// Their metrics. The files are read for each answer, so that it is true also after a renewal.
+/// The source of the certificate metrics. It reads the files for each scrape, so that a renewal is visible at once.
 #[derive(Default)]
 pub struct Certificates {
     shown: OnceLock<Vec<Certificate>>,
 }
 
 impl Certificates {
-    /// Watches these from now on. Only the first call counts.
+    /// Sets the certificates to report. Only the first call has an effect.
     pub fn watch(&self, shown: Vec<Certificate>) {
         let _ = self.shown.set(shown);
     }
@@ -96,11 +98,13 @@ impl Certificates {
         let gauges = |name, help| add(&registry, GaugeVec::new(Opts::new(name, help), &["shown_to"]));
         let not_before = gauges(
             "walpost_certificate_not_before_timestamp_seconds",
-            "Since when the certificate that the relay presents to this peer is valid, in Unix time; NaN without one.",
+            "Start of the validity period of the certificate that the relay presents to this peer, in Unix time. NaN \
+             if there is no certificate.",
         );
         let not_after = gauges(
             "walpost_certificate_not_after_timestamp_seconds",
-            "When the certificate that the relay presents to this peer expires, in Unix time; NaN without one.",
+            "Expiry of the certificate that the relay presents to this peer, in Unix time. NaN if there is no \
+             certificate.",
         );
         for end in CertificatePeer::ALL {
             let shown = self.shown.get().into_iter().flatten().find(|certificate| certificate.shown_to == end);

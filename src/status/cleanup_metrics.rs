@@ -14,15 +14,15 @@ pub struct CleanupMetrics {
     /// Rows whose `published_at` was set.
     pub marked: IntCounter,
     pub deleted: IntCounter,
-    /// In seconds; NaN while nothing is marked here.
+    /// The largest value in `each_oldest`. NaN while this process marks no rows.
     oldest_unmarked: Gauge,
-    /// Of each table.
+    /// The age of the oldest unmarked row of each table, in seconds.
     each_oldest: Mutex<BTreeMap<String, f64>>,
     last_prune: Gauge,
     each_last_prune: Mutex<BTreeMap<String, f64>>,
-    /// 1 or 0; NaN where this process does no clean-up.
+    /// 1 or 0, or NaN if this process does no cleanup.
     failing: Gauge,
-    /// For each table that this process cleans up, why the last pass has failed.
+    /// The error of the latest pass over each table that this process cleans up.
     failures: Mutex<BTreeMap<String, Option<String>>>,
 }
 
@@ -32,23 +32,24 @@ impl Default for CleanupMetrics {
         let counter = |name, help| add(&registry, IntCounter::new(name, help));
         let gauge = |name, help| unknown_gauge(&registry, name, help);
         CleanupMetrics {
-            marked: counter("walpost_rows_marked_total", "Rows of the outbox whose published_at was set."),
+            marked: counter("walpost_rows_marked_total", "Outbox rows that were marked as published."),
             deleted: counter("walpost_rows_deleted_total", "Published rows that were deleted from the outbox."),
             oldest_unmarked: gauge(
                 "walpost_oldest_unmarked_age_seconds",
-                "How long the oldest row has waited for its mark: for Kafka, as a parked message or for clean-up; 0 when there is none.",
+                "Age of the oldest row that is not yet marked, because it is in flight, parked or waiting for \
+                 cleanup. 0 if there is none.",
             ),
             each_oldest: Mutex::default(),
             last_prune: gauge(
                 "walpost_last_prune_timestamp_seconds",
-                "When the published rows that are due were last deleted, or none was due, in Unix time; until then the \
-                     start of the relay, and NaN where the settings delete nothing.",
+                "When pruning last completed, in Unix time. Until the first completion, the start time of the relay. \
+                 NaN if pruning is disabled.",
             ),
             each_last_prune: Mutex::default(),
             failing: gauge(
                 "walpost_cleanup_failing",
-                "1 while published rows cannot be marked or deleted as the settings ask, and 0 while they can; NaN where this \
-                 process does no clean-up.",
+                "1 while marking or deleting published rows fails, and 0 while it succeeds. NaN if this process does \
+                 no cleanup.",
             ),
             failures: Mutex::default(),
             registry,
@@ -57,17 +58,17 @@ impl Default for CleanupMetrics {
 }
 
 impl CleanupMetrics {
-    /// Records the result of a pass over a table. None means that it has succeeded.
+    /// Records the result of a pass over a table. `None` means that it succeeded.
     pub fn set_failure(&self, table: &str, failure: Option<String>) {
         self.update_failures(|failures| _ = failures.insert(table.to_owned(), failure));
     }
 
-    /// Another process cleans the table up.
+    /// Clears the error of a table because another process has taken over its cleanup.
     pub fn forget_failure(&self, table: &str) {
         self.update_failures(|failures| _ = failures.remove(table));
     }
 
-    /// The table needs no clean-up any more.
+    /// Clears all values of a table that no longer needs cleanup.
     pub fn forget(&self, table: &str) {
         self.forget_failure(table);
         for each in [&self.each_oldest, &self.each_last_prune] {
@@ -81,24 +82,24 @@ impl CleanupMetrics {
         self.failing.set(failures.values().map(|failure| f64::from(failure.is_some())).fold(f64::NAN, f64::max));
     }
 
-    /// Returns why clean-up fails for one of the tables, if it does.
+    /// Returns the error of the first table whose cleanup is failing.
     pub fn failure(&self) -> Option<String> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner).values().flatten().next().cloned()
     }
 
-    /// The age in seconds of the oldest row of a table that is to be marked and is not.
+    /// Records the age of a table's oldest row that has yet to be marked.
     pub fn oldest_unmarked(&self, table: &str, seconds: f64) {
         let mut each = self.each_oldest.lock().unwrap_or_else(PoisonError::into_inner);
         each.insert(table.to_owned(), seconds);
         self.oldest_unmarked.set(each.values().copied().fold(0.0, f64::max));
     }
 
-    /// Every row of a table that is due is deleted as of now; or deleting begins, and how long it takes counts from here.
+    /// Records that all rows that are due have been deleted from a table. It is also called once when pruning starts.
     pub fn pruned(&self, table: &str) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut each = self.each_last_prune.lock().unwrap_or_else(PoisonError::into_inner);
         each.insert(table.to_owned(), now.as_secs_f64().floor());
-        // Of the table that waits longest.
+        // The gauge shows the table that has waited longest.
         self.last_prune.set(each.values().copied().fold(f64::INFINITY, f64::min));
     }
 }

@@ -1,5 +1,4 @@
-//! Asks a running relay for its status at the admin server that the settings name, as it has to be asked: by TLS where it has a
-//! certificate, with the token where there is one.
+//! Requests the status of a running relay from its admin server, with TLS and a token if the settings specify them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,53 +17,57 @@ use crate::config::{Http, SecretFileError};
 use crate::diagnosis::ErrorText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
-/// A relay answers in a millisecond; one that takes this long hangs.
+/// A relay normally responds within a millisecond, so one that takes this long is considered hung.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// More than this is not from a relay.
+/// A larger response cannot be from a relay.
 const ANSWER_BYTES_MAX: u64 = 4 << 20;
 
-/// What a running relay said.
+/// The response of a running relay to a request for `/status`.
 pub struct StatusResponse {
-    /// Its address, with the scheme.
+    /// The relay's address, including the scheme.
     pub from: String,
-    /// As the relay wrote it: a newer one may say more than this version knows.
+    /// The unmodified JSON, which may contain fields from a newer version.
     pub document: serde_json::Value,
     pub status: Status,
 }
 
-/// Why no relay could be asked. One sentence each.
+/// The reasons why the status of a relay could not be requested.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    #[error("no relay can be asked, because http.listen is off")]
+    #[error("cannot query the relay, because http.listen is off")]
     Off,
-    #[error("no relay can be asked, because http.listen has port 0")]
+    #[error("cannot query the relay, because http.listen has port 0")]
     AnyPort,
-    #[error("no relay answers at {0} (http.listen): {1}")]
+    #[error("no relay responds at {0} (http.listen): {1}")]
     Unreachable(String, io::Error),
-    #[error("something listens at {0} (http.listen), but it did not answer within {1:?}")]
+    #[error("the server at {0} (http.listen) accepted the connection, but did not respond within {1:?}")]
     Timeout(String, Duration),
-    #[error("what answers at {0} (http.listen) is no walpost of a version that this one understands: {1}")]
+    #[error("the server at {0} (http.listen) is not a compatible version of walpost: {1}")]
     Unexpected(String, String),
-    #[error("the relay at {0} requires another token than http.token (WALPOST_HTTP_TOKEN, or _FILE) says here")]
+    #[error(
+        "the relay at {0} rejected the request: set http.token (WALPOST_HTTP_TOKEN or WALPOST_HTTP_TOKEN_FILE) to the \
+         relay's token"
+    )]
     Unauthorized(String),
-    #[error("the relay at {0} cannot be asked, because its token is not known here: {why}", why = .1.text())]
+    #[error("cannot query the relay at {0}, because the token cannot be read: {why}", why = .1.text())]
     Token(String, SecretFileError),
     #[error(
-        "what listens at {0} (http.listen) hangs up: if it speaks TLS, name the file of its certificate (http.tls_certificate)"
+        "the server at {0} (http.listen) closed the connection: if it uses TLS, set http.tls_certificate to its \
+         certificate file"
     )]
     Closed(String),
-    #[error("what answers at {from} does not show the certificate in {} (http.tls_certificate): {why}", path.display())]
+    #[error("the server at {from} did not present the certificate in {} (http.tls_certificate): {why}", path.display())]
     Certificate { from: String, path: PathBuf, why: String },
 }
 
-/// Asks once. Ends after `within`, whatever is there.
+/// Requests the status once, with the timeout `within`.
 pub async fn request_status(http: &Http, within: Duration) -> Result<StatusResponse, RequestError> {
     let mut address = http.listen.ok_or(RequestError::Off)?;
     if address.port() == 0 {
         return Err(RequestError::AnyPort);
     }
-    // "All addresses" can be listened at, but not everywhere called.
+    // A server can listen on the unspecified address, but not every system can connect to it.
     if address.ip().is_unspecified() {
         address.set_ip(match address.ip() {
             IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
@@ -76,7 +79,7 @@ pub async fn request_status(http: &Http, within: Duration) -> Result<StatusRespo
         Ok(answer) => answer?,
         Err(_) => return Err(RequestError::Timeout(from, within)),
     };
-    // Nothing, or the alert with which a TLS server answers plain text.
+    // A TLS server responds to plain text with an alert, or with nothing.
     if answer.is_empty() || answer.starts_with(&[0x15, 0x03]) {
         return Err(RequestError::Closed(from));
     }
@@ -88,8 +91,8 @@ pub async fn request_status(http: &Http, within: Duration) -> Result<StatusRespo
             Ok(StatusResponse { from, document, status })
         }
         Some((401, _)) => Err(RequestError::Unauthorized(from)),
-        Some((code, _)) => Err(unexpected(format!("it answers with the code {code}"))),
-        None => Err(unexpected("the answer is not HTTP".to_owned())),
+        Some((code, _)) => Err(unexpected(format!("it responded with HTTP status {code}"))),
+        None => Err(unexpected("the response is not HTTP".to_owned())),
     }
 }
 
@@ -97,7 +100,7 @@ async fn fetch(http: &Http, address: SocketAddr, from: &str) -> Result<Vec<u8>, 
     let token = http.token.as_ref().map(|token| token.read()).transpose();
     let token = token.map_err(|error| RequestError::Token(from.to_owned(), error))?;
     let token = token.map(|token| format!("Authorization: Bearer {}\r\n", token.expose())).unwrap_or_default();
-    // HTTP 1.0 needs no client: the answer ends where the connection ends.
+    // With HTTP/1.0, the response ends when the connection closes, so no HTTP library is needed.
     let request = format!("GET /status HTTP/1.0\r\nHost: {address}\r\n{token}Connection: close\r\n\r\n");
     let unreachable = |error: io::Error| match error.kind() {
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => RequestError::Closed(from.to_owned()),
@@ -122,7 +125,8 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str
     Ok(answer)
 }
 
-/// The relay is called by an address that its certificate need not name: so it has to be the very certificate in the file.
+/// Performs the TLS handshake. The certificate need not name the address that is used here, so instead of verifying the
+/// host name, this requires exactly the certificate in `pem`.
 async fn handshake(stream: TcpStream, pem: &[u8]) -> Result<SslStream<TcpStream>, String> {
     let text = |error: openssl::error::ErrorStack| error.to_string();
     let wanted = X509::from_pem(pem).map_err(text)?.to_der().map_err(text)?;
@@ -131,10 +135,10 @@ async fn handshake(stream: TcpStream, pem: &[u8]) -> Result<SslStream<TcpStream>
     let mut stream = SslStream::new(Ssl::new(&context.build()).map_err(text)?, stream).map_err(text)?;
     Pin::new(&mut stream).connect().await.map_err(|error| format!("the TLS handshake failed ({error})"))?;
     let shown = stream.ssl().peer_certificate().and_then(|shown| shown.to_der().ok());
-    if shown.as_ref() == Some(&wanted) { Ok(stream) } else { Err("it shows another one".to_owned()) }
+    if shown.as_ref() == Some(&wanted) { Ok(stream) } else { Err("it presented a different certificate".to_owned()) }
 }
 
-/// The status code and the body.
+/// Splits a response into its status code and its body.
 fn parse_http(response: &str) -> Option<(u16, &str)> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     Some((head.strip_prefix("HTTP/1.")?.split_whitespace().nth(1)?.parse().ok()?, body.trim()))

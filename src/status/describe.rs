@@ -1,13 +1,13 @@
-//! A status in words and human units, for the page and for `walpost status`. Pure.
+//! Formats a status as readable text for the status page and for `walpost status`. This module does no I/O.
 
 use super::health::{ConnectionStatus, ShardStatus, SlotStatus, Status, WalStatus};
 use crate::units::{counted, human_bytes, human_seconds};
 
-/// WAL that a slot keeps beyond its lag without anything being wrong: the server keeps whole segments and moves
-/// `restart_lsn` only now and then.
+/// The amount of WAL that a healthy slot may retain beyond its lag. Postgres retains whole segments, and advances
+/// `restart_lsn` only periodically.
 const USUAL_RETENTION_BYTES: u64 = 64 << 20;
 
-/// The status as labels and values. None: unknown.
+/// Returns the status as labels and values. A value of `None` is unknown.
 pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
     let stale = status.staleness().map(|caveat| format!(" ({caveat})")).unwrap_or_default();
     let of_slot = |value: Option<String>| Some(value? + &stale);
@@ -17,12 +17,12 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         ("slot", of_slot(slot(&status.slot))),
         ("position", of_slot(position(&status.slot))),
         ("lag", of_slot(status.lag_bytes.map(|bytes| format!("{} of WAL not yet confirmed", human_bytes(bytes))))),
-        ("WAL kept", of_slot(retained(status))),
-        ("room left", of_slot(room(&status.slot))),
+        ("WAL retained", of_slot(retained(status))),
+        ("WAL headroom", of_slot(headroom(&status.slot))),
         ("oldest row", oldest(status)),
         ("in flight", in_flight(status)),
         ("parked", parked(status)),
-        ("published", status.published.map(|count| format!("{} since the start", counted(count, "message")))),
+        ("published", status.published.map(|count| format!("{} since startup", counted(count, "message")))),
         ("Postgres", connection(&status.postgres)),
         ("Kafka", connection(&status.kafka)),
         ("version", status.version.clone()),
@@ -30,7 +30,7 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
     let shards = status.shards.iter().enumerate().map(|(index, shard)| {
         (shard.slot.name.clone().unwrap_or_else(|| format!("shard {index}")), Some(shard_line(shard)))
     });
-    let cleanup = status.cleanup_error.as_ref().map(|error| ("clean-up", Some(format!("failing: {error}"))));
+    let cleanup = status.cleanup_error.as_ref().map(|error| ("cleanup", Some(format!("failing: {error}"))));
     facts.into_iter().chain(cleanup).map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 
@@ -53,24 +53,28 @@ fn retained(status: &Status) -> Option<String> {
     let retained = status.slot.retained_wal_bytes?;
     let mut text = human_bytes(retained);
     if status.lag_bytes.is_some_and(|lag| retained.saturating_sub(lag) > USUAL_RETENTION_BYTES) {
-        text += ". More than the lag, so not held by the relay: by a transaction that is open on the server \
-                 (xact_start in pg_stat_activity), or until the server's next checkpoint";
+        text += ". The excess over the lag is not held by the relay: it is retained for an open transaction (see \
+                 xact_start in pg_stat_activity) or until the next Postgres checkpoint";
     }
     Some(text)
 }
 
-fn room(slot: &SlotStatus) -> Option<String> {
+fn headroom(slot: &SlotStatus) -> Option<String> {
     Some(match slot.safe_wal_bytes {
-        Some(bytes @ 0..) => format!("{} until the server gives the slot up", human_bytes(bytes.unsigned_abs())),
-        Some(_) => "none: the server may give the slot up at its next checkpoint".to_owned(),
+        Some(bytes @ 0..) => format!("{} until Postgres invalidates the slot", human_bytes(bytes.unsigned_abs())),
+        Some(_) => "none: Postgres may invalidate the slot at its next checkpoint".to_owned(),
         None if slot.wal_status? == WalStatus::Lost => "none: the slot is lost".to_owned(),
-        None => "no cap is set (max_slot_wal_keep_size): only the disk bounds what the slot keeps".to_owned(),
+        None => "no limit is set (max_slot_wal_keep_size): the slot can retain WAL until the disk is full".to_owned(),
     })
 }
 
 fn oldest(status: &Status) -> Option<String> {
     let age = human_seconds(status.oldest_unconfirmed_seconds.filter(|_| status.reads_rows())?);
-    Some(if status.in_flight.messages == Some(0) { "nothing waits".to_owned() } else { format!("waits for {age}") })
+    Some(if status.in_flight.messages == Some(0) {
+        "no row is waiting".to_owned()
+    } else {
+        format!("waiting for {age}")
+    })
 }
 
 fn in_flight(status: &Status) -> Option<String> {
@@ -78,8 +82,9 @@ fn in_flight(status: &Status) -> Option<String> {
 }
 
 fn parked(status: &Status) -> Option<String> {
-    let (count, keys) = (status.parked.messages?, counted(status.parked.keys?, "key"));
-    let text = format!("{}, which {} {keys}", counted(count, "message"), if count == 1 { "holds" } else { "hold" });
+    let count = status.parked.messages?;
+    let keys = counted(status.parked.keys?, "key");
+    let text = format!("{}, blocking {keys}", counted(count, "message"));
     Some(if count == 0 { "none".to_owned() } else { text + "; see `walpost parked list`" })
 }
 
@@ -93,7 +98,7 @@ fn connection(status: &ConnectionStatus) -> Option<String> {
     })
 }
 
-/// One shard in a line.
+/// Describes a shard in one line.
 fn shard_line(shard: &ShardStatus) -> String {
     let lag = shard.lag_bytes.map(|bytes| format!(", {} behind", human_bytes(bytes))).unwrap_or_default();
     let published = shard.published.map(|count| format!(", {count} published")).unwrap_or_default();
@@ -114,9 +119,9 @@ mod tests {
         let mut status = Status::of(State::Streaming);
         status.slot.retained_wal_bytes = Some(90 << 20);
         status.lag_bytes = Some(80 << 20);
-        assert_eq!(fact(&status, "WAL kept"), "90.0 MiB");
+        assert_eq!(fact(&status, "WAL retained"), "90.0 MiB");
         status.lag_bytes = Some(1 << 20);
-        assert!(fact(&status, "WAL kept").contains("not held by the relay"));
+        assert!(fact(&status, "WAL retained").contains("not held by the relay"));
     }
 
     #[test]
@@ -126,25 +131,25 @@ mod tests {
         assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed");
         status.postgres = ConnectionStatus::failed("refused");
         assert_eq!(fact(&status, "lag"), "0 B of WAL not yet confirmed (stale: Postgres is not connected)");
-        assert_eq!(fact(&status, "WAL kept"), "unknown");
+        assert_eq!(fact(&status, "WAL retained"), "unknown");
     }
 
     #[test]
     fn parked_messages_come_with_the_command_that_lists_them() {
         let mut status = Status::of(State::Streaming);
         (status.parked.messages, status.parked.keys) = (Some(2), Some(1));
-        assert_eq!(fact(&status, "parked"), "2 messages, which hold 1 key; see `walpost parked list`");
+        assert_eq!(fact(&status, "parked"), "2 messages, blocking 1 key; see `walpost parked list`");
     }
 
     #[test]
     fn the_room_left_tells_no_cap_from_not_known() {
         let mut status = Status::of(State::Streaming);
-        assert_eq!(fact(&status, "room left"), "unknown");
+        assert_eq!(fact(&status, "WAL headroom"), "unknown");
         status.slot.wal_status = Some(WalStatus::Reserved);
-        assert!(fact(&status, "room left").starts_with("no cap is set"));
+        assert!(fact(&status, "WAL headroom").starts_with("no limit is set"));
         status.slot.safe_wal_bytes = Some(1 << 30);
-        assert_eq!(fact(&status, "room left"), "1.0 GiB until the server gives the slot up");
+        assert_eq!(fact(&status, "WAL headroom"), "1.0 GiB until Postgres invalidates the slot");
         status.slot.safe_wal_bytes = Some(-1);
-        assert!(fact(&status, "room left").starts_with("none"));
+        assert!(fact(&status, "WAL headroom").starts_with("none"));
     }
 }

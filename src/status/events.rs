@@ -1,5 +1,5 @@
-//! Recent events for the status: state changes, producer rebuilds, warnings and errors. The relay reports its states; the rest
-//! is taken from the log as it is written, so that nothing has to be reported twice.
+//! The recent events in the status: state changes, producer replacements, warnings and errors. The relay reports its
+//! states directly. The other events are taken from log lines, so that nothing has to be reported twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -15,36 +15,36 @@ use tracing_subscriber::layer::Context;
 use super::metrics::{OTHER, TOPICS_MAX};
 use super::recent::EventStatus;
 
-/// More are forgotten, the oldest first.
+/// Beyond this number, the oldest events are discarded.
 const EVENTS_MAX: usize = 20;
 
-/// One line of the code keeps events for this many topics, so that it cannot push out all other events.
+/// A call site keeps events for at most this many topics, so that it cannot displace all other events.
 const TOPICS_PER_CALLSITE_MAX: usize = 10;
 
-/// A line may quote an error of any length.
+/// Longer texts are truncated, because a log line may quote an error of any length.
 const TEXT_BYTES_MAX: usize = 1000;
 
-/// The module whose info lines are events too: it rebuilds the producer.
+/// The module that replaces the producer. Its info lines are also events.
 const PRODUCER_REBUILDS: &str = "walpost::kafka::sink::failures";
 
-/// The last events, shared by those who fill it and the status that shows it. A layer of the log: it sees the lines that `log.level`
-/// lets through.
+/// A shared handle to the recent events. It is also a `tracing` layer, which sees the lines that `log.level` enables.
 #[derive(Clone, Default)]
 pub struct Events {
     log: Arc<Mutex<EventLog>>,
 }
 
+/// The state behind [`Events`].
 #[derive(Default)]
 struct EventLog {
-    /// The newest last.
+    /// The events, with the newest last.
     events: VecDeque<EventGroup>,
-    /// Errors that name a topic, by its name.
+    /// The number of errors for each topic.
     failed: BTreeMap<String, u64>,
 }
 
-/// All events that one line of the code has logged about one topic, or one change of state.
+/// Either one change of state, or all lines that one call site has logged about one topic.
 struct EventGroup {
-    /// None: a state.
+    /// `None` for a change of state.
     callsite: Option<Identifier>,
     topic: Option<String>,
     at: SystemTime,
@@ -54,18 +54,18 @@ struct EventGroup {
 }
 
 impl Events {
-    /// A relay is in another state, or for another reason.
+    /// Records a change of a relay's state or reason.
     pub(super) fn state(&self, level: Level, text: String) {
         self.lock().add(None, None, level, text);
     }
 
-    /// The newest first.
+    /// Returns the events, with the newest first.
     pub(super) fn newest(&self) -> Vec<EventStatus> {
         let status = |group: &EventGroup| EventStatus::new(group.at, group.level, group.text.clone(), group.times);
         self.lock().events.iter().rev().map(status).collect()
     }
 
-    /// Messages that could not be sent as they are, by their topic.
+    /// Returns the number of unsendable messages for each topic.
     pub(super) fn failed(&self) -> BTreeMap<String, u64> {
         self.lock().failed.clone()
     }
@@ -75,7 +75,7 @@ impl Events {
     }
 }
 
-/// librdkafka's own lines are left out: the state sums them up.
+/// Returns whether a log line is an event. The lines of librdkafka are not, because the state summarizes them.
 fn is_event(metadata: &Metadata<'_>) -> bool {
     let is_notable = *metadata.level() <= Level::WARN || metadata.target() == PRODUCER_REBUILDS;
     is_notable && metadata.target().starts_with("walpost")
@@ -128,7 +128,7 @@ impl EventLog {
     }
 }
 
-/// What is taken of a line: never a payload, which stands in fields of its own.
+/// The fields of a log line that make up an event. A payload is logged in another field, and is never included.
 #[derive(Default)]
 struct LogFields {
     message: String,

@@ -1,6 +1,7 @@
-//! What the relay reports: its state, whether that counts as ready, and the status that the probe, the page and
-//! `walpost status` all show. The field names are a promise to scripts: fields may be added, never renamed or removed.
-//! A field that is not known is `null`, never left out.
+//! The relay's states, its readiness, and the status that the probes, the status page and `walpost status` show.
+//!
+//! Scripts depend on the field names, so fields may be added but never renamed or removed. An unknown value is
+//! serialized as `null` rather than omitted.
 
 use std::time::Duration;
 
@@ -10,150 +11,153 @@ use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
 use crate::units::Lsn;
 
-/// A relay that has not turned its loop for this long no longer works. Twice the longest wait inside a turn.
+/// A relay whose main loop has been blocked for this long is not live. This is twice the longest wait in an iteration.
 pub const TURN_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long a start may take before its first turn. A restart by the orchestrator would only start it over.
+/// The time allowed for the main loop to start. It is generous, because a restart would only repeat the startup.
 pub const FIRST_TURN_WITHIN: Duration = Duration::from_secs(60);
 
 label_enum! {
-    /// What the relay is doing. Only these words appear in the status, in the metrics and in the logs.
+    /// The state of a relay. The status, the metrics and the logs all use these names.
     #[derive(Default)]
     State {
-        /// Before the first session.
+        /// No session has started yet.
         #[default]
         Starting = "starting",
-        /// Another relay holds the slot; this one takes over when it ends. Ready, or no rolling update would ever finish.
+        /// Another relay holds the slot. This state is ready, because a rolling update could otherwise never finish.
         Standby = "standby",
-        /// Streaming, more than 10 s behind.
+        /// The relay is streaming, but is more than 10 seconds behind.
         CatchingUp = "catching_up",
         Streaming = "streaming",
-        /// The oldest row has waited for Kafka for 10 s, or nothing comes from Postgres, although it should.
+        /// The oldest row has waited 10 seconds for Kafka, or Postgres has unexpectedly stopped sending.
         Stalled = "stalled",
-        /// A topic refuses: unknown, not authorised, or refused by policy.
+        /// A topic does not exist, or rejects records because of an ACL or a policy.
         WaitingForTopic = "waiting_for_topic",
-        /// A poison message under `on_poison = "stop"`.
+        /// The relay has encountered a poison message, and `on_poison` is `stop`.
         Stopped = "stopped",
-        /// Told to stop; delivering what was read.
+        /// The relay is shutting down, and is delivering the rows that it has read.
         Draining = "draining",
-        /// The slot is gone or invalidated.
+        /// The slot was dropped or invalidated.
         Lost = "lost",
-        /// The slot was moved or re-created: rows may be missing.
+        /// The slot was advanced or recreated, so rows may be missing.
         Gap = "gap",
-        /// The publication is not the one that the slot was read with.
+        /// The publication has changed since the slot was last read.
         PublicationChanged = "publication_changed",
-        /// A recovery is running; `run` refuses meanwhile.
+        /// A recovery is running, and the relay waits for it to finish.
         Recovering = "recovering",
-        /// No relay answers. Said only by `walpost status`.
+        /// No relay responds. Only `walpost status` reports this state.
         NotRunning = "not_running",
     }
 }
 
 impl State {
-    /// Whether `/readyz` answers 200.
+    /// Returns whether `/readyz` responds with 200.
     pub fn is_ready(self) -> bool {
         matches!(self, State::Standby | State::CatchingUp | State::Streaming)
     }
 
-    /// Whether waiting does not help: a manual decision is required.
+    /// Returns whether the state persists until an operator intervenes.
     pub fn needs_decision(self) -> bool {
         matches!(self, State::Stopped | State::Lost | State::Gap | State::PublicationChanged)
     }
 
-    /// What is true of the state in general, for when no reason was given.
+    /// Returns a general description of the state, which is shown if no reason was given.
     pub fn meaning(self) -> &'static str {
         match self {
             State::Starting => "the relay is starting",
-            State::Standby => "another relay holds the slot; this one takes over when that one ends",
+            State::Standby => "another relay holds the slot; this relay takes over when that one stops",
             State::CatchingUp => "rows are being published, more than 10 s behind",
             State::Streaming => "rows are published as they are committed",
-            State::Stalled => "rows wait and none was delivered, or nothing comes from Postgres",
-            State::WaitingForTopic => "a topic refuses rows",
-            State::Stopped => "a message can never be sent as it is, and on_poison = \"stop\" holds the position",
-            State::Draining => "the relay was told to stop and delivers what it has read",
+            State::Stalled => "rows are waiting and none has been delivered, or Postgres has stopped sending",
+            State::WaitingForTopic => "a topic is rejecting records",
+            State::Stopped => {
+                "a message cannot be sent in its current form, and on_poison = \"stop\" has stopped the relay"
+            }
+            State::Draining => "the relay is shutting down and delivering the rows that it has read",
             State::Lost => "the replication slot is lost",
-            State::Gap => "the replication slot was moved or re-created, so rows may be missing",
+            State::Gap => "the replication slot was advanced or recreated, so rows may be missing",
             State::PublicationChanged => "the publication was changed, so rows may be missing",
-            State::Recovering => "a recovery is at work, and the relay waits for its end",
-            State::NotRunning => "no relay answers",
+            State::Recovering => "a recovery is running, and the relay is waiting for it to finish",
+            State::NotRunning => "no relay responds",
         }
     }
 }
 
-/// The JSON of `/status` and of `walpost status --json`.
+/// The JSON document that `/status` and `walpost status --json` return.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub state: State,
-    /// One sentence: why it is in this state.
+    /// One sentence that explains the state.
     pub reason: Option<String>,
-    /// What to do about it.
+    /// What the operator should do about the state.
     pub remedy: Option<String>,
     #[serde(default)]
     pub slot: SlotStatus,
-    /// From the slot's `confirmed_flush_lsn` to the end of the write-ahead log.
+    /// The distance from the slot's `confirmed_flush_lsn` to the end of the WAL.
     pub lag_bytes: Option<u64>,
-    /// The age of the oldest row that was read and is not yet confirmed by the broker; 0 when there is none.
+    /// The age of the oldest row that Kafka has not yet acknowledged, or 0 if there is none.
     pub oldest_unconfirmed_seconds: Option<f64>,
     #[serde(default)]
     pub in_flight: InFlightStatus,
     #[serde(default)]
     pub parked: ParkedStatus,
-    /// Records that the broker has confirmed since the relay started.
+    /// The number of records that Kafka has acknowledged since the relay started.
     pub published: Option<u64>,
     #[serde(default)]
     pub kafka: ConnectionStatus,
     #[serde(default)]
     pub postgres: ConnectionStatus,
-    /// Why published rows are not marked or deleted as the settings ask. Streaming does not depend on it.
+    /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
-    /// On a standby: the relay that holds the slot. Null otherwise, and if another program holds it.
+    /// The relay that holds the slot. It is null unless this relay is a standby and the slot's reader is walpost.
     pub leader: Option<LeaderStatus>,
-    /// `host:port/name`.
+    /// The database, as `host:port/name`.
     pub database: Option<String>,
     /// The outbox table, as in the settings. Several tables are separated by commas.
     pub table: Option<String>,
-    /// The version of the relay that answers.
+    /// The version of the responding relay.
     pub version: Option<String>,
-    /// The last minutes.
+    /// The activity of the last ten minutes.
     pub recent: Option<RecentActivity>,
-    /// Of a divided outbox: each of its shards that this process relays. Absent otherwise.
+    /// The shards that this process relays. The field is omitted if the outbox is not sharded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardStatus>,
 }
 
 impl Status {
-    /// A status of which nothing is known but the state.
+    /// Creates a status in which only the state is known.
     pub fn of(state: State) -> Status {
         Status { state, ..Status::default() }
     }
 
-    /// The state that decides whether rows are published: on a standby, that of a blocked leader.
+    /// Returns the state that determines whether rows are published. On a standby with a blocked leader, this is the
+    /// leader's state.
     pub fn outbox_state(&self) -> State {
         self.leader.as_ref().and_then(LeaderStatus::blocked_state).unwrap_or(self.state)
     }
 
-    /// The anchor of the runbook's section, unless the relay and its leader are ready.
+    /// Returns the anchor of the runbook section for the state, or `None` if the relay and its leader are ready.
     pub fn runbook_section(&self) -> Option<String> {
         let state = self.outbox_state();
         (!state.is_ready()).then(|| format!("state-{state}"))
     }
 
-    /// Whether this relay reads the slot, and so knows which rows wait.
+    /// Returns whether this relay reads the slot, and therefore knows which rows are waiting.
     pub(super) fn reads_rows(&self) -> bool {
         use State::{CatchingUp, Draining, Stalled, Stopped, Streaming, WaitingForTopic};
         matches!(self.state, CatchingUp | Streaming | Stalled | WaitingForTopic | Stopped | Draining)
     }
 
-    /// An urgent warning, in any state.
+    /// Returns an urgent warning that applies regardless of the state.
     pub fn alarm(&self) -> Option<&'static str> {
         (self.slot.wal_status == Some(WalStatus::Unreserved)).then_some(
-            "the slot is being given up: the server's next checkpoint may remove log that it needs, and then it is lost; if the disk \
-             has room, raise max_slot_wal_keep_size at once",
+            "the slot is about to be invalidated: the next Postgres checkpoint may remove WAL that it needs; if the \
+             disk has free space, raise max_slot_wal_keep_size now",
         )
     }
 
-    /// The samples of the lag for a chart. The last one is raised to the current lag, which is shown beside the chart.
+    /// Returns the lag samples for a chart. The last one is raised to the current lag, which is shown beside the chart.
     pub fn lag_history(&self) -> Vec<Option<f64>> {
         let mut samples = self.recent.as_ref().map(|recent| recent.history.lag_bytes.clone()).unwrap_or_default();
         if let Some(Some(last)) = samples.last_mut() {
@@ -162,18 +166,18 @@ impl Status {
         samples.into_iter().map(|bytes| bytes.map(|bytes| bytes as f64)).collect()
     }
 
-    /// A caveat for the slot's figures while they cannot be refreshed.
+    /// Returns a note to show with the slot's figures while they cannot be refreshed.
     pub fn staleness(&self) -> Option<&'static str> {
         (self.postgres.connected == Some(false)).then_some("stale: Postgres is not connected")
     }
 
-    /// The reason, or what the state means in general.
+    /// Returns the reason, or else a general description of the state.
     pub fn reason(&self) -> &str {
         self.reason.as_deref().unwrap_or_else(|| self.state.meaning())
     }
 }
 
-/// One shard of a divided outbox.
+/// The status of one shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ShardStatus {
     pub state: State,
@@ -213,20 +217,20 @@ impl ShardStatus {
 #[serde(default)]
 pub struct SlotStatus {
     pub name: Option<String>,
-    /// Whether a connection streams from it now.
+    /// Whether a connection is streaming from the slot.
     pub active: Option<bool>,
     pub wal_status: Option<WalStatus>,
     pub restart_lsn: Option<Lsn>,
     pub confirmed_flush_lsn: Option<Lsn>,
-    /// From `restart_lsn` to the end of the write-ahead log: what the server keeps for this slot.
+    /// The distance from `restart_lsn` to the end of the WAL, which Postgres retains for this slot.
     pub retained_wal_bytes: Option<u64>,
-    /// `safe_wal_size`: what may still be written before the slot is in danger. Negative once it is. Null also where
-    /// no cap is set (`max_slot_wal_keep_size = -1`): then nothing bounds what the slot holds but the disk.
+    /// `safe_wal_size`: the amount of WAL that can be written before Postgres may invalidate the slot. It is negative
+    /// once the limit is exceeded, and null if there is no limit (`max_slot_wal_keep_size = -1`).
     pub safe_wal_bytes: Option<i64>,
 }
 
 label_enum! {
-    /// `pg_replication_slots.wal_status`.
+    /// The values of `pg_replication_slots.wal_status`.
     WalStatus {
         Reserved = "reserved",
         Extended = "extended",
@@ -236,13 +240,13 @@ label_enum! {
 }
 
 impl WalStatus {
-    /// As Postgres prints it; None for a word that this version does not know.
+    /// Parses the value that Postgres reports. Returns `None` for a value that this version does not know.
     pub fn from_postgres(text: &str) -> Option<WalStatus> {
         WalStatus::ALL.into_iter().find(|status| status.as_str() == text)
     }
 }
 
-/// Read, and not yet confirmed by the broker.
+/// The rows that were read and that Kafka has not yet acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InFlightStatus {
@@ -250,21 +254,21 @@ pub struct InFlightStatus {
     pub bytes: Option<u64>,
 }
 
-/// Stored in `walpost.parked_messages`.
+/// The messages in `walpost.parked_messages`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ParkedStatus {
     pub messages: Option<u64>,
-    /// Keys whose later messages are held behind a parked one.
+    /// The number of keys that are blocked by a parked message.
     pub keys: Option<u64>,
 }
 
-/// The connection to Postgres or to Kafka.
+/// The state of the connection to Postgres or Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConnectionStatus {
     pub connected: Option<bool>,
-    /// The last error while not connected.
+    /// The most recent error while the connection is down.
     pub error: Option<String>,
 }
 
@@ -278,8 +282,8 @@ impl ConnectionStatus {
     }
 }
 
-/// Whether the process should be left alone: its loop turns, or it is young enough not to have begun. Depends on
-/// neither server: a restart fixes neither a broker nor a database.
+/// Returns whether the main loop is running, or the process is still within its startup time. Liveness depends on
+/// neither Postgres nor Kafka, because restarting the relay would not repair them.
 pub fn is_live(since_start: Duration, since_turn: Option<Duration>) -> bool {
     match since_turn {
         Some(since_turn) => since_turn <= TURN_WITHIN,

@@ -1,17 +1,19 @@
-//! JSON as people read it: a member a line, but what stands in an array side by side, or a series of numbers would fill screens.
+//! Formats JSON for people. Each field has its own line, but an array stays on one line, because a series of numbers
+//! would otherwise fill several screens.
 
 use std::io::{self, Write};
 
 use serde::Serialize;
 use serde_json::ser::{Formatter, PrettyFormatter, Serializer};
 
-/// The value as text, without a newline at its end.
+/// Formats a value as JSON, without a trailing newline.
 pub fn json_text(value: &impl Serialize) -> serde_json::Result<String> {
     let mut text = Vec::new();
     value.serialize(&mut Serializer::with_formatter(&mut text, InlineArrayFormatter(PrettyFormatter::new())))?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
+/// A pretty formatter that does not break lines between the elements of an array.
 struct InlineArrayFormatter(PrettyFormatter<'static>);
 
 impl Formatter for InlineArrayFormatter {
@@ -50,8 +52,8 @@ mod tests {
             serde_json::json!({ "a": [1, null, 2.5], "b": [{ "c": 1 }, { "d": {} }], "e": [], "f": { "g": "h" } });
         let text = json_text(&value).unwrap();
         assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap(), value);
-        let wanted = "{\n  \"a\": [1, null, 2.5],\n  \"b\": [{\n    \"c\": 1\n  }, {\n    \"d\": {}\n  }],\n  \"e\": [],\n  \
-                      \"f\": {\n    \"g\": \"h\"\n  }\n}";
+        let wanted = "{\n  \"a\": [1, null, 2.5],\n  \"b\": [{\n    \"c\": 1\n  }, {\n    \"d\": {}\n  }],\n  \"e\": \
+                      [],\n  \"f\": {\n    \"g\": \"h\"\n  }\n}";
         assert_eq!(text, wanted);
     }
 }

@@ -1,6 +1,7 @@
-//! Enums whose variants are released words: the same in JSON, in metric labels and in logs.
+//! A macro for enums whose variants have released names, which are the same in JSON, metric labels and logs.
 
-/// Defines an enum from `Variant = "word"` lines, with `ALL`, `as_str`, `Display` and serde. Ordered as listed.
+/// Defines an enum from `Variant = "word"` lines, with `ALL`, `as_str`, `Display` and serde support. The variants are
+/// ordered as listed.
 macro_rules! label_enum {
     ($(#[$meta:meta])* $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $word:literal,)* }) => {
         $(#[$meta])*

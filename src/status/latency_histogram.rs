@@ -1,26 +1,26 @@
-//! Latencies with their percentiles, for a measurement: the buckets of a metric are too coarse.
+//! Precise latency percentiles for benchmarks, for which the buckets of a metric are too coarse.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// An hour, in microseconds; what lasted longer counts as an hour.
+/// One hour, in microseconds. A longer latency is recorded as one hour.
 const LONGEST: u64 = 3_600_000_000;
-/// Three digits: a thousandth of each value.
+/// Three significant digits give a precision of 0.1%.
 const DIGITS: u8 = 3;
 
-/// Latencies in microseconds. Takes some 200 kB, however many there are.
+/// A histogram of latencies in microseconds. It uses about 200 kB, regardless of their number.
 #[derive(Clone, Debug)]
 pub struct LatencyHistogram(Histogram<u64>);
 
 impl Default for LatencyHistogram {
     fn default() -> Self {
-        LatencyHistogram(Histogram::new_with_max(LONGEST, DIGITS).expect("the bounds are good"))
+        LatencyHistogram(Histogram::new_with_max(LONGEST, DIGITS).expect("the histogram's bounds are valid"))
     }
 }
 
 impl LatencyHistogram {
-    /// `count` latencies of so long.
+    /// Records a latency `count` times.
     pub fn add(&mut self, latency: Duration, count: u64) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(LONGEST);
         self.0.saturating_record_n(micros, count);
@@ -30,7 +30,7 @@ impl LatencyHistogram {
         self.0.len()
     }
 
-    /// The latency that this share (0 to 1) of all did not exceed; zero where there is none.
+    /// Returns the quantile `share`, between 0 and 1, or zero if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Duration {
         Duration::from_micros(self.0.value_at_quantile(share))
     }

@@ -10,9 +10,9 @@ use super::health::State;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaderStatus {
-    /// Its host name and process id.
+    /// The leader's host name and process id.
     pub name: String,
-    /// None: it has not written a state that this version knows.
+    /// `None` if the leader has not written a state that this version knows.
     #[serde(deserialize_with = "known_state")]
     pub state: Option<State>,
     pub reason: Option<String>,
@@ -20,7 +20,8 @@ pub struct LeaderStatus {
 }
 
 impl LeaderStatus {
-    /// The leader's state, if it publishes nothing in that state. A leader that is draining is about to hand over, which is normal.
+    /// Returns the leader's state if it publishes nothing in that state. Draining is excluded, because it is a normal
+    /// part of a handover.
     pub fn blocked_state(&self) -> Option<State> {
         self.state.filter(|state| !state.is_ready() && *state != State::Draining)
     }

@@ -1,10 +1,10 @@
-//! Log lines: one event, one line on standard error, for people on a terminal and as JSON elsewhere.
+//! Logging to standard error, with one line per event. The format is readable text on a terminal, and JSON elsewhere.
 //!
-//! Logging only puts a line into a queue that is bounded in bytes; a thread of its own writes. So neither a full
-//! disk, nor a closed standard error, nor a reader of it that has stopped can fail or hold up the relay. Lines that find
-//! the queue full are dropped, counted, and the count is logged when there is room again.
+//! Logging only adds a line to a queue of bounded size, from which a dedicated thread writes. A full disk, a closed
+//! standard error or a stalled reader therefore cannot fail or delay the relay. Lines are dropped while the queue is
+//! full, and their number is logged afterwards.
 //!
-//! With JSON, the fields of an event stand beside `timestamp`, `level`, `message` and `target`: no field may have one of
+//! In JSON, an event's fields appear next to `timestamp`, `level`, `message` and `target`, so no field may have one of
 //! these names.
 
 use std::collections::VecDeque;
@@ -21,13 +21,14 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use super::Events;
 use crate::config::{Log, LogFormat};
 
-/// What may wait to be written: some ten thousand lines, or one message that is logged whole and is larger than this.
+/// The capacity of the queue, which is about ten thousand lines. An empty queue also accepts one larger line.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// How long the end of the process waits for its last lines to be written.
+/// How long an exiting process waits for its last lines to be written.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
-/// Module paths of earlier releases that a filter may name, and where their lines come from now. A more specific path comes first.
+/// Maps the former paths of renamed modules to their current paths, so that existing log filters keep working. Add an
+/// entry whenever you rename a module that logs. The first match applies, so a longer path must precede its prefix.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("ack", "relay::ack"),
     ("cli", "commands::cli"),
@@ -45,16 +46,16 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("telemetry", "status"),
 ];
 
-/// Logging could not be started.
+/// The reasons why logging could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
     #[error(
-        "log.level {level:?} has no level for {target:?}: write one of off, error, warn, info, debug, trace, or a target \
-         with its level such as info,{target}=debug (--log-level, WALPOST_LOG_LEVEL, RUST_LOG)"
+        "log.level {level:?} has no level for {target:?}: use off, error, warn, info, debug or trace, or a target with \
+         a level, such as info,{target}=debug (--log-level, WALPOST_LOG_LEVEL, RUST_LOG)"
     )]
     NoLevel { level: String, target: String },
     #[error(
-        "log.level {level:?} is no log filter: write a level such as info, or targets with levels such as \
+        "log.level {level:?} is not a valid log filter: use a level such as info, or targets with levels such as \
          info,walpost=debug (--log-level, WALPOST_LOG_LEVEL, RUST_LOG)"
     )]
     Filter { level: String, source: tracing_subscriber::filter::ParseError },
@@ -64,34 +65,34 @@ pub enum LoggingError {
     Twice(#[source] TryInitError),
 }
 
-/// Of the process, once logging has started.
+/// The queue of the process, which is set when logging starts.
 static LINES: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
-/// Waits a moment until the lines that were logged are written.
+/// Waits up to a second for the queued lines to be written.
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush(FLUSH_WITHIN);
     }
 }
 
-/// Starts logging for the whole process: what is logged with `tracing`, and by libraries with `log`. `events` receives
-/// the warnings and errors.
+/// Starts logging for the whole process, including libraries that use the `log` crate. `events` receives the warnings
+/// and errors.
 pub fn init(log: &Log, events: Events) -> Result<(), LoggingError> {
     let filter = parse_filter(&log.level)?;
     let terminal = io::stderr().is_terminal();
     let format = log.format.unwrap_or(if terminal { LogFormat::Pretty } else { LogFormat::Json });
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let colour = terminal && !set("NO_COLOR");
+    let color = terminal && !set("NO_COLOR");
     let queue = LogQueue::start(io::stderr()).map_err(LoggingError::Thread)?;
-    let lines = subscriber(queue.clone(), filter, format, colour);
+    let lines = subscriber(queue.clone(), filter, format, color);
     lines.with(events).try_init().map_err(LoggingError::Twice)?;
-    // Nobody else has set it: logging starts once.
+    // This cannot fail, because `try_init` succeeds only once.
     let _ = LINES.set(queue);
     Ok(())
 }
 
-/// Reads `log.level`. A word that is no level would be taken for a target, and `verbose` would silence all the others:
-/// so a bare word must be a level or one of our own modules.
+/// Parses `log.level`. A bare word must be a level or one of walpost's modules. `EnvFilter` would treat a word such as
+/// `verbose` as a target, and silence all other targets.
 pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     for directive in level.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
         let bare = !directive.contains(['=', '[']);
@@ -102,7 +103,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     let default = LevelFilter::INFO.into();
     let builder = EnvFilter::builder();
     let builder = if level.trim().is_empty() { builder.with_default_directive(default) } else { builder };
-    // The parser takes no spaces after a comma.
+    // `EnvFilter` does not accept a space after a comma.
     let directives: Vec<String> = level.split(',').map(str::trim).map(with_current_path).collect();
     let parsed = builder.parse(directives.join(","));
     parsed.map_err(|source| LoggingError::Filter { level: level.to_owned(), source })
@@ -120,14 +121,14 @@ fn subscriber(
     queue: Arc<LogQueue>,
     filter: EnvFilter,
     format: LogFormat,
-    colour: bool,
+    color: bool,
 ) -> Box<dyn Subscriber + Send + Sync> {
-    // Internal errors would be printed to standard error, which panics where that is what failed.
+    // Internal errors would be printed to standard error, which panics if standard error itself has failed.
     let builder = tracing_subscriber::fmt()
         .with_writer(queue)
         .with_env_filter(filter)
         .log_internal_errors(false)
-        .with_ansi(colour);
+        .with_ansi(color);
     match format {
         LogFormat::Pretty => Box::new(builder.with_target(false).finish()),
         LogFormat::Json => {
@@ -137,23 +138,24 @@ fn subscriber(
     }
 }
 
-/// The lines on their way to the thread that writes.
+/// The queue between the threads that log and the thread that writes.
 #[derive(Default)]
 struct LogQueue {
     waiting: Mutex<PendingLines>,
     changed: Condvar,
 }
 
+/// The contents of a [`LogQueue`].
 #[derive(Default)]
 struct PendingLines {
     lines: VecDeque<Vec<u8>>,
-    /// Of the lines here and of those being written.
+    /// The size of the queued lines and of those that are being written.
     bytes: usize,
     dropped: u64,
 }
 
 impl LogQueue {
-    /// Starts the thread; it lives as long as the process.
+    /// Starts the writer thread, which runs until the process exits.
     fn start(mut out: impl Write + Send + 'static) -> io::Result<Arc<LogQueue>> {
         let queue = Arc::new(LogQueue::default());
         let reader = queue.clone();
@@ -176,8 +178,8 @@ impl LogQueue {
         self.changed.notify_all();
     }
 
-    /// Waits for lines and writes them without holding the lock. An error loses the line and nothing else: there is
-    /// nobody left to tell.
+    /// Waits for lines and writes them without holding the lock. Write errors are ignored, because there is nowhere
+    /// left to report them.
     fn write_batch(&self, out: &mut impl Write) {
         let lines = {
             let empty = |waiting: &mut PendingLines| waiting.lines.is_empty();
@@ -195,7 +197,7 @@ impl LogQueue {
             std::mem::take(&mut waiting.dropped)
         };
         if dropped > 0 {
-            tracing::warn!(dropped, "log lines were dropped because standard error did not take them fast enough");
+            tracing::warn!(dropped, "log lines were dropped because standard error was not read fast enough");
         }
     }
 
@@ -208,7 +210,7 @@ impl LogQueue {
     }
 }
 
-/// One call is one whole line: the formatter hands over its buffer at once.
+/// The formatter writes each line with a single call.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
@@ -228,7 +230,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(10);
 
-    /// Hands on what is written, once the test lets it.
+    /// A writer that blocks until the test releases it.
     struct Gate {
         open: mpsc::Receiver<()>,
         written: mpsc::Sender<Vec<u8>>,
@@ -236,7 +238,7 @@ mod tests {
 
     impl Write for Gate {
         fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-            // An error: the test has let go, and the gate stays open.
+            // Once the test drops the sender, `recv` fails and the writer no longer blocks.
             let _ = self.open.recv();
             let _ = self.written.send(line.to_owned());
             Ok(line.len())
@@ -265,7 +267,7 @@ mod tests {
         (LogQueue::start(Gate { open, written }).unwrap(), opener, lines)
     }
 
-    /// What `log` logs, line by line.
+    /// Returns the output that `log` produces.
     fn logged(format: LogFormat, log: impl FnOnce()) -> String {
         let (queue, opener, lines) = gated();
         drop(opener);

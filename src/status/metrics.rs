@@ -1,8 +1,9 @@
-//! Every metric, defined once with its unit and its help. The registry is the relay's own, so that no library adds to
-//! it. Labels are bounded: reasons are words of the code, topics are at most [`TOPICS_MAX`], never a key or an id.
+//! The definitions of the relay's metrics. They have their own registry, so that no library can add to them. Label
+//! values are bounded: reasons are constants, there are at most [`TOPICS_MAX`] topics, and keys and ids are never
+//! labels.
 //!
-//! The loop counts up to half a million rows a second: it keeps a [`TopicMetrics`] for each topic and adds in batches.
-//! Gauges that mirror the status are set by [`super::Telemetry`] alone, and are NaN while their value is not known.
+//! The main loop counts up to half a million rows a second, so it keeps a [`TopicMetrics`] for each topic and updates
+//! it in batches. Only [`super::Telemetry`] sets the gauges that mirror the status, and they are NaN while unknown.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -18,18 +19,18 @@ use super::health::{State, Status, WalStatus};
 use super::latency_histogram::LatencyHistogram;
 use crate::message::outbox::PoisonReason;
 
-/// Distinct values of the label `topic`; what comes after them is counted under [`OTHER`]. A template over columns can
-/// make any number of topics, and each costs some twenty series.
+/// The maximum number of values of the label `topic`. Additional topics are counted under [`OTHER`]. A topic template
+/// can produce any number of topics, and each one costs about twenty series.
 pub const TOPICS_MAX: usize = 100;
 
-/// The label `topic` of all topics beyond [`TOPICS_MAX`].
+/// The value of the label `topic` for all topics beyond [`TOPICS_MAX`].
 pub const OTHER: &str = "other";
 
-/// Seconds. A quiet relay acknowledges in a few milliseconds; five minutes is an outage.
+/// The bucket bounds in seconds, from the latency of an idle relay to that of an outage.
 pub(super) const LATENCY_BUCKETS: [f64; 17] =
     [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
 
-/// Why a connection to Postgres is tried again: the kinds of its errors.
+/// The values of the label `reason` for retries of a Postgres connection.
 const POSTGRES_RETRIES: [&str; 14] = [
     "unreachable",
     "shutting_down",
@@ -48,7 +49,7 @@ const POSTGRES_RETRIES: [&str; 14] = [
 ];
 
 label_enum! {
-    /// The two servers, as the label `target`.
+    /// The values of the label `target`.
     Target {
         Postgres = "postgres",
         Kafka = "kafka",
@@ -56,34 +57,35 @@ label_enum! {
 }
 
 label_enum! {
-    /// What the relay's loop does with its time.
+    /// The activities on which the main loop spends its time.
     Activity {
-        /// Reading, routing, feeding, acknowledging.
+        /// The loop reads, routes, produces or handles acknowledgements.
         Work = "work",
         /// There is nothing to read.
         WaitingForPostgres = "waiting_for_postgres",
-        /// Nothing more may be read: the window is full, or a record cannot be fed.
+        /// The window is full, or the producer cannot accept a record.
         WaitingForKafka = "waiting_for_kafka",
-        /// Nothing is to be read: the relay has stopped, is ending, has just taken over, or parks.
+        /// Reading is paused because the relay has stopped, is shutting down, has just taken over, or is parking a
+        /// message.
         Paused = "paused",
     }
 }
 
-/// The relay's metrics. Public fields are set directly; the rest has methods.
+/// The metrics of one relay. Callers update the public fields directly, and the others through methods.
 pub struct Metrics {
     pub(super) registry: Registry,
-    /// What is the same for every relay of the process.
+    /// The metrics that are the same for every relay in the process.
     pub(super) process: Registry,
     topics: Mutex<HashMap<String, TopicMetrics>>,
     end_to_end_latency: HistogramVec,
-    /// From handing a record to the producer to the broker's confirmation.
+    /// The time from handing a record to the producer to its acknowledgement.
     pub publish_latency: Histogram,
     pub messages_published: IntCounter,
     pub bytes_published: IntCounter,
     messages_failed: IntCounterVec,
     pub messages_parked: IntCounter,
     pub messages_skipped: IntCounter,
-    /// Messages whose `available_at` lies more than a minute ahead; they are published all the same.
+    /// Messages whose `available_at` is more than a minute in the future. They are published regardless.
     pub messages_early: IntCounter,
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
@@ -91,11 +93,11 @@ pub struct Metrics {
     retries: IntCounterVec,
     /// 1 while this relay holds the slot.
     pub leader: IntGauge,
-    /// The planner's estimate; NaN until there is one.
+    /// The planner's estimate, or NaN until it is known.
     pub outbox_rows: Gauge,
-    /// The server's clock minus ours.
+    /// The clock of the Postgres server minus the local clock.
     pub clock_skew: Gauge,
-    /// Latencies from commit to acknowledgement, finer than a scrape needs. None: nobody has asked for them.
+    /// Precise latencies from commit to acknowledgement, which are recorded only once a caller has requested them.
     fine_latencies: OnceLock<Mutex<LatencyHistogram>>,
     spill_bytes: IntCounter,
     loop_seconds: [Counter; Activity::ALL.len()],
@@ -112,10 +114,10 @@ pub struct Metrics {
     state: IntGaugeVec,
 }
 
-/// The counters of one topic: look it up once, keep it, clone it freely.
+/// The counters of one topic. Callers should look them up once and keep them. Cloning is cheap.
 #[derive(Clone)]
 pub struct TopicMetrics {
-    /// Of this topic alone; no metric, since the count of the latencies is one.
+    /// The count for this topic only. It is not exported, because the latency histogram has the same count.
     own: IntCounter,
     messages: IntCounter,
     bytes: IntCounter,
@@ -123,19 +125,19 @@ pub struct TopicMetrics {
 }
 
 impl TopicMetrics {
-    /// `messages` records of together `bytes` (key, value and headers) were confirmed by the broker.
+    /// Counts acknowledged records. `bytes` is the total size of their keys, values and headers.
     pub fn published(&self, messages: u64, bytes: u64) {
         self.own.inc_by(messages);
         self.messages.inc_by(messages);
         self.bytes.inc_by(bytes);
     }
 
-    /// `messages` rows that committed together were acknowledged `latency` after their commit.
+    /// Records the latency from commit to acknowledgement for `messages` rows that were committed together.
     pub fn observe_end_to_end(&self, latency: Duration, messages: u64) {
         observe(&self.end_to_end, latency, messages);
     }
 
-    /// How many end-to-end latencies were observed, and their sum in seconds.
+    /// Returns the number of end-to-end latencies and their sum in seconds.
     #[cfg(test)]
     pub(crate) fn observed(&self) -> (u64, f64) {
         (self.end_to_end.get_sample_count(), self.end_to_end.get_sample_sum())
@@ -143,19 +145,20 @@ impl TopicMetrics {
 }
 
 impl Metrics {
-    /// `details` become labels of `walpost_build_info` beside `version`, such as `("librdkafka", "2.12.1")`. `shard` becomes a
-    /// label of every metric that is the relay's own.
+    /// Registers all metrics. `version` and `details`, such as `("librdkafka", "2.12.1")`, become labels of
+    /// `walpost_build_info`. `shard` becomes a label of every metric that belongs to this relay.
     pub fn new(version: &str, details: &[(&str, &str)], shard: Option<u32>) -> Metrics {
         let labels = shard.map(|shard| HashMap::from([("shard".to_owned(), shard.to_string())]));
-        let registry = Registry::new_custom(None, labels).expect("a well-formed label");
+        let registry = Registry::new_custom(None, labels).expect("the label is valid");
         let process = Registry::new();
         #[cfg(target_os = "linux")]
         process
             .register(Box::new(prometheus::process_collector::ProcessCollector::for_self()))
-            .expect("the process metrics come first");
+            .expect("the registry is empty");
 
-        let mut build = Opts::new("walpost_build_info", "1, with the version and what it was built with as labels.")
-            .const_label("version", version);
+        let mut build =
+            Opts::new("walpost_build_info", "Always 1. The labels give the versions of walpost and its libraries.")
+                .const_label("version", version);
         for (name, value) in details {
             build = build.const_label(*name, *value);
         }
@@ -176,7 +179,8 @@ impl Metrics {
                 HistogramVec::new(
                     latency(
                         "walpost_end_to_end_latency_seconds",
-                        "Time from a row's commit to the broker's acknowledgement, by the clocks of both machines.",
+                        "Time from a row's commit to the broker's acknowledgement. It includes any clock skew between \
+                         Postgres and the relay.",
                     ),
                     &["topic"],
                 ),
@@ -195,18 +199,21 @@ impl Metrics {
             ),
             messages_failed: counters(
                 "walpost_messages_failed_total",
-                "Messages that could not be sent as they are, by reason. Each is parked, skipped, or stops the relay.",
+                "Messages that could not be sent in their current form, by reason. Each is parked or skipped, or \
+                 stops the relay.",
                 &["reason"],
             ),
             messages_parked: counter("walpost_messages_parked_total", "Messages that were parked."),
-            parked_messages: gauge("walpost_parked_messages", "Messages that are parked now."),
+            parked_messages: gauge("walpost_parked_messages", "Messages that are currently parked."),
             messages_skipped: counter(
                 "walpost_messages_skipped_total",
-                "Rows that were deliberately not published: found in the topic already, empty, or skipped by policy.",
+                "Rows that were deliberately not published, because they were already in the topic, empty, or skipped \
+                 by policy.",
             ),
             messages_early: counter(
                 "walpost_messages_early_total",
-                "Rows published more than a minute before their available_at: rows are published when they commit.",
+                "Rows that were published more than a minute before their available_at. walpost publishes every row \
+                 when it commits.",
             ),
             receipts_dropped: counter(
                 "walpost_receipts_dropped_total",
@@ -214,28 +221,32 @@ impl Metrics {
             ),
             changes_ignored: counters(
                 "walpost_changes_ignored_total",
-                "Changes in the write-ahead log that are no inserted row and were passed over, by kind.",
+                "Changes in the WAL that were skipped because they are not inserted rows, by kind.",
                 &["kind"],
             ),
             retries: counters(
                 "walpost_retries_total",
-                "Attempts that failed and are made again, by the end they went to and the reason.",
+                "Failed attempts that are retried, by target and reason.",
                 &["target", "reason"],
             ),
-            leader: gauge("walpost_leader", "1 while this relay holds the slot, 0 while it stands by."),
-            outbox_rows: unknown("walpost_outbox_rows", "Rows of the outbox table as the planner estimates them."),
+            leader: gauge("walpost_leader", "1 while this relay holds the slot, and 0 while it is a standby."),
+            outbox_rows: unknown(
+                "walpost_outbox_rows",
+                "The planner's estimate of the number of rows in the outbox table.",
+            ),
             clock_skew: unknown(
                 "walpost_clock_skew_seconds",
-                "The database server's clock minus this machine's. Added to every end-to-end latency.",
+                "The clock of the Postgres server minus the relay's clock. This difference affects every end-to-end \
+                 latency.",
             ),
             spill_bytes: counter(
                 "walpost_spill_bytes_total",
-                "Bytes of large transactions that the server wrote to disk while decoding for the slot.",
+                "Bytes of large transactions that Postgres spilled to disk while decoding for the slot.",
             ),
             loop_seconds: {
                 let opts = Opts::new(
                     "walpost_loop_seconds_total",
-                    "What the relay's loop spent its time with: work, waiting for Postgres or for Kafka, or a pause of its own.",
+                    "Time that the main loop spent working, waiting for Postgres, waiting for Kafka, or paused.",
                 );
                 let seconds = add(&registry, CounterVec::new(opts, &["doing"]));
                 Activity::ALL.map(|activity| seconds.with_label_values(&[activity.as_str()]))
@@ -244,31 +255,31 @@ impl Metrics {
             in_flight_bytes: gauge("walpost_in_flight_bytes", "Bytes of the rows read and not yet acknowledged."),
             oldest_unconfirmed_age: unknown(
                 "walpost_oldest_unconfirmed_age_seconds",
-                "Age of the oldest row that was read and is not yet acknowledged; 0 when there is none.",
+                "Age of the oldest row that was read and is not yet acknowledged. 0 if there is none.",
             ),
             confirmed_flush_age: unknown(
                 "walpost_confirmed_flush_age_seconds",
-                "Time since a position was last confirmed to the server, also one that had not moved.",
+                "Time since a position was last confirmed to Postgres, whether or not it had advanced.",
             ),
             slot_lag_bytes: unknown(
                 "walpost_slot_lag_bytes",
-                "Write-ahead log from the slot's confirmed position to its end: what the relay has yet to read.",
+                "Bytes of WAL from the slot's confirmed position to the end of the WAL.",
             ),
             slot_retained_wal_bytes: unknown(
                 "walpost_slot_retained_wal_bytes",
-                "Write-ahead log that the server keeps for the slot. Much more than the lag: an open transaction \
-                 holds it, not the relay.",
+                "Bytes of WAL that Postgres retains for the slot. A value far above the lag indicates an open \
+                 transaction.",
             ),
             slot_safe_wal_bytes: unknown(
                 "walpost_slot_safe_wal_bytes",
-                "Write-ahead log that may still be written before the slot is invalidated; NaN without a cap.",
+                "Bytes of WAL that can still be written before the slot is invalidated. NaN if there is no limit.",
             ),
             slot_wal_status: gauges(
                 "walpost_slot_wal_status",
                 "1 for the slot's current wal_status, 0 for the others.",
                 "status",
             ),
-            connected: gauges("walpost_connected", "1 while the relay is connected to this end.", "target"),
+            connected: gauges("walpost_connected", "1 while the relay is connected to this target.", "target"),
             state: gauges("walpost_state", "1 for the relay's current state, 0 for the others.", "state"),
             registry,
             process,
@@ -277,7 +288,7 @@ impl Metrics {
         metrics
     }
 
-    /// A counter that is absent until its first event hides that event from a rate: known labels start at 0.
+    /// Starts the known label values at 0. `rate` would miss the first event of a counter that did not exist before.
     fn initialize_labels(&self) {
         self.topic(OTHER);
         for reason in PoisonReason::ALL {
@@ -289,27 +300,27 @@ impl Metrics {
         }
     }
 
-    /// Shows these reasons as 0 from the start.
+    /// Starts the retry counters for these reasons at 0.
     pub fn expect_retries(&self, target: Target, reasons: impl IntoIterator<Item = &'static str>) {
         for reason in reasons {
             self.retries.with_label_values(&[target.as_str(), reason]);
         }
     }
 
-    /// The counters of a topic. Takes a lock: for each topic once, not for each row.
+    /// Returns the counters of a topic. This takes a lock, so call it once per topic rather than for each row.
     pub fn topic(&self, name: &str) -> TopicMetrics {
         let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(topic) = topics.get(name) {
             return topic.clone();
         }
-        // OTHER is among them and not one of the hundred.
+        // The map also contains `OTHER`, which does not count toward the limit.
         if topics.len() > TOPICS_MAX
             && let Some(other) = topics.get(OTHER)
         {
             return other.clone();
         }
         let topic = TopicMetrics {
-            own: IntCounter::new("published", "of a topic").expect("a well-formed metric"),
+            own: IntCounter::new("published", "Records published to one topic.").expect("the metric is valid"),
             messages: self.messages_published.clone(),
             bytes: self.bytes_published.clone(),
             end_to_end: self.end_to_end_latency.with_label_values(&[name]),
@@ -318,63 +329,62 @@ impl Metrics {
         topic
     }
 
-    /// The messages of each topic that has any.
+    /// Returns the number of published messages for each topic that has any.
     pub(super) fn published_by_topic(&self) -> Vec<(String, u64)> {
         let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.own.get()));
         counts.filter(|(_, published)| *published > 0).collect()
     }
 
-    /// The histograms of the latency from commit to acknowledgement, one for each topic.
+    /// Returns each topic's histogram of the latency from commit to acknowledgement.
     pub(super) fn end_to_end_latencies(&self) -> Vec<prometheus::proto::MetricFamily> {
         self.end_to_end_latency.collect()
     }
 
-    /// `messages` records were confirmed `latency` after they were handed to the producer.
+    /// Records the latency from the producer to the acknowledgement for `messages` records.
     pub fn observe_publish(&self, latency: Duration, messages: u64) {
         observe(&self.publish_latency, latency, messages);
     }
 
-    /// A message can not be sent as it is.
+    /// Counts a message that cannot be sent in its current form.
     pub fn failed(&self, reason: &'static str) {
         self.messages_failed.with_label_values(&[reason]).inc();
     }
 
-    /// From here on every latency from commit to acknowledgement is kept as well, to a thousandth of itself. Takes what was
-    /// kept so far.
+    /// Returns and resets the precise latencies. The first call starts recording them.
     pub fn take_fine_latencies(&self) -> LatencyHistogram {
         let kept = self.fine_latencies.get_or_init(|| Mutex::new(LatencyHistogram::default()));
         std::mem::take(&mut *kept.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// `messages` rows were acknowledged `latency` after their commit.
+    /// Records a precise latency for `messages` rows, if recording has been started.
     pub fn observe_finely(&self, latency: Duration, messages: u64) {
         if let Some(kept) = self.fine_latencies.get() {
             kept.lock().unwrap_or_else(PoisonError::into_inner).add(latency, messages);
         }
     }
 
-    /// The loop did this for so long.
+    /// Adds to the time that the main loop has spent on an activity.
     pub fn spent(&self, activity: Activity, time: Duration) {
         self.loop_seconds[activity as usize].inc_by(time.as_secs_f64());
     }
 
-    /// Seconds that the loop has done this.
+    /// Returns the seconds that the main loop has spent on an activity.
     pub fn seconds(&self, activity: Activity) -> f64 {
         self.loop_seconds[activity as usize].get()
     }
 
-    /// An attempt failed and is made again.
+    /// Counts a failed attempt that will be retried.
     pub fn retry(&self, target: Target, reason: &'static str) {
         self.retries.with_label_values(&[target.as_str(), reason]).inc();
     }
 
-    /// Something in the write-ahead log that is no inserted row was passed over.
+    /// Counts a change in the WAL that was skipped because it is not an inserted row.
     pub fn ignored(&self, kind: &'static str) {
         self.changes_ignored.with_label_values(&[kind]).inc();
     }
 
-    /// The server's own count for the slot (`pg_stat_replication_slots.spill_bytes`), which its administrator may reset.
+    /// Copies `pg_stat_replication_slots.spill_bytes`, which an administrator may reset.
     pub fn spilled(&self, total_bytes: u64) {
         self.spill_bytes.reset();
         self.spill_bytes.inc_by(total_bytes);
@@ -402,7 +412,8 @@ impl Metrics {
     }
 }
 
-/// A histogram has no way to observe a value many times, but a local one only adds until it is flushed.
+/// Observes a value `count` times. Larger counts use a local histogram, which needs no atomic operations until it is
+/// flushed.
 fn observe(histogram: &Histogram, latency: Duration, count: u64) {
     let seconds = latency.as_secs_f64();
     if count < 4 {
@@ -418,14 +429,14 @@ fn observe(histogram: &Histogram, latency: Duration, count: u64) {
     local.flush();
 }
 
-/// Registers a metric and hands it back.
+/// Registers a metric and returns it.
 ///
 /// # Panics
 ///
-/// Where a name or label is malformed or taken: a mistake in the code, which its tests would show.
+/// Panics if a name or a label is invalid or already registered, which is a programming error.
 pub(super) fn add<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
-    let metric = metric.expect("a well-formed metric");
-    registry.register(Box::new(metric.clone())).expect("a metric of its own name");
+    let metric = metric.expect("the metric is valid");
+    registry.register(Box::new(metric.clone())).expect("the metric's name is unique");
     metric
 }
 

@@ -1,6 +1,6 @@
-//! The page for people at `/`: one self-contained document. The server writes all of it, so that it is whole without scripts; with
-//! them it renews itself by asking `/status` for its main part. What it shows may come from a server's error text, so everything
-//! is escaped.
+//! The status page at `/`, which is one self-contained document. The server renders all of it, so it works without
+//! JavaScript. With JavaScript, it refreshes its main part from `/status`. All text is escaped, because it may include
+//! error messages from other servers.
 
 use std::sync::LazyLock;
 
@@ -18,24 +18,24 @@ const DOCUMENT: &str = include_str!("page/page.html");
 pub(super) const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");
 
-/// Below these a chart does not fill its height: some log is always just being read.
+/// The minimum scales of the charts. Without them, the small lag of a healthy relay would fill the whole height.
 const LAG_LEAST: f64 = (1 << 20) as f64;
 const RATE_LEAST: f64 = 1.0;
 
-/// What the document may do: its own script and style and no others, and asking this server.
+/// The content security policy, which allows only the page's own script and style, and requests to this server.
 pub static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| base64::encode_block(&sha256(text.as_bytes()));
     format!(
-        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         hash(SCRIPT),
         hash(STYLE)
     )
 });
 
-/// The whole document.
+/// Renders the whole document.
 pub fn render(status: &Status) -> String {
-    // Foreign text goes in last, so that it is not searched for placeholders.
+    // External text is inserted last, so that it is not searched for placeholders.
     let document = DOCUMENT.replace("{{style}}", STYLE).replace("{{script}}", SCRIPT);
     document.replace("{{title}}", &title(status)).replacen("{{main}}", &main(status), 1)
 }
@@ -44,7 +44,7 @@ fn title(status: &Status) -> String {
     format!("{} · walpost ({})", status.state, slot_name(&status.slot))
 }
 
-/// The part that changes.
+/// Renders the part of the page that changes.
 pub fn main(status: &Status) -> String {
     let mut page = format!("<main data-title=\"{}\">\n", title(status));
     state(&mut page, status);
@@ -68,11 +68,12 @@ fn state(page: &mut String, status: &Status) {
         Severity::Bad => ("bad", "✕"),
     };
     let outbox = escaped(&outbox_title(status));
-    let (words, readiness) = (state_title(status.state), readiness(status));
+    let words = state_title(status.state);
+    let readiness = readiness(status);
     let reason = with_code(&escaped(status.reason()));
     *page += &format!(
-        "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, {outbox}</p>\n\
-         <h1><span><span aria-hidden=\"true\">{sign}</span> {words}</span> <small>{readiness}</small></h1>\n<p>{reason}</p>\n"
+        "<section class=\"state {class}\" role=\"status\">\n<p class=\"of\">walpost, {outbox}</p>\n<h1><span><span \
+         aria-hidden=\"true\">{sign}</span> {words}</span> <small>{readiness}</small></h1>\n<p>{reason}</p>\n"
     );
     if let Some(remedy) = &status.remedy {
         *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
@@ -87,7 +88,8 @@ fn numbers(page: &mut String, status: &Status) {
     *page += "<dl class=\"glance\" aria-label=\"Now\">\n";
     for answer in summaries(status) {
         let alarming = if answer.alarming { " class=\"alarming\"" } else { "" };
-        let (value, detail) = (escaped(&answer.value), with_code(&escaped(&answer.detail)));
+        let value = escaped(&answer.value);
+        let detail = with_code(&escaped(&answer.detail));
         *page += &format!("<div{alarming}><dt>{}</dt><dd>{value} <small>{detail}</small></dd></div>\n", answer.label);
     }
     *page += "</dl>\n";
@@ -109,11 +111,12 @@ fn chart(page: &mut String, name: &str, values: &[Option<f64>], least: f64, text
     const MINUTES: u64 = 10;
     let width = usize::try_from(MINUTES * 60 / interval.max(1)).unwrap_or_default();
     let most = values.iter().flatten().copied().reduce(f64::max);
-    let most = most.map_or_else(|| "nothing is known yet".to_owned(), |most| format!("at most {}", text(most)));
+    let most = most.map_or_else(|| "no data yet".to_owned(), |most| format!("peak {}", text(most)));
     let label = format!("{name}, last {MINUTES} min: {most}");
     let drawing = chart::svg(values, width, least, &label);
     *page += &format!(
-        "<figure><figcaption><span><b>{name}</b>, last {MINUTES} min</span> <span>{most}</span></figcaption>{drawing}</figure>\n"
+        "<figure><figcaption><span><b>{name}</b>, last {MINUTES} min</span> \
+         <span>{most}</span></figcaption>{drawing}</figure>\n"
     );
 }
 
@@ -139,16 +142,17 @@ fn topics(page: &mut String, recent: &RecentActivity) {
             ("number", human_count(topic.published)),
             (if topic.failed > 0 { "number failed" } else { "number" }, human_count(topic.failed)),
         ];
-        // Long names may break where they have a dot.
+        // Long names may wrap after a dot.
         table_row(&escaped(&topic.name).replace('.', ".<wbr>"), cells)
     };
-    let (shown, all) = (recent.topics.len(), recent.topic_count);
-    let caption = format!("<caption>{shown} of {all}: those with failures, then the busiest</caption>\n");
+    let shown = recent.topics.len();
+    let all = recent.topic_count;
+    let caption = format!("<caption>{shown} of {all} topics: those with failures first, then the busiest</caption>\n");
     let columns = [("", "Topic"), ("number", "Now"), ("number", "Published"), ("number", "Failed")];
     table(page, "Topics", if all > shown { &caption } else { "" }, columns, recent.topics.iter().map(row).collect());
 }
 
-/// Left out if it has no rows. `columns`: CSS class and heading.
+/// Renders a table, unless it has no rows. Each column is given as a CSS class and a heading.
 fn table(page: &mut String, title: &str, caption: &str, columns: [(&str, &str); 4], rows: String) {
     let head = columns.map(|(class, name)| format!("<th scope=\"col\" class=\"{class}\">{name}</th>")).concat();
     if !rows.is_empty() {
@@ -157,7 +161,7 @@ fn table(page: &mut String, title: &str, caption: &str, columns: [(&str, &str); 
     }
 }
 
-/// `cells`: CSS class and escaped content.
+/// Renders a table row. Each cell is given as a CSS class and escaped content.
 fn table_row<const N: usize>(heading: &str, cells: [(&str, String); N]) -> String {
     let cells = cells.map(|(class, html)| format!("<td class=\"{class}\">{html}</td>")).concat();
     format!("<tr><th scope=\"row\">{heading}</th>{cells}</tr>\n")
@@ -169,9 +173,9 @@ fn slot_name(slot: &SlotStatus) -> String {
 
 fn events(page: &mut String, events: &[EventStatus]) {
     const DAY_SECONDS: u64 = 86_400;
-    *page += "<section>\n<h2>Lately <small>(times in UTC)</small></h2>\n<ol>\n";
+    *page += "<section>\n<h2>Recent events <small>(times in UTC)</small></h2>\n<ol>\n";
     if events.is_empty() {
-        *page += "<li>nothing of note</li>\n";
+        *page += "<li>No events</li>\n";
     }
     for event in events {
         let at = escaped(&event.at);
@@ -182,23 +186,26 @@ fn events(page: &mut String, events: &[EventStatus]) {
         } else {
             String::new()
         };
-        let (level, text, ago) = (escaped(&event.level), with_code(&escaped(&event.text)), ago(event.age_seconds));
+        let level = escaped(&event.level);
+        let text = with_code(&escaped(&event.text));
+        let ago = ago(event.age_seconds);
         *page += &format!(
-            "<li class=\"{level}\"><time datetime=\"{at}\">{day} {clock}, {ago}</time> <b>{level}</b> {text}{times}</li>\n"
+            "<li class=\"{level}\"><time datetime=\"{at}\">{day} {clock}, {ago}</time> <b>{level}</b> \
+             {text}{times}</li>\n"
         );
     }
     *page += "</ol>\n</section>\n";
 }
 
 fn all_numbers(page: &mut String, status: &Status) {
-    *page += "<section><details>\n<summary>Positions and all numbers</summary>\n<table>\n";
+    *page += "<section><details>\n<summary>Positions and details</summary>\n<table>\n";
     for (label, value) in facts(status) {
         *page += &table_row(&escaped(&label), [("", escaped(&or_unknown(value)))]);
     }
     *page += "</table>\n</details></section>\n";
 }
 
-/// What stands between backticks is a command.
+/// Renders the text between backticks as code.
 pub(super) fn with_code(escaped: &str) -> String {
     let parts = escaped.split('`').enumerate();
     parts.map(|(index, part)| if index % 2 == 1 { format!("<code>{part}</code>") } else { part.to_owned() }).collect()

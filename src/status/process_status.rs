@@ -1,5 +1,5 @@
-//! The relays of this process as one: the only one as it is; those of a divided outbox together,
-//! as ready as the least ready of them, each also by itself.
+//! Combines the relays of a process into one status. A single relay is shown as it is. Shards are shown both
+//! individually and in total, and the total is ready only if every shard is.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -16,17 +16,17 @@ use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::{CleanupMetrics, Telemetry};
 
-/// What the admin server and systemd report.
+/// The status of the whole process, which the admin server and systemd report.
 pub struct ProcessStatus {
-    /// The slot in the settings.
+    /// The name of the slot in the settings.
     outbox: String,
     database: Option<String>,
-    /// Never empty.
+    /// This list is never empty.
     relays: RwLock<Vec<Arc<Telemetry>>>,
-    /// Of the table, which all relays share.
+    /// The cleanup metrics, which all relays share.
     pub swept: CleanupMetrics,
     pub certificates: Certificates,
-    /// What tells the replicas of one outbox from those of another.
+    /// Holds `walpost_relay_info`, whose labels identify the outbox.
     info: Registry,
     samples: Mutex<Samples>,
     latencies: Mutex<RecentLatencies>,
@@ -34,30 +34,33 @@ pub struct ProcessStatus {
 }
 
 impl ProcessStatus {
-    /// Shows one relay, of an outbox in `database` (`host:port/name`).
+    /// Creates the status of a process with one relay. `database` has the form `host:port/name`.
     pub fn of(relay: Arc<Telemetry>, database: &str) -> Arc<ProcessStatus> {
         ProcessStatus::with_events(relay, database, Events::default())
     }
 
-    /// The same, and the recent events.
+    /// Like [`ProcessStatus::of`], but takes the recent events from `events`.
     pub fn with_events(relay: Arc<Telemetry>, database: &str, events: Events) -> Arc<ProcessStatus> {
         let outbox = relay.status().slot.name.unwrap_or_default();
         let info = Registry::new();
         let labels = Opts::new(
             "walpost_relay_info",
-            "1, with the slot of the settings and its database as labels: the same for all replicas of an outbox.",
+            "Always 1. The labels give the configured slot and its database, and are the same for all replicas of an \
+             outbox.",
         );
         let labels = labels.const_label("database", database).const_label("slot", &outbox);
         add(&info, IntGauge::with_opts(labels)).set(1);
         relay.report_to(&events);
-        let (relays, samples) = (RwLock::new(vec![relay]), Mutex::default());
-        let (swept, certificates) = (CleanupMetrics::default(), Certificates::default());
+        let relays = RwLock::new(vec![relay]);
+        let samples = Mutex::default();
+        let swept = CleanupMetrics::default();
+        let certificates = Certificates::default();
         let database = (!database.is_empty()).then(|| database.to_owned());
         let latencies = Mutex::default();
         Arc::new(ProcessStatus { outbox, database, relays, swept, certificates, info, samples, latencies, events })
     }
 
-    /// Shows these from now on, in this order. An empty list is ignored.
+    /// Replaces the list of relays. An empty list is ignored.
     pub fn show(&self, relays: Vec<Arc<Telemetry>>) {
         relays.iter().for_each(|relay| relay.report_to(&self.events));
         if !relays.is_empty() {
@@ -77,7 +80,7 @@ impl ProcessStatus {
         self.relays.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The status of this moment with its recent history.
+    /// Returns the current status together with the recent activity.
     pub fn status(&self) -> Status {
         let mut recent = self.samples().recent(self.topics(), &self.events.failed());
         recent.events = self.events.newest();
@@ -88,7 +91,8 @@ impl ProcessStatus {
 
     /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
-        let (now, topics) = (self.now(), self.topics());
+        let now = self.now();
+        let topics = self.topics();
         self.samples().add(Instant::now(), &now, topics);
         self.latencies().add(self.latency_counts());
     }
@@ -105,7 +109,7 @@ impl ProcessStatus {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Messages of each topic since the start.
+    /// Returns the number of messages that were published to each topic since startup.
     fn topics(&self) -> HashMap<String, u64> {
         let mut topics = HashMap::new();
         for (name, published) in self.relays().iter().flat_map(|relay| relay.metrics.published_by_topic()) {
@@ -114,7 +118,7 @@ impl ProcessStatus {
         topics
     }
 
-    /// The status of this moment.
+    /// Returns the current status without the recent activity.
     pub fn now(&self) -> Status {
         let mut each: Vec<Status> = self.relays().iter().map(|relay| relay.status()).collect();
         let status = match each.as_slice() {
@@ -124,21 +128,21 @@ impl ProcessStatus {
         Status { cleanup_error: self.swept.failure(), ..status }
     }
 
-    /// Whether the loop of every relay has turned.
+    /// Returns whether the main loop of every relay has started.
     pub fn has_begun(&self) -> bool {
         self.relays().iter().all(|relay| relay.since_turn().is_some())
     }
 
-    /// None: `/livez` answers 200. Else the sentence that it answers with.
+    /// Returns the body of `/livez` if any relay is not live.
     pub fn why_not_live(&self) -> Option<String> {
         self.relays().iter().find(|relay| !relay.is_live()).map(|relay| relay.why_not_live())
     }
 
-    /// The text of `/metrics`.
+    /// Renders the body of `/metrics`.
     pub fn metrics_text(&self) -> Result<String, prometheus::Error> {
         let relays = self.relays();
         let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
-        // What is of the process is the same in each of them.
+        // The process metrics are the same for every relay.
         let common = relays.first().map(|relay| relay.metrics.process.gather()).unwrap_or_default();
         let common = [common, self.info.gather(), self.swept.registry.gather(), self.certificates.gather()]
             .into_iter()
@@ -151,7 +155,7 @@ impl ProcessStatus {
     }
 }
 
-/// The worst first: what needs a manual decision, what stands still, what is behind.
+/// All states, from worst to best: those that need a manual decision, then blocked states, then lagging states.
 const BY_SEVERITY: [State; 13] = [
     State::Lost,
     State::Gap,
@@ -168,13 +172,13 @@ const BY_SEVERITY: [State; 13] = [
     State::Standby,
 ];
 
-/// One status for the shards of an outbox. Each slot lags behind the same log, so positions and their distances are those of the
-/// slowest; what is counted is added up.
+/// Combines the statuses of an outbox's shards. All slots read the same WAL, so positions and lags are those of the
+/// slowest shard. Counts are summed.
 fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
     let worst_by = |state: fn(&Status) -> State| {
         shards.iter().min_by_key(|status| BY_SEVERITY.iter().position(|known| *known == state(status))).cloned()
     };
-    // Readiness depends on this process alone, but the reason may be that of a shard whose leader is blocked.
+    // Readiness depends only on this process, but the reason may be that of a shard whose leader is blocked.
     let Some((own, worst)) = worst_by(|status| status.state).zip(worst_by(Status::outbox_state)) else {
         return Status::of(State::Starting);
     };
@@ -258,12 +262,13 @@ mod tests {
         let mut all = State::ALL.map(State::as_str);
         severity.sort_unstable();
         all.sort_unstable();
-        assert_eq!(severity, all, "every state has its gravity");
+        assert_eq!(severity, all, "every state has a severity");
     }
 
     #[test]
     fn a_blocked_leader_of_one_shard_is_reported_but_does_not_affect_readiness() {
-        let (process, standby) = (ProcessStatus::of(shard(0, State::Starting), ""), shard(1, State::Standby));
+        let process = ProcessStatus::of(shard(0, State::Starting), "");
+        let standby = shard(1, State::Standby);
         let leader = crate::status::LeaderStatus { state: Some(State::Stalled), ..Default::default() };
         standby.update(|status| status.leader = Some(leader));
         process.show(vec![shard(0, State::Streaming), standby]);

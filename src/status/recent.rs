@@ -1,5 +1,5 @@
-//! What happened in the last minutes, kept here for the status: how far the relay was behind, how much it
-//! published, how fast the log grows that the server keeps. Pure: samples in, rates and series out.
+//! The recent history in the status: the lag, the publishing rate and the growth of the retained WAL. This module
+//! computes rates and series from samples, and does no I/O.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -13,46 +13,48 @@ use crate::units::utc;
 /// How often a sample is taken.
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// Ten minutes, and the sample that they begin with.
+/// The number of samples that span ten minutes.
 const SAMPLES_MAX: usize = 121;
 
-/// Messages come evenly enough for a rate over three samples, the log does not: a minute.
+/// The number of intervals over which the message rate is averaged. WAL grows less evenly, so its rate uses a minute.
 const RATE_OVER: usize = 3;
-const LOG_RATE_OVER: usize = 12;
+const WAL_RATE_OVER: usize = 12;
 
-/// The server advances `restart_lsn` about every 15 s, so in this many samples the WAL retained for a healthy relay rises and falls.
+/// The server advances `restart_lsn` about every 15 s, so in this many samples the WAL retained for a healthy relay
+/// rises and falls.
 const SAWTOOTH_SAMPLES: usize = 6;
 
 /// While the relay is ready, growth within one WAL segment is only a change of the load.
 const WAL_SEGMENT_BYTES: u64 = 16 << 20;
 
-/// Topics that are shown.
+/// The maximum number of topics in the status.
 const TOPICS_SHOWN: usize = 10;
 
-/// The member `recent` of the status: what led to the numbers of this moment.
+/// The field `recent` of the status, which describes the last ten minutes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecentActivity {
-    /// Records that the broker confirmed, over the last 15 s.
+    /// The rate of acknowledged records over the last 15 seconds.
     pub published_per_second: Option<f64>,
-    /// By how much the log grows that the server keeps for the slot, over the last minute; 0 where it does not grow.
+    /// The growth of the slot's retained WAL over the last minute, or 0 if it has not grown.
     pub retained_wal_bytes_per_second: Option<f64>,
-    /// When `safe_wal_bytes` is used up if the retained WAL keeps growing; null if it does not grow steadily, and without a cap.
+    /// The time until `safe_wal_bytes` is used up at the current rate. It is null if the retained WAL is not growing
+    /// steadily, or if there is no limit.
     pub safe_wal_seconds: Option<f64>,
-    /// The median and the 99th percentile of the time from commit to acknowledgement in the last minute. Each is the upper bound of a
-    /// bucket of the metric, and at most 300. Null if nothing was published.
+    /// The median and the 99th percentile of the time from commit to acknowledgement in the last minute. Each is the
+    /// upper bound of a bucket of the metric, and at most 300. Null if nothing was published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p99_seconds: Option<f64>,
     pub history: History,
-    /// How many topics were published to.
+    /// The number of topics that the relay has published to.
     pub topic_count: usize,
-    /// Those with failures first, then those with the most messages a second; at most ten.
+    /// At most ten topics: those with failures first, then those with the highest rates.
     pub topics: Vec<TopicStatus>,
-    /// Changes of state, rebuilds of the producer, warnings and errors; the newest first.
+    /// State changes, producer replacements, warnings and errors, with the newest first.
     pub events: Vec<EventStatus>,
 }
 
-/// One value for each interval, the newest last; null where it was not known.
+/// Time series with one value per interval and the newest last. An unknown value is null.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
@@ -61,29 +63,30 @@ pub struct History {
     pub published_per_second: Vec<Option<f64>>,
 }
 
+/// The message counts and the rate of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopicStatus {
     pub name: String,
-    /// Since the start.
+    /// The number of messages since startup.
     pub published: u64,
     pub published_per_second: Option<f64>,
-    /// Messages that could not be sent as they are.
+    /// The number of messages that could not be sent in their current form.
     pub failed: u64,
 }
 
-/// Something that happened, as the log has it.
+/// A state change or a notable log line.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventStatus {
-    /// Of the last time, in UTC: `2026-11-30T22:41:05Z`.
+    /// The time of the latest occurrence, such as `2026-11-30T22:41:05Z`.
     pub at: String,
-    /// How long ago that is.
+    /// The time since the latest occurrence.
     pub age_seconds: u64,
     /// `info`, `warning` or `error`.
     pub level: String,
     pub text: String,
-    /// How often, since the first time that is not forgotten.
+    /// The number of occurrences since the event entered the list.
     pub times: u64,
 }
 
@@ -94,7 +97,7 @@ impl EventStatus {
     }
 }
 
-/// What is kept of a moment.
+/// The values of the status at one point in time.
 struct Sample {
     at: Instant,
     published: u64,
@@ -108,13 +111,13 @@ struct Sample {
 #[derive(Default)]
 pub(super) struct Samples {
     samples: VecDeque<Sample>,
-    /// Messages of each topic, of the last few samples.
+    /// The message counts of each topic at the last few samples.
     topics: VecDeque<(Instant, HashMap<String, u64>)>,
 }
 
 impl Samples {
     pub(super) fn add(&mut self, at: Instant, status: &Status, topics: HashMap<String, u64>) {
-        // What was seen of the slot before Postgres went away says nothing about now.
+        // While Postgres is disconnected, the slot's figures are stale.
         let seen = status.postgres.connected == Some(true);
         self.samples.push_back(Sample {
             at,
@@ -133,9 +136,10 @@ impl Samples {
         }
     }
 
-    /// All but the events. `topics`: their messages as of now; `failed`: of each topic.
+    /// Computes the recent activity, except for its events. `topics` and `failed` hold the current numbers of published
+    /// and failed messages for each topic.
     pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> RecentActivity {
-        let growth = self.rate(LOG_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64));
+        let growth = self.rate(WAL_RATE_OVER, |sample| sample.retained_wal_bytes.map(|bytes| bytes as f64));
         let left = self.samples.back().and_then(|sample| sample.safe_wal_bytes);
         RecentActivity {
             published_per_second: self.rate(RATE_OVER, |sample| Some(sample.published as f64)).map(at_least_zero),
@@ -154,7 +158,7 @@ impl Samples {
         }
     }
 
-    /// Whether the lowest recent value of the retained WAL is above the highest value of up to two minutes ago.
+    /// Returns whether the lowest recent value of the retained WAL exceeds the highest value of up to two minutes ago.
     fn retained_wal_accumulates(&self) -> bool {
         let newest_first = self.samples.iter().rev().take(4 * SAWTOOTH_SAMPLES);
         let retained: Vec<u64> = newest_first.map_while(|sample| sample.retained_wal_bytes).collect();
@@ -164,7 +168,7 @@ impl Samples {
         recent.iter().min() > earliest.iter().max().max(Some(&floor))
     }
 
-    /// How much a value has grown a second, over the last `intervals` or as many as there are.
+    /// Returns the growth per second of a value over the last `intervals`, or over as many as are available.
     fn rate(&self, intervals: usize, of: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
         let last = self.samples.back()?;
         let first = self.samples.iter().rev().take(intervals + 1).take_while(|sample| of(sample).is_some()).last()?;
@@ -186,7 +190,8 @@ impl Samples {
 
     fn topics(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> Vec<TopicStatus> {
         let rate = |name: &str| {
-            let ((began, first), (ended, last)) = (self.topics.front()?, self.topics.back()?);
+            let (began, first) = self.topics.front()?;
+            let (ended, last) = self.topics.back()?;
             let count = |counts: &HashMap<String, u64>| counts.get(name).copied().unwrap_or_default() as f64;
             per_second(count(last) - count(first), ended.saturating_duration_since(*began)).map(at_least_zero)
         };
@@ -210,12 +215,12 @@ impl Samples {
     }
 }
 
-/// To a tenth. None where no time has passed.
+/// Returns a rate rounded to one decimal, or `None` if no time has passed.
 fn per_second(grown: f64, over: Duration) -> Option<f64> {
     (!over.is_zero()).then(|| (grown / over.as_secs_f64() * 10.0).round() / 10.0)
 }
 
-/// A relay that has ended takes its messages with it.
+/// Clamps a rate, because the totals fall when the relay of a shard ends.
 fn at_least_zero(rate: f64) -> f64 {
     rate.max(0.0)
 }
@@ -241,7 +246,8 @@ mod tests {
 
     #[test]
     fn rates_and_the_time_that_is_left_follow_from_the_samples() {
-        let (mut samples, start) = (Samples::default(), Instant::now());
+        let mut samples = Samples::default();
+        let start = Instant::now();
         let nothing = samples.recent(HashMap::new(), &BTreeMap::new());
         assert_eq!((nothing.published_per_second, nothing.safe_wal_seconds), (None, None));
         for step in 0..30u64 {
@@ -256,7 +262,7 @@ mod tests {
         assert_eq!(recent.safe_wal_seconds, Some(855.0));
         assert_eq!(recent.history.published_per_second, [Some(10.0); 29]);
         assert_eq!(recent.history.lag_bytes.last(), Some(&Some(145_000)));
-        // It does not get less: there is no end to name.
+        // The headroom no longer shrinks, so nothing is predicted.
         for step in 30..60u32 {
             samples.add(start + SAMPLE_EVERY * step, &status(0, 0, Some(1 << 30)), HashMap::new());
         }
@@ -267,7 +273,8 @@ mod tests {
     /// Whether any time is predicted within an hour of streaming. The server is idle for `idle_steps`, and then writes
     /// `bytes_per_step`, of which the relay confirms `percent_confirmed`. `restart_lsn` advances in every fifth step.
     fn predicts(idle_steps: u64, bytes_per_step: u64, percent_confirmed: u64) -> bool {
-        let (mut samples, start) = (Samples::default(), Instant::now());
+        let mut samples = Samples::default();
+        let start = Instant::now();
         let written = |step: u64| step.saturating_sub(idle_steps) * bytes_per_step;
         (0..720).any(|step| {
             let restart = written(step - step % 5) * percent_confirmed / 100;
@@ -288,7 +295,8 @@ mod tests {
 
     #[test]
     fn only_the_last_ten_minutes_are_kept_and_what_was_not_seen_is_a_hole() {
-        let (mut samples, start) = (Samples::default(), Instant::now());
+        let mut samples = Samples::default();
+        let start = Instant::now();
         for step in 0..500u32 {
             let mut status = status(0, 7, None);
             if step == 499 {
@@ -302,7 +310,8 @@ mod tests {
 
     #[test]
     fn topics_that_fail_come_first_then_the_busiest() {
-        let (mut samples, start) = (Samples::default(), Instant::now());
+        let mut samples = Samples::default();
+        let start = Instant::now();
         samples.add(start, &status(0, 0, None), topics([("busy", 0), ("calm", 900)]));
         let now = topics([("busy", 500), ("calm", 900)]);
         samples.add(start + SAMPLE_EVERY, &status(0, 0, None), now.clone());

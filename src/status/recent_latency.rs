@@ -1,4 +1,5 @@
-//! The latency of the last minute, from the buckets of `walpost_end_to_end_latency_seconds`. It adds no work for each row.
+//! The latency of the last minute, from the buckets of `walpost_end_to_end_latency_seconds`. It adds no work for each
+//! row.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,7 @@ use super::recent::SAMPLE_EVERY;
 
 const SAMPLES_KEPT: usize = (60 / SAMPLE_EVERY.as_secs()) as usize + 1;
 
-/// How many latencies were at most as long as each of [`LATENCY_BUCKETS`], and how many there were in all.
+/// The number of latencies up to each bound in [`LATENCY_BUCKETS`], and their total number.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LatencyCounts {
     at_most: [u64; LATENCY_BUCKETS.len()],
@@ -17,7 +18,7 @@ pub(super) struct LatencyCounts {
 }
 
 impl LatencyCounts {
-    /// The sum of all histograms.
+    /// Sums all histograms in `families`.
     pub(super) fn of(families: impl Iterator<Item = MetricFamily>) -> LatencyCounts {
         let mut counts = LatencyCounts::default();
         for metric in families.flat_map(|mut family| family.take_metric()) {
@@ -30,7 +31,8 @@ impl LatencyCounts {
         counts
     }
 
-    /// The upper bound, in seconds, of the bucket that holds the quantile. Beyond the last bucket, it is that bucket's bound.
+    /// Returns the upper bound, in seconds, of the bucket that contains the quantile. A quantile beyond the last bucket
+    /// is reported as that bucket's bound.
     pub(super) fn quantile(&self, share: f64) -> Option<f64> {
         let rank = (self.total as f64 * share).ceil() as u64;
         let bucket = self.at_most.iter().position(|count| *count >= rank).unwrap_or(LATENCY_BUCKETS.len() - 1);
@@ -50,7 +52,7 @@ impl RecentLatencies {
         }
     }
 
-    /// What was added between the oldest sample and `now`. The counts fall when the relay of a shard ends.
+    /// Returns the increase from the oldest sample to `now`. The counts fall when the relay of a shard ends.
     pub(super) fn of_last_minute(&self, now: LatencyCounts) -> LatencyCounts {
         let before = self.0.front().copied().unwrap_or_default();
         LatencyCounts {

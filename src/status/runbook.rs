@@ -1,5 +1,5 @@
-//! `docs/alerts.md` as the page at `/runbook`, to which alerts and the status page link. It converts only the Markdown that this
-//! document uses. A link to another page of the manual is shown as that page's file name.
+//! `docs/alerts.md` as the page at `/runbook`, to which alerts and the status page link. It converts only the Markdown
+//! that this document uses. A link to another page of the manual is shown as that page's file name.
 
 use std::sync::LazyLock;
 
@@ -7,15 +7,16 @@ use super::page::{STYLE, escaped, with_code};
 
 pub(super) static PAGE: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>Runbook · walpost</title>\n\
-         <link rel=\"icon\" href=\"data:,\">\n<style>{STYLE}</style>\n</head>\n<body class=\"runbook\">\n{}</body>\n</html>\n",
+        "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
+         content=\"width=device-width, initial-scale=1\">\n<title>Runbook · walpost</title>\n<link rel=\"icon\" \
+         href=\"data:,\">\n<style>{STYLE}</style>\n</head>\n<body class=\"runbook\">\n{}</body>\n</html>\n",
         html(include_str!("../../docs/alerts.md"))
     )
 });
 
 fn html(markdown: &str) -> String {
-    let (mut page, mut lines) = (String::new(), markdown.lines().peekable());
+    let mut page = String::new();
+    let mut lines = markdown.lines().peekable();
     while let Some(line) = lines.next() {
         let text = line.trim_start();
         let level = line.len() - line.trim_start_matches('#').len();
@@ -44,18 +45,19 @@ fn table_row(line: &str, tag: &str) -> String {
     format!("<tr>{}</tr>\n", cells.map(|cell| format!("<{tag}>{}</{tag}>", inline(cell.trim()))).collect::<String>())
 }
 
-/// The anchor that GitHub gives a heading, so that the same links work in both places.
+/// Returns the anchor that GitHub gives a heading, so that the same links work in both places.
 fn anchor(title: &str) -> String {
     let kept = title.chars().filter(|character| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_'));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// Code, bold text and links.
+/// Converts code, bold text and links.
 fn inline(text: &str) -> String {
     let text = with_code(&escaped(text));
     let bold = |(index, part): (usize, &str)| if index % 2 == 1 { format!("<b>{part}</b>") } else { part.to_owned() };
     let text: String = text.split("**").enumerate().map(bold).collect();
-    let (mut html, mut rest) = (String::new(), text.as_str());
+    let mut html = String::new();
+    let mut rest = text.as_str();
     while let Some((head, tail)) = rest.split_once("](")
         && let Some(((before, label), (target, after))) = head.rsplit_once('[').zip(tail.split_once(')'))
     {

@@ -1,12 +1,8 @@
-//! The admin server: probes, metrics, the status and a page for people. It answers GET and HEAD and changes nothing.
+//! The admin server, which serves the probes, the metrics, the status and the status page. It accepts only GET and HEAD
+//! requests, and changes nothing.
 //!
-//! It must never cost the relay anything: connections are bounded in number and in time and serve one request each, so
-//! that a client that hangs holds neither a file descriptor nor a place for long.
-//!
-//! ```text
-//!  connection   what is accepted, for how long       tls     certificate and key, as their files are now
-//!  guard        whom a request has to name, and the token
-//! ```
+//! The server must never slow down the relay. Connections are limited in number and duration and serve one request
+//! each, so a hung client cannot hold a file descriptor for long.
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,10 +31,10 @@ mod connection;
 mod guard;
 mod tls;
 
-/// How long a connection may last, from accepting it to its last byte.
+/// The maximum duration of a connection.
 const CONNECTION_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long [`Server::stop`] waits for answers under way.
+/// How long [`Server::stop`] waits for responses that are in progress.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -46,7 +42,7 @@ const JSON: &str = "application/json";
 const HTML: &str = "text/html; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The admin server could not start.
+/// The reasons why the admin server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("cannot serve probes, metrics and status at http://{listen} (http.listen, --http, WALPOST_HTTP): {advice}")]
@@ -59,12 +55,15 @@ impl ServeError {
     fn bind(listen: SocketAddr, source: io::Error) -> ServeError {
         let advice = match source.kind() {
             io::ErrorKind::AddrInUse => {
-                "something listens there already, perhaps another walpost; choose another port, or `off`"
+                "the address is already in use, perhaps by another walpost process; choose another port, or `off`"
             }
             io::ErrorKind::AddrNotAvailable => {
-                "this machine has no such address; 127.0.0.1 serves this machine only, 0.0.0.0 all networks, `off` nobody"
+                "this host does not have that address; use 127.0.0.1 for local clients, 0.0.0.0 for all interfaces, or \
+                 `off`"
             }
-            io::ErrorKind::PermissionDenied => "this user may not listen there; choose a port above 1023, or `off`",
+            io::ErrorKind::PermissionDenied => {
+                "this user is not permitted to listen on that port; choose a port above 1023, or `off`"
+            }
             _ => "choose another address, or `off`",
         };
         ServeError::Bind { listen, advice, source }
@@ -80,12 +79,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// Where it listens: the port is chosen by the system where the setting says 0.
+    /// Returns the bound address. If the setting has port 0, this contains the port that the system chose.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Takes no more connections and gives answers under way two seconds.
+    /// Stops accepting connections, and waits up to two seconds for responses that are in progress.
     pub async fn stop(mut self) {
         let _ = self.stop.send(());
         if tokio::time::timeout(STOP_WITHIN, &mut self.task).await.is_err() {
@@ -94,7 +93,8 @@ impl Server {
     }
 }
 
-/// Binds, so that a taken port is an error of the start, then serves from a task of its own. None where `http.listen` is off.
+/// Binds the address and serves from a new task. An address that is in use therefore fails the startup. Returns `None`
+/// if `http.listen` is off.
 pub async fn serve(http: &Http, process: Arc<ProcessStatus>) -> Result<Option<Server>, ServeError> {
     let Some(listen) = http.listen else { return Ok(None) };
     let tls = Tls::of(http)?;
@@ -105,7 +105,7 @@ pub async fn serve(http: &Http, process: Arc<ProcessStatus>) -> Result<Option<Se
     if !address.ip().is_loopback() && http.token.is_none() {
         tracing::warn!(
             %address,
-            "anyone who reaches {address} can read the status, the names of topics and errors: set http.token \
+            "anyone who can reach {address} can read the status, topic names and error messages: set http.token \
              (WALPOST_HTTP_TOKEN_FILE), or listen on 127.0.0.1"
         );
     }
@@ -129,7 +129,7 @@ fn start(bounded: BoundedListener, address: SocketAddr, guard: AccessGuard, proc
             }
         };
         tokio::select! {
-            // Never an error: what fails is one connection, and accepting is tried again.
+            // This never fails, because an error affects only one connection.
             _ = axum::serve(bounded, router(process, guard)).with_graceful_shutdown(stopped) => {}
             () = sampling => {}
         }
@@ -138,7 +138,7 @@ fn start(bounded: BoundedListener, address: SocketAddr, guard: AccessGuard, proc
 }
 
 fn router(process: Arc<ProcessStatus>, guard: AccessGuard) -> Router {
-    let read_only = "only GET and HEAD: this server changes nothing\n";
+    let read_only = "this server accepts only GET and HEAD requests\n";
     Router::new()
         .route("/", get(root))
         .route("/livez", get(livez))
@@ -147,31 +147,35 @@ fn router(process: Arc<ProcessStatus>, guard: AccessGuard) -> Router {
         .route("/status", get(status))
         .route("/runbook", get(async || document(runbook::PAGE.clone())))
         .fallback(async || {
-            plain(StatusCode::NOT_FOUND, "there are /, /livez, /readyz, /metrics, /status and /runbook\n")
+            plain(
+                StatusCode::NOT_FOUND,
+                "not found; the available paths are /, /livez, /readyz, /metrics, /status and /runbook\n",
+            )
         })
         .method_not_allowed_fallback(move || async move { plain(StatusCode::METHOD_NOT_ALLOWED, read_only) })
         .with_state(process)
         .layer(middleware::from_fn_with_state(Arc::new(guard), admit))
 }
 
-/// Answers a request only where it may be answered. Probes need no token: the orchestrator has none.
+/// Checks the host name and the token of a request. Probes need no token, because an orchestrator has none.
 async fn admit(Shared(guard): Shared<Arc<AccessGuard>>, request: Request, next: Next) -> Response {
     if !guard.accepts_host(request.uri(), request.headers()) {
-        let text = "this server has another name than the request asks for (Host): on loopback localhost, 127.0.0.1 or [::1], and \
-                    those that http.hosts lists\n";
+        let text = "the request's Host header is not allowed; this server accepts the names in http.hosts and, on \
+                    loopback, localhost, 127.0.0.1 and [::1]\n";
         return plain(StatusCode::FORBIDDEN, text);
     }
     if !matches!(request.uri().path(), "/livez" | "/readyz") {
         match guard.accepts_token(request.headers()) {
             Ok(true) => {}
             Ok(false) => {
-                let text = "this needs the token of http.token: as `Authorization: Bearer TOKEN`, or as the password of any user\n";
+                let text = "this path requires http.token; send it as `Authorization: Bearer TOKEN`, or as the \
+                            password with any user name\n";
                 let refused = plain(StatusCode::UNAUTHORIZED, text);
                 return ([(header::WWW_AUTHENTICATE, "Basic realm=\"walpost\", charset=\"UTF-8\"")], refused)
                     .into_response();
             }
             Err(_) => {
-                let text = "the token of this server cannot be read; its log says why\n";
+                let text = "the server cannot read its token; see its log for the reason\n";
                 return plain(StatusCode::SERVICE_UNAVAILABLE, text);
             }
         }
@@ -208,11 +212,12 @@ async fn readyz(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
 async fn metrics(Shared(process): Shared<Arc<ProcessStatus>>) -> Response {
     match process.metrics_text() {
         Ok(text) => answer(StatusCode::OK, PROMETHEUS, text),
-        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("the metrics cannot be written: {error}\n")),
+        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the metrics: {error}\n")),
     }
 }
 
-/// JSON. The page asks for HTML and nothing else, unlike a browser that navigates, and gets its main part.
+/// Serves the status as JSON. The status page's script accepts only `text/html`, unlike a navigating browser, and
+/// receives the main part of the page instead.
 async fn status(Shared(process): Shared<Arc<ProcessStatus>>, headers: HeaderMap) -> Response {
     let status = process.status();
     if headers.get(header::ACCEPT).is_some_and(|accepted| accepted == "text/html") {
@@ -220,7 +225,7 @@ async fn status(Shared(process): Shared<Arc<ProcessStatus>>, headers: HeaderMap)
     }
     match json_text(&status) {
         Ok(json) => answer(StatusCode::OK, JSON, json + "\n"),
-        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("the status cannot be written: {error}\n")),
+        Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot encode the status: {error}\n")),
     }
 }
 

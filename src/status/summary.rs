@@ -1,34 +1,34 @@
-//! The status in a few key figures, for the page and for `walpost top`. Pure.
+//! Summarizes a status in a few key figures for the status page and `walpost top`. This module does no I/O.
 
 use super::describe::or_unknown;
 use super::health::{State, Status, WalStatus};
 use super::metrics::LATENCY_BUCKETS;
 use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
-/// Less time than this until the slot is invalidated is alarming.
-const ROOM_SECONDS_MIN: f64 = 3600.0;
+/// The WAL headroom is highlighted if the slot will be invalidated within this time.
+const HEADROOM_SECONDS_MIN: f64 = 3600.0;
 
-/// One key figure.
+/// One key figure of the status, such as the lag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub label: &'static str,
     pub value: String,
-    /// What stands behind the value, in a few words; may be empty.
+    /// A few words that explain the value. They may be empty.
     pub detail: String,
-    /// Whether it needs attention.
+    /// Whether the figure needs attention.
     pub alarming: bool,
 }
 
-/// How serious a state is.
+/// The severity of a state, which determines its color.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     Good,
-    /// Temporary.
+    /// The state is temporary.
     Busy,
     Bad,
 }
 
-/// `Waiting for topic`.
+/// Returns the name of a state as a heading, such as `Waiting for topic`.
 pub fn state_title(state: State) -> String {
     let mut words = state.as_str().replace('_', " ");
     if let Some(first) = words.get_mut(..1) {
@@ -45,7 +45,7 @@ pub fn severity(state: State) -> Severity {
     }
 }
 
-/// Which outbox the relay serves, so that two deployments do not look alike.
+/// Names the database, table and slot of the relay, so that two deployments can be told apart.
 pub fn outbox_title(status: &Status) -> String {
     let slot = Some(status.slot.name.as_deref().unwrap_or("not known yet"));
     let parts = [("database", status.database.as_deref()), ("table", status.table.as_deref()), ("slot", slot)];
@@ -53,7 +53,7 @@ pub fn outbox_title(status: &Status) -> String {
     parts.collect::<Vec<_>>().join(", ")
 }
 
-/// Whether the relay is ready, and whether it or its leader needs the operator.
+/// Describes whether the relay is ready, and whether it or its leader needs an operator.
 pub fn readiness(status: &Status) -> &'static str {
     match status.state {
         state if state.is_ready() && !status.outbox_state().is_ready() => "ready, but the leader is not",
@@ -63,9 +63,9 @@ pub fn readiness(status: &Status) -> &'static str {
     }
 }
 
-/// The key figures, the most important first.
+/// Returns the key figures, with the most important first.
 pub fn summaries(status: &Status) -> Vec<Summary> {
-    [lag, latency, published, in_flight, parked, room, connections].map(|summary| summary(status)).into()
+    [lag, latency, published, in_flight, parked, headroom, connections].map(|summary| summary(status)).into()
 }
 
 fn normal(label: &'static str, value: String, detail: String) -> Summary {
@@ -75,9 +75,9 @@ fn normal(label: &'static str, value: String, detail: String) -> Summary {
 fn lag(status: &Status) -> Summary {
     let detail = match (status.in_flight.messages, status.oldest_unconfirmed_seconds) {
         _ if status.lag_bytes.is_none() => String::new(),
-        _ if !status.reads_rows() => "whether rows wait is unknown".to_owned(),
-        (Some(0), _) => "no row waits".to_owned(),
-        (_, Some(seconds)) => format!("of log; a row waits for {}", human_seconds(seconds)),
+        _ if !status.reads_rows() => "waiting rows are unknown".to_owned(),
+        (Some(0), _) => "no row is waiting".to_owned(),
+        (_, Some(seconds)) => format!("of WAL; oldest row waiting {}", human_seconds(seconds)),
         _ => String::new(),
     };
     normal("Lag", or_unknown(status.lag_bytes.map(human_bytes)), status.staleness().map_or(detail, str::to_owned))
@@ -101,7 +101,7 @@ fn latency(status: &Status) -> Summary {
 
 fn published(status: &Status) -> Summary {
     let rate = status.recent.as_ref().and_then(|recent| recent.published_per_second);
-    let detail = status.published.map(|count| format!("{} since the start", human_count(count)));
+    let detail = status.published.map(|count| format!("{} since startup", human_count(count)));
     normal("Published", or_unknown(rate.map(human_rate)), detail.unwrap_or_default())
 }
 
@@ -117,40 +117,41 @@ fn parked(status: &Status) -> Summary {
     }
     let messages = if count == 1 { "message" } else { "messages" };
     let keys = match status.parked.keys {
-        Some(keys) => format!(", {} {}", counted(keys, "key"), if keys == 1 { "waits" } else { "wait" }),
+        Some(keys) => format!(", {} blocked", counted(keys, "key")),
         None => String::new(),
     };
     let detail = format!("{messages}{keys}: `walpost parked list`");
     Summary { label: "Parked", value: human_count(count), detail, alarming: true }
 }
 
-/// How much log the server may still keep for the slot, as time where it gets less.
-fn room(status: &Status) -> Summary {
-    const LABEL: &str = "Room for the log";
-    let (slot, recent) = (&status.slot, status.recent.as_ref());
+/// Summarizes how much more WAL Postgres can retain for the slot. While that amount shrinks, it is shown as a time.
+fn headroom(status: &Status) -> Summary {
+    const LABEL: &str = "WAL headroom";
+    let slot = &status.slot;
+    let recent = status.recent.as_ref();
     let exhausted = |detail: &str| Summary { alarming: true, ..normal(LABEL, "none".to_owned(), detail.to_owned()) };
     match (slot.safe_wal_bytes, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => exhausted("the slot is lost"),
-        (Some(..=0), _) => exhausted("the server may give the slot up any moment"),
+        (Some(..=0), _) => exhausted("the slot may be invalidated at any moment"),
         (Some(bytes), wal_status) => {
             let bytes = human_bytes(bytes.unsigned_abs());
             match recent.and_then(|recent| recent.safe_wal_seconds) {
                 Some(seconds) => Summary {
                     label: LABEL,
                     value: human_estimate(seconds),
-                    detail: format!("until {bytes} are used up, as it goes now"),
-                    alarming: seconds < ROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
+                    detail: format!("{bytes} left, at the current rate"),
+                    alarming: seconds < HEADROOM_SECONDS_MIN || wal_status == Some(WalStatus::Unreserved),
                 },
                 None => normal(LABEL, bytes, "retained WAL is not accumulating".to_owned()),
             }
         }
         (None, None) => normal(LABEL, "unknown".to_owned(), String::new()),
         (None, Some(_)) => {
-            let kept = slot.retained_wal_bytes.map(|bytes| format!("{} kept", human_bytes(bytes)));
+            let kept = slot.retained_wal_bytes.map(|bytes| format!("{} retained", human_bytes(bytes)));
             let grows = recent.and_then(|recent| recent.retained_wal_bytes_per_second).filter(|rate| *rate >= 1.0);
             let grows = grows.map(|rate| format!("growing {}/s", human_bytes(rate as u64)));
             let facts: Vec<String> = kept.into_iter().chain(grows).collect();
-            normal(LABEL, "no limit".to_owned(), format!("but the disk; {}", facts.join(", ")))
+            normal(LABEL, "no limit".to_owned(), format!("except the disk; {}", facts.join(", ")))
         }
     }
 }
@@ -189,15 +190,15 @@ mod tests {
     #[test]
     fn the_room_for_the_log_is_a_time_while_it_gets_less() {
         let mut status = Status::of(State::Stalled);
-        let room = |status: &Status| answer(status, "Room for the log");
+        let room = |status: &Status| answer(status, "WAL headroom");
         status.slot.wal_status = Some(WalStatus::Extended);
         status.slot.retained_wal_bytes = Some(5 << 20);
-        assert_eq!(room(&status), ("no limit".into(), "but the disk; 5.0 MiB kept".into(), false));
+        assert_eq!(room(&status), ("no limit".into(), "except the disk; 5.0 MiB retained".into(), false));
         status.slot.safe_wal_bytes = Some(3 << 30);
         assert_eq!(room(&status).0, "3.0 GiB");
         let recent = |seconds| Some(RecentActivity { safe_wal_seconds: Some(seconds), ..RecentActivity::default() });
         status.recent = recent(20_000.0);
-        assert_eq!(room(&status), ("5 h".into(), "until 3.0 GiB are used up, as it goes now".into(), false));
+        assert_eq!(room(&status), ("5 h".into(), "3.0 GiB left, at the current rate".into(), false));
         status.recent = recent(600.0);
         assert!(room(&status).2);
         status.slot.safe_wal_bytes = Some(-1);
@@ -221,7 +222,7 @@ mod tests {
         (status.parked.messages, status.parked.keys) = (Some(3), Some(1));
         assert_eq!(
             answer(&status, "Parked"),
-            ("3".into(), "messages, 1 key waits: `walpost parked list`".into(), true)
+            ("3".into(), "messages, 1 key blocked: `walpost parked list`".into(), true)
         );
     }
 

@@ -1,4 +1,4 @@
-//! The telemetry as its readers see it: over a real socket, and in the log.
+//! Tests of the telemetry as its readers see it, over a real socket and in the log.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ async fn served_as(http: &Http, telemetry: &Arc<Telemetry>) -> server::Server {
     server::serve(http, ProcessStatus::of(telemetry.clone(), "")).await.unwrap().unwrap()
 }
 
-/// Status code, head and body of one request.
+/// Sends a request, and returns the status code, the headers and the body.
 async fn request(address: SocketAddr, method: &str, path: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).await.unwrap();
@@ -54,7 +54,10 @@ async fn readyz_is_200_in_exactly_the_ready_states_and_says_the_remedy() {
     assert_eq!(body, "streaming: rows are published as they are committed\n");
     telemetry.update(|status| status.slot.wal_status = Some(WalStatus::Unreserved));
     let (code, _, body) = request(server.address(), "GET", "/readyz").await;
-    assert!(code == 200 && body.contains("next checkpoint") && body.contains("max_slot_wal_keep_size"), "{body}");
+    assert!(
+        code == 200 && body.contains("next Postgres checkpoint") && body.contains("max_slot_wal_keep_size"),
+        "{body}"
+    );
     server.stop().await;
 }
 
@@ -76,13 +79,13 @@ async fn livez_is_503_once_the_loop_does_not_turn() {
     let telemetry = Arc::new(telemetry);
     let server = served(&telemetry).await;
     let (code, _, body) = request(server.address(), "GET", "/livez").await;
-    assert_eq!((code, body.as_str()), (503, "the relay's loop has not begun to turn within 60 s\n"));
+    assert_eq!((code, body.as_str()), (503, "the relay's main loop has not started within 60 s\n"));
     telemetry.turned();
     assert_eq!(request(server.address(), "GET", "/livez").await.0, 200);
-    // 40 s into its life, 60 s ago.
+    // The last iteration was 40 s after the start, which is 60 s ago.
     telemetry.turned.store(40_001, Ordering::Relaxed);
     let (code, _, body) = request(server.address(), "GET", "/livez").await;
-    assert_eq!((code, body.as_str()), (503, "the relay's loop has not turned for 1 min 0 s\n"));
+    assert_eq!((code, body.as_str()), (503, "the relay's main loop has been blocked for 1 min 0 s\n"));
     server.stop().await;
 }
 

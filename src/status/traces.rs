@@ -1,6 +1,6 @@
-//! Traces that rows continue: a row whose headers hold a `traceparent` gets a span from its commit to the broker's acknowledgement, which
-//! goes to an OpenTelemetry collector. The record's own header is left as it is. Exporting has a thread and a bounded queue of its own: a
-//! collector that is slow or away costs spans, never a message.
+//! Exports spans to an OpenTelemetry collector. A row with a `traceparent` header gets a span from its commit to the
+//! broker's acknowledgement, and the header is published unchanged. The exporter has its own thread and a bounded
+//! queue, so a slow or unavailable collector can lose spans but never a message.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -20,12 +20,12 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 use crate::config::Secret;
 
-/// For one export, and for the last one when the relay ends.
+/// The timeout of each export, including the final one at shutdown.
 const EXPORT_WITHIN: Duration = Duration::from_secs(5);
-/// Where a collector takes traces, as OTLP over HTTP has it.
+/// The path at which a collector receives traces in OTLP over HTTP.
 const PATH: &str = "/v1/traces";
 
-/// Where spans go.
+/// The exporter of the spans of published rows.
 pub struct Traces {
     tracer: SdkTracer,
     provider: SdkTracerProvider,
@@ -33,11 +33,11 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// Exports to the collector at this address, as the service of this name, unless `OTEL_SERVICE_NAME` has another one.
+    /// Creates an exporter for the collector at `endpoint`. `OTEL_SERVICE_NAME` takes precedence over `service`.
     pub fn to(endpoint: &str, service: &str) -> Result<Traces, TracesError> {
         let endpoint = endpoint.trim_end_matches('/');
         let endpoint = if endpoint.ends_with(PATH) { endpoint.to_owned() } else { format!("{endpoint}{PATH}") };
-        // The exporter logs its address, so it does not learn the login.
+        // The exporter logs its endpoint, so the credentials are removed from it.
         let login = endpoint.split_once("://").and_then(|(_, rest)| Some(rest.rsplit_once('@')?.0.to_owned()));
         let endpoint = login.iter().fold(endpoint.clone(), |whole, login| whole.replacen(&format!("{login}@"), "", 1));
         let exporter = SpanExporter::builder()
@@ -52,11 +52,12 @@ impl Traces {
         }
         let resource = resource.with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))).build();
         let provider = SdkTracerProvider::builder().with_resource(resource).with_batch_exporter(exporter).build();
-        let (tracer, propagator) = (provider.tracer("walpost"), TraceContextPropagator::new());
+        let tracer = provider.tracer("walpost");
+        let propagator = TraceContextPropagator::new();
         Ok(Traces { tracer, provider, propagator })
     }
 
-    /// The trace that these W3C headers name. None where they name none, or one that is not sampled.
+    /// Extracts a trace from W3C headers. Returns `None` if they are invalid or the trace is not sampled.
     pub fn of(&self, traceparent: &str, tracestate: Option<&str>) -> Option<Context> {
         let mut carrier = HashMap::from([("traceparent".to_owned(), traceparent.to_owned())]);
         carrier.extend(tracestate.map(|state| ("tracestate".to_owned(), state.to_owned())));
@@ -65,7 +66,7 @@ impl Traces {
         is_sampled.then_some(context)
     }
 
-    /// A record of the trace was acknowledged. `time` runs from its commit until then.
+    /// Exports the span of an acknowledged record. `time` runs from its commit to the acknowledgement.
     pub fn published(&self, trace: &Context, topic: &str, message_id: Option<String>, time: Range<SystemTime>) {
         let mut attributes = vec![
             KeyValue::new("messaging.system", "kafka"),
@@ -81,7 +82,7 @@ impl Traces {
         self.tracer.build_with_context(span, trace).end_with_timestamp(time.end);
     }
 
-    /// Exports what is left. Blocks for some seconds at most.
+    /// Exports the remaining spans. This blocks for at most a few seconds.
     pub fn end(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(EXPORT_WITHIN) {
             tracing::warn!("the last spans were not exported: {error}");
@@ -89,10 +90,10 @@ impl Traces {
     }
 }
 
-/// The HTTP client that librdkafka brings. It blocks the exporter's own thread.
+/// An HTTP client based on libcurl, which librdkafka already requires. It blocks the exporter's own thread.
 #[derive(Debug)]
 struct Curl {
-    /// `user:password`, as the address had it.
+    /// The `user:password` part of the endpoint.
     login: Option<Secret>,
 }
 

@@ -1,5 +1,5 @@
-//! `walpost.backlogs`: which rows were in a table before the slot. It never sends them; where a polling relay marks what it has published,
-//! those without a mark are in Kafka only after `walpost backfill`.
+//! `walpost.backlogs` records which rows were in a table before its slot was created. The slot never sends these rows.
+//! If a polling relay marks the rows that it publishes, the unmarked ones reach Kafka only through `walpost backfill`.
 
 use tokio_postgres::Client;
 
@@ -11,25 +11,28 @@ use crate::postgres::query::{self, QueryError};
 const WHAT: &str = "walpost.backlogs";
 const BACKLOGS: &str = "backlogs";
 
-/// What to do about them.
-pub const REMEDY: &str = "when the polling relay has stopped, `walpost backfill --where-unpublished` publishes them (best before the first `walpost \
-                          run`: behind newer messages of their keys they are out of order)";
+/// The remedy for unpublished rows that are older than the slot.
+pub const REMEDY: &str = "after the polling relay has stopped, publish them with `walpost backfill \
+                          --where-unpublished` (preferably before the first `walpost run`, because they would \
+                          otherwise follow newer messages with the same keys)";
 
-/// The warning for this many unpublished rows.
+/// Returns the warning for this many unpublished rows.
 pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
-    let (table, column) = (table.sql(), &mark.column);
+    let table = table.sql();
+    let column = &mark.column;
     let mark = if mark.value == *column { "" } else { "mark in " };
     format!(
-        "rows of {table} that are older than the slot and have no {mark}{column}: {rows}. `walpost run` does not publish them"
+        "rows of {table} that are older than the slot and have no {mark}{column}: {rows}. `walpost run` does not \
+         publish them"
     )
 }
 
-/// How a polling relay marks the rows that it has published.
+/// Returns how a polling relay marks the rows that it has published.
 pub fn mark(config: &Config, table: &TableFacts) -> Option<PublishedMark> {
     Mapping::resolve(&table.relation(), &config.columns, config.preset).ok()?.mark().cloned()
 }
 
-/// The warning about unpublished rows from before the slot. None: there are none, or they are unknown.
+/// Returns a warning about unpublished rows from before the slot, or `None` if there are none or they are unknown.
 pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<String>, QueryError> {
     let slot = &config.postgres.slot;
     let mut backlog = read(client, slot, table.oid).await?;
@@ -41,41 +44,45 @@ pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Re
     Ok(rows.map(|rows| description(table, &mark, rows)))
 }
 
-/// Rows that had committed when the slot was made.
+/// Identifies the rows that had been committed when the slot was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreSlotRows {
-    /// As Postgres prints a `pg_snapshot`. Of the transaction that made the slot, it names also transactions within others.
+    /// A `pg_snapshot` as text. If it comes from the transaction that created the slot, it also lists subtransactions.
     snapshot: String,
 }
 
 impl PreSlotRows {
-    /// Of a `pg_current_snapshot()`.
+    /// Wraps the result of `pg_current_snapshot()`.
     pub fn of(snapshot: String) -> PreSlotRows {
         let ends: Vec<u64> = snapshot.split(':').take(2).filter_map(|id| id.parse().ok()).collect();
         match ends[..] {
-            // Where nothing committed while the slot was made; Postgres prints it, and does not read it.
+            // This occurs if nothing was committed while the slot was created. Postgres prints such a snapshot, but
+            // cannot parse it.
             [from, to] if from > to => PreSlotRows { snapshot: format!("{from}:{from}:") },
             _ => PreSlotRows { snapshot },
         }
     }
 
-    /// For a table that is added to a slot: the rows that exist now.
+    /// Identifies the rows that exist now, for a table that is added to a slot.
     pub async fn now(client: &Client) -> Result<PreSlotRows, QueryError> {
         query::read(client, "the snapshot").one("SELECT pg_current_snapshot()::text", &[]).await.map(PreSlotRows::of)
     }
 
-    /// For a slot that walpost did not create: the rows of transactions that had ended before the slot's `catalog_xmin`.
+    /// Identifies the rows of transactions older than the slot's `catalog_xmin`, for a slot that walpost did not
+    /// create.
     pub async fn of_existing_slot(client: &Client, slot: &str) -> Result<Option<PreSlotRows>, QueryError> {
         let xid: Option<i64> = query::read(client, "the slot").first(statement!(backlog, slot_xmin), &[&slot]).await?;
         Ok(xid.map(|xid| PreSlotRows { snapshot: format!("{xid}:{xid}:") }))
     }
 
-    /// Which rows these are, as a condition. An UPDATE takes a row out of it, so it serves only for warnings.
+    /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
+    /// warnings.
     fn condition(&self) -> String {
         statement!(backlog, rows).replace("{snapshot}", &self.snapshot)
     }
 
-    /// How many of them nobody has marked as published; all, where the table has no mark. None: that took more than a few seconds.
+    /// Counts the rows that are not marked as published, or all rows if the table has no mark. Returns `None` if that
+    /// takes more than a few seconds.
     pub async fn count(&self, client: &Client, config: &Config, table: &TableFacts) -> Option<i64> {
         let mut conditions = vec![self.condition()];
         conditions.extend(mark(config, table).map(|mark| format!("{} IS NULL", mark.value)));
@@ -85,7 +92,7 @@ impl PreSlotRows {
     }
 }
 
-/// The backlog that was recorded when the slot was created.
+/// Reads the backlog that was recorded when the slot was created.
 async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreSlotRows>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
@@ -93,13 +100,13 @@ async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreS
     Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(PreSlotRows::of))
 }
 
-/// Whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
+/// Returns whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
 pub async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
     Ok(catalog::has_own_table(client, BACKLOGS).await?
         && query::read(client, WHAT).one(statement!(backlog, is_pending), &[&slot]).await?)
 }
 
-/// Records the backlog of a new slot. An existing entry stays, because a recreated slot sends no older rows.
+/// Records the backlog of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
 pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &PreSlotRows) -> Result<(), QueryError> {
     let query = query::write(client, WHAT);
     query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)

@@ -1,8 +1,9 @@
-//! The checkpoint: one row of `walpost.checkpoint` for each slot, kept outside the slot, so that a slot which was lost,
-//! moved or recreated is noticed. *Record first, confirm second*: an LSN goes to Postgres only after
+//! Writes the checkpoint, which is a row of `walpost.checkpoint` for each slot. Because it is stored outside the slot,
+//! it reveals a slot that was lost, advanced or recreated. An LSN may be confirmed to Postgres only after
 //! [`CheckpointWriter::record`] has committed it.
 //!
-//! The checkpoint is only as durable as its commit: a session that writes it must not run with `synchronous_commit = off`.
+//! The checkpoint is only as durable as its commit, so a session that writes it must not run with `synchronous_commit =
+//! off`.
 
 use crate::catalog::DatabaseIdentity;
 pub use crate::catalog::checkpoint::{Checkpoint, CheckpointState, SCHEMA_VERSION, read, schema_version};
@@ -11,28 +12,28 @@ use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
 
-/// What a new epoch begins with.
+/// The contents of the checkpoint at the start of a new epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct NewCheckpoint<'a> {
     pub slot: &'a str,
     pub relay: &'a str,
     pub identity: &'a DatabaseIdentity,
     pub table_oid: u32,
-    /// None: keep what the checkpoint knows.
+    /// `None` keeps the cluster id that the checkpoint already has.
     pub kafka_cluster_id: Option<&'a str>,
-    /// As it was when the publication was checked.
+    /// The fingerprint at the time when the publication was checked.
     pub fingerprint: &'a str,
     pub state: CheckpointState,
     pub replaces: ReplacedCheckpoint,
 }
 
-/// Which checkpoint a new one may take the place of. Any other was begun since one looked, perhaps by an earlier attempt of our
-/// own whose answer was lost: to begin once more would take back what was recorded in it.
+/// The checkpoint that a new one is allowed to replace. Any other checkpoint was written after the caller's inspection,
+/// perhaps by an earlier attempt whose response was lost. Replacing it would discard its progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplacedCheckpoint {
     Any,
     Epoch(i64),
-    /// There must be none.
+    /// No checkpoint may exist.
     Nothing,
 }
 
@@ -41,7 +42,7 @@ impl ReplacedCheckpoint {
         record.map_or(ReplacedCheckpoint::Nothing, |record| ReplacedCheckpoint::Epoch(record.epoch))
     }
 
-    /// Whether a checkpoint of this epoch, or none, may be replaced.
+    /// Returns whether the current checkpoint may be replaced. `epoch` is `None` if there is no checkpoint.
     pub fn allows(self, epoch: Option<i64>) -> bool {
         match self {
             ReplacedCheckpoint::Any => true,
@@ -51,23 +52,23 @@ impl ReplacedCheckpoint {
     }
 }
 
-/// Where a new epoch begins.
+/// The number and the start position of a new epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochStart {
-    /// max(the previous one + 1, Unix seconds by the server's clock).
+    /// The greater of the previous epoch plus one and the server's Unix time in seconds.
     pub epoch: i64,
     /// The slot's own `confirmed_flush_lsn`.
     pub confirmed_lsn: Lsn,
     pub horizon: Option<u64>,
 }
 
-/// Begins an epoch where the slot stands now, with or without a checkpoint before it: at the first use of a slot, after the
-/// history of LSNs has changed, or when the operator has accepted a gap. Whatever position the checkpoint held is given up; but a
-/// record that is being recovered is [`QueryError::NoSlot`].
+/// Begins an epoch at the slot's current position, and discards any position that the checkpoint held. This happens
+/// when a slot is first used, when the WAL history has changed, and when the operator has accepted a gap. Fails with
+/// [`QueryError::NoSlot`] if the checkpoint is being recovered.
 pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<EpochStart, QueryError> {
     let timeline = i64::from(new.identity.timeline.unwrap_or(0));
     let state = new.state.as_str();
-    // No epoch is negative.
+    // -1 matches no epoch.
     let replaces = match new.replaces {
         ReplacedCheckpoint::Any => None,
         ReplacedCheckpoint::Epoch(epoch) => Some(epoch),
@@ -91,20 +92,20 @@ impl FromRow for EpochStart {
 /// The result of writing a position to the checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckpointOutcome {
-    /// It is committed and may be confirmed.
+    /// The position is committed and may be confirmed.
     Done,
-    /// The publication or the table is not what it was when the epoch began: rows may be missing from the stream, so
-    /// nothing may be confirmed.
+    /// The publication or the table has changed since the epoch began. Rows may be missing from the stream, so nothing
+    /// may be confirmed.
     FingerprintChanged { recorded: String, now: String },
-    /// The checkpoint is already further: another relay confirms on this slot. Nothing was changed.
+    /// The checkpoint is already further ahead, because another relay confirms on this slot. Nothing was changed.
     Behind { recorded: Lsn },
-    /// The checkpoint belongs to another epoch, or a command is recovering it. This session is over.
+    /// The checkpoint belongs to another epoch, or a command is recovering it. This session must end.
     Superseded { epoch: i64, state: String },
-    /// There is no checkpoint any more: `walpost teardown` ran, or somebody deleted it.
+    /// The checkpoint no longer exists, because `walpost teardown` or a user has deleted it.
     Gone,
 }
 
-/// Writes the checkpoint of one session of streaming: the statement is composed once.
+/// Writes the checkpoint for one replication session. It builds its statements once.
 #[derive(Clone, Debug)]
 pub struct CheckpointWriter {
     statement: String,
@@ -118,8 +119,8 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// `schema` and `table` are the catalog's names, as found when the session began; `version` is the server's; `holder`
-    /// is this relay's name, which no other one has.
+    /// Creates a writer. `version` is the server's version, `schema` and `table` are the names in the catalog at the
+    /// start of the session, and `holder` is the unique name of this process.
     pub fn new(
         version: u32,
         publication: &str,
@@ -145,9 +146,9 @@ impl CheckpointWriter {
         self.epoch
     }
 
-    /// Commits `confirmed`, in one statement that also looks whether the publication is still the recorded one. Call it
-    /// only with an LSN that has been received: what the statement sees is then newer than that LSN. Within the epoch
-    /// the checkpoint never goes back; a lower LSN is [`CheckpointOutcome::Behind`].
+    /// Commits `confirmed`, in a statement that also verifies the fingerprint. The LSN must already have been received,
+    /// so that the statement sees a newer state of the catalog. The checkpoint never moves back within an epoch, and a
+    /// lower LSN results in [`CheckpointOutcome::Behind`].
     pub async fn record(&self, client: &Client, confirmed: Lsn) -> Result<CheckpointOutcome, QueryError> {
         let CheckpointWriter { publication, schema, table, slot, epoch, .. } = self;
         self.run(client, &self.statement, &[publication, schema, table, slot, epoch, &confirmed]).await
@@ -170,62 +171,64 @@ impl CheckpointWriter {
         })
     }
 
-    /// Whether a position could be recorded now ([`CheckpointOutcome::Done`]); changes nothing.
+    /// Checks whether a position could be saved now, without changing anything.
     pub async fn look(&self, client: &Client) -> Result<CheckpointOutcome, QueryError> {
         self.run(client, &self.look, &[&self.publication, &self.schema, &self.table, &self.slot, &self.epoch]).await
     }
 
-    /// Says in the checkpoint that its holder streams now. False: the checkpoint is gone, superseded, or being recovered, or its fingerprint is not
-    /// the one that was `seen`.
+    /// Records that this holder has started streaming. Returns false if the checkpoint is missing, superseded or being
+    /// recovered, or if its fingerprint differs from `seen`.
     pub async fn sign_on(&self, client: &Client, seen: Option<&str>) -> Result<bool, QueryError> {
         execute(client, statement!(checkpoint, sign_on), &[&self.slot, &self.epoch, &self.holder, &seen]).await
     }
 
-    /// Says in the checkpoint that this session ended with nothing under way. Only after the last request to Kafka has been
-    /// answered: the next holder does not wait then. False: as above, or another holder has signed on since.
+    /// Records that this session has ended with nothing in flight, so that the next holder need not wait. Call it only
+    /// after Kafka has answered the last request. Returns false if the checkpoint no longer belongs to this session.
     pub async fn sign_off(&self, client: &Client) -> Result<bool, QueryError> {
         execute(client, statement!(checkpoint, sign_off), &[&self.slot, &self.epoch, &self.holder]).await
     }
 }
 
-/// Stores the Kafka cluster of the first run. False: one is stored already.
+/// Stores the Kafka cluster of the first run. Returns false if a cluster is already stored.
 pub async fn set_kafka_cluster(client: &Client, slot: &str, cluster_id: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, kafka_cluster), &[&slot, &cluster_id]).await
 }
 
-/// Notes that what is published was seen to differ from `recorded`, so that it counts as changed also after that is undone.
+/// Records that the fingerprint has differed from `recorded`, so that the change remains visible even if it is
+/// reverted.
 pub async fn mark_changed(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &""]).await
 }
 
-/// Notes that the slot is older than its publication, so that the operator decides, and `recover` can publish what it cannot send.
+/// Records that the slot is older than its publication. The operator must then decide, and `recover` can publish the
+/// rows that the slot cannot send.
 pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &NewerThanSlot::Publication.suffix()]).await
 }
 
-/// Lets a slot that no relay has streamed from begin at `lsn`. Returns false if one has streamed from it.
+/// Sets the start of an unused slot to `lsn`. Returns false if a relay has already streamed from the slot.
 pub async fn skip_to(client: &Client, slot: &str, lsn: Lsn) -> Result<bool, QueryError> {
     Ok(query::checkpoint(client, "write").execute(statement!(checkpoint, skip_to), &[&slot, &lsn.to_string()]).await?
         > 0)
 }
 
-/// Gives the checkpoint to this relay; its Kafka cluster will be the one that the next run meets.
+/// Transfers the checkpoint to this relay, and clears its Kafka cluster so that the next run stores its own.
 pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, adopt), &[&slot, &relay]).await
 }
 
-/// Deletes the checkpoint: the relay is torn down. False: there was none.
+/// Deletes the checkpoint during a teardown. Returns false if there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
     execute(client, statement!(checkpoint, end), &[&slot]).await
 }
 
-/// The other slots whose checkpoints speak of this publication: their relays read it too.
+/// Returns the other slots whose checkpoints refer to this publication.
 pub async fn sharing(client: &Client, slot: &str, publication_oid: u32) -> Result<Vec<String>, QueryError> {
     query::checkpoint(client, "read").all(statement!(checkpoint, sharing), &[&slot, &publication_oid]).await
 }
 
-/// Ensures that what this session commits survives a crash of the server, where the role or the database has
-/// switched that off (`synchronous_commit = off`): a checkpoint that a crash takes back looks like a gap.
+/// Makes this session's commits durable even if the role or the database sets `synchronous_commit = off`. A checkpoint
+/// that was lost in a crash would look like a gap.
 pub async fn make_durable(client: &Client) -> Result<(), QueryError> {
     query::to(client, "set", "synchronous_commit").batch(statement!(checkpoint, durable)).await
 }

@@ -1,5 +1,5 @@
-//! `walpost.definitions`: the columns that walpost has chosen for a table. Every command maps rows through the stored choice,
-//! so that neither a new column nor a new release changes a record.
+//! `walpost.definitions` stores the columns that walpost has inferred for a table. Every command maps rows through the
+//! stored definition, so that neither a new column nor a new release changes a record.
 
 use std::collections::BTreeMap;
 
@@ -19,29 +19,29 @@ use crate::postgres::query::{self, Json, Params, QueryError};
 
 const WHAT: &str = "walpost.definitions";
 
-/// What is stored for one table.
+/// The stored definition of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Definition {
     mapping: InferredMapping,
     /// The column or expression of the message key, whether or not a setting names it.
     key: Option<String>,
-    /// `connect.key`.
+    /// The setting `connect.key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_converter: Option<Converter>,
-    /// The key's column as it was when `connect.key` was first used. The schema is a part of the key, so a migration that adds
-    /// NOT NULL or a default would otherwise move every key to another partition.
+    /// The key's column as it was when `connect.key` was first used. The schema is part of the key, so a migration that
+    /// adds NOT NULL or a default would otherwise move every key to another partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_column: Option<ColumnDescription>,
-    /// The slots whose first run has stopped because a topic's keys would move. Their next run checks the topics again.
+    /// The slots whose first run stopped because a topic's keys would move. Their next run checks the topics again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     refusals: BTreeMap<String, TopicRefusal>,
 }
 
-/// When the check of a topic has stopped a first run.
+/// The point at which a topic check stopped a first run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicRefusal {
-    /// The slot still counts as one that no relay has streamed from.
+    /// No record was sent, so the slot is still considered unused.
     BeforeAnyRecord,
     AfterOtherTopics,
 }
@@ -78,7 +78,7 @@ async fn apply_to_table(client: &Client, config: &mut Config) -> Result<(), Quer
     Ok(())
 }
 
-/// Returns the table's columns as they are now, except that the stored description of the key stays while the column keeps its type.
+/// Returns the table's current columns. The key column keeps its stored description as long as its type is unchanged.
 async fn describe(
     client: &Client,
     table: Option<&TableFacts>,
@@ -98,7 +98,8 @@ async fn describe(
     Ok(TableDescription { name: format!("{}.{}", table.schema, table.name), columns })
 }
 
-/// Returns the stored definition with the oid of its table. A role that may not read it can still use `tail` and `doctor`.
+/// Returns the stored definition with the OID of its table. A missing privilege is treated as a missing definition, so
+/// that such a role can still use `tail` and `doctor`.
 async fn read(
     client: &Client,
     config: &Config,
@@ -119,7 +120,8 @@ async fn read(
     Ok(stored.filter(|stored| table.is_none_or(|table| applies(stored, table))))
 }
 
-/// An earlier release stored no definition, but chose among the columns that the publication lists.
+/// Reconstructs the mapping of an earlier release, which stored no definition but chose among the columns that the
+/// publication lists.
 async fn streamed_so_far(
     client: &Client,
     config: &Config,
@@ -143,15 +145,16 @@ async fn streamed_so_far(
     let columns = Columns { published_at: Vec::new(), inferred: None, ..config.columns.clone() };
     let Ok(mapping) = Mapping::resolve(&relation, &columns, config.preset) else { return Ok(None) };
     let mut inferred = mapping.inferred(&relation, &columns);
-    // Clean-up has used these two even if the publication did not list them.
+    // Cleanup used these two fields even if the publication did not list them.
     let is_for_cleanup = |field: &str| matches!(Field::by_name(field), Some(Field::Id | Field::CreatedAt));
     inferred.fields.retain(|field, column| column.is_some() || !is_for_cleanup(field));
     Ok(Some(inferred))
 }
 
-/// Stores the definition that `config` gives the table, if the role may. `config` must come from [`apply`].
+/// Stores the definition that `config` gives the table, if the role is permitted to. `config` must come from [`apply`].
 ///
-/// Returns why that must not happen yet: parked records keep their key, so rows with a new key would overtake them.
+/// Returns a diagnosis instead if the key changes while messages are parked. Parked records keep their key, so rows
+/// with the new key would overtake them.
 pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Result<Option<Diagnosis>, QueryError> {
     let relation = table.relation();
     let Ok(mapping) = Mapping::resolve(&relation, &config.columns, config.preset) else { return Ok(None) };
@@ -171,12 +174,14 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
         key_converter,
     };
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(config, table, &stored, &definition)) {
-        let (name, parked) = (table.sql(), query::read(client, "walpost.parked_messages"));
+        let name = table.sql();
+        let parked = query::read(client, "walpost.parked_messages");
         if let count @ 1.. = parked.one::<i64>(statement!(definition, parked_records), &[&config.postgres.slot]).await?
         {
             return Ok(Some(Diagnosis::new(
                 format!(
-                    "the key of {name} cannot change from {old} to {new} while messages with the old key are parked ({count})"
+                    "the key of {name} cannot change from {old} to {new} while messages with the old key are parked \
+                     ({count})"
                 ),
                 format!("set {setting} back to {old}, retry or discard the messages, and then change it again"),
             )));
@@ -191,7 +196,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
 }
 
-/// Returns whether the check of a topic has stopped the slot's last run.
+/// Returns whether a topic check stopped the slot's last run.
 pub async fn topic_refusal(
     client: &Client,
     config: &Config,
@@ -210,7 +215,7 @@ pub async fn set_topic_refusal(
     query::write(client, WHAT).execute(statement!(definition, set_refusal), params).await.map(drop)
 }
 
-/// If a run was stopped before its first record, makes the checkpoint show that no relay has streamed from the slot. The slot must be free.
+/// Marks the slot as unused if its only run was stopped before the first record. The slot must be idle.
 pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &Checkpoint) -> Result<(), QueryError> {
     if checkpoint.was_refused {
         query::checkpoint(client, "write")
@@ -221,15 +226,16 @@ pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &C
     Ok(())
 }
 
-/// Returns the setting that gives rows another key than before, with its old and its new value.
+/// Returns the setting that changes the key of rows, with its old and its new value.
 fn key_change(
     config: &Config,
     table: &TableFacts,
     stored: &Definition,
     current: &Definition,
 ) -> Option<(&'static str, String, String)> {
-    let (old, new) = (stored.key.as_ref()?, current.key.as_ref()?);
-    // If the old column is gone or still listed, the values have only moved to another column.
+    let old = stored.key.as_ref()?;
+    let new = current.key.as_ref()?;
+    // If the old column was dropped or is still listed, the values have only moved to another column.
     let is_replaced = FieldReader::named(&table.relation(), old).is_ok_and(|reader| reader.is_some())
         && !config.columns.aggregate_id.contains(old);
     if is_replaced && old != new {
@@ -239,8 +245,8 @@ fn key_change(
     (old != new).then(|| ("connect.key", old.to_owned(), new.to_owned()))
 }
 
-/// Lets the checkpoint follow the publication if its only change is that some of several tables were dropped. No row of the
-/// other tables can be missing then. Returns whether the checkpoint has followed.
+/// Updates the checkpoint's fingerprint if the only change is that some of several tables were dropped. No row of the
+/// other tables can be missing in that case. Returns whether the checkpoint was updated.
 pub async fn follow_dropped_tables(
     client: &Client,
     config: &Config,
@@ -261,14 +267,14 @@ pub async fn follow_dropped_tables(
         };
     if followed {
         tracing::warn!(
-            "one of the outbox tables was dropped, and the others continue; remove its section from the settings, or run \
-             `walpost setup` after creating it again"
+            "one of the outbox tables was dropped, and the others continue; remove its section from the settings, or \
+             run `walpost setup` after creating it again"
         );
     }
     Ok(followed)
 }
 
-/// The same for an inspection, which then shows the new checkpoint.
+/// Calls [`follow_dropped_tables`] for an inspection, and updates the inspection accordingly.
 pub async fn follow_inspection(
     client: &Client,
     config: &Config,

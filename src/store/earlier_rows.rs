@@ -1,8 +1,8 @@
-//! Reads `walpost.earlier_rows`, which only earlier releases write. For a table without an integer id, it lists a hash of the
-//! key of each row from before walpost.
+//! Reads `walpost.earlier_rows`, which only earlier releases write. For a table without an integer id, it lists a hash
+//! of the key of each row that predates walpost.
 //!
-//! The list lets the horizon cover the rows that such a release has published without receipts. It is left unchanged, so that
-//! it also covers what that release publishes after a rollback.
+//! The list lets the horizon cover the rows that such a release published without receipts. It is left unchanged, so
+//! that it also covers the rows that this release publishes after a rollback.
 
 use tokio_postgres::Client;
 
@@ -14,16 +14,16 @@ use crate::sql::fill;
 
 const WHAT: &str = "walpost.earlier_rows";
 
-/// In place of a first row: the earlier rows are unknown.
+/// A value of `walpost.first_rows` that means that the earlier rows are unknown.
 pub(super) const UNLISTED: i64 = i64::MAX;
-/// In place of a first row: the earlier rows are listed.
+/// A value of `walpost.first_rows` that means that the earlier rows are listed.
 pub(super) const LISTED: i64 = i64::MAX - 1;
 
 /// The hash by which the list identifies a row.
 pub(super) struct KeyHash {
-    /// The hash, in SQL.
+    /// The SQL expression of the hash.
     expression: String,
-    /// Names and types of the hashed columns. A list of other hashes is invalid.
+    /// The names and types of the hashed columns. A list that was built from other columns is invalid.
     definition: String,
     list_id: String,
 }
@@ -48,7 +48,8 @@ impl KeyHash {
         }
     }
 
-    /// Returns an SQL condition: the row is listed, or the list was removed in the meantime. None: there is no valid list.
+    /// Returns an SQL condition that is true if the row is listed or the list has since been removed. Returns `None` if
+    /// there is no valid list.
     pub(super) async fn is_earlier(&self, client: &Client) -> Result<Option<String>, QueryError> {
         let words = [("key_hash", &*self.expression), ("key_definition", &self.definition), ("list_id", &self.list_id)];
         let [has_list, is_listed] =

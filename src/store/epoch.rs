@@ -1,20 +1,23 @@
 //! Keeps tokens ascending when Postgres is restored from a disk snapshot.
 //!
-//! Such a restore takes slot and checkpoint back together and reuses LSNs, so only the relay that was streaming can notice it.
-//! But it always restarts Postgres. Any other relay therefore leaves an epoch that is older than the server process.
+//! Such a restore moves the slot and the checkpoint back together and reuses LSNs, so only the relay that was streaming
+//! can detect it. However, a restore always restarts Postgres. Any other relay therefore starts a new epoch if the
+//! current one is older than the server process.
 
 use super::checkpoint::Checkpoint;
 use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 
-/// The epoch in which `holder`, which has the slot, resumes from `checkpoint`. The confirmed LSN does not change.
+/// Returns the epoch in which `holder`, which holds the slot, resumes from `checkpoint`. The confirmed LSN does not
+/// change.
 pub async fn resume(client: &Client, checkpoint: &Checkpoint, holder: &str) -> Result<i64, QueryError> {
-    let (slot, old) = (&checkpoint.slot_name, checkpoint.epoch);
+    let slot = &checkpoint.slot_name;
+    let old = checkpoint.epoch;
     let write = query::checkpoint(client, "write");
     write.batch("BEGIN").await?;
     let advanced: Option<i64> = write.first(statement!(epoch, advance), &[slot, &old, &holder]).await?;
     if let Some(epoch) = advanced {
-        // Otherwise a repeat of an earlier row would sort after a parked message of its key.
+        // Otherwise, a duplicate of an earlier row would sort after a parked message with the same key.
         write.batch("SAVEPOINT parked").await?;
         match write.execute(statement!(epoch, advance_parked), &[slot, &old, &epoch]).await {
             Err(error) if error.is_absent() => write.batch("ROLLBACK TO parked").await?,

@@ -1,5 +1,5 @@
-//! `walpost.first_rows`: the id at which walpost's rows begin in a table with an integer id. Rows with lower ids predate the
-//! slot or lie in an accepted gap, so the horizon says nothing about them.
+//! `walpost.first_rows` stores the id at which walpost's rows begin in a table with an integer id. Rows with lower ids
+//! predate the slot or lie in an accepted gap, so the horizon does not cover them.
 
 use tokio_postgres::Client;
 
@@ -12,7 +12,7 @@ use crate::sql::fill;
 
 const WHAT: &str = "walpost.first_rows";
 
-/// The column of [`Field::Id`] in SQL, if it is an integer.
+/// Returns the quoted column of [`Field::Id`], if it is an integer.
 pub fn integer_id(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     let id = table.columns.get(mapping.column(Field::Id)?)?;
     matches!(id.type_name.as_str(), "bigint" | "integer").then(|| quote_ident(&id.name))
@@ -26,7 +26,7 @@ pub async fn read(client: &Client, outbox: &str, table_oid: u32) -> Result<Optio
     query::read(client, WHAT).first(statement!(first_rows, read), &[&outbox, &table_oid]).await
 }
 
-/// Returns the SQL condition for rows from before walpost, or None if it is not known which rows those are.
+/// Returns the SQL condition for rows that predate walpost, or `None` if those rows cannot be identified.
 pub async fn earlier_rows(
     client: &Client,
     outbox: &str,
@@ -43,7 +43,7 @@ pub async fn earlier_rows(
     })
 }
 
-/// Returns a query for the oids of partitions that may hold rows from before they were attached.
+/// Returns a query for the OIDs of partitions that may contain rows from before they were attached.
 pub fn attached_partitions(outbox: &str, table_oid: u32) -> String {
     let words = [("outbox_name", quote_literal(outbox)), ("outbox_oid", format!("{table_oid}::oid"))];
     fill(statement!(first_rows, attached), &words.each_ref().map(|(word, value)| (*word, value.as_str())))
@@ -54,12 +54,12 @@ pub async fn record(client: &Client, outbox: &str, table: &TableFacts, mapping: 
     let Some(id) = integer_id(table, mapping) else { return forget(client, outbox, Some(table.oid)).await };
     let name = table.sql();
     let next = format!("SELECT coalesce(max({id})::int8 + 1, 0) FROM {name}");
-    // A row that a policy hides must not count as a later one.
+    // A row that a policy hides must not be mistaken for a later one.
     let row_id: i64 = query::read(client, &name).one_with("SET LOCAL row_security = off", &next, &[]).await?;
     query::write(client, WHAT).execute(statement!(first_rows, set), &[&outbox, &table.oid, &row_id]).await.map(drop)
 }
 
-/// Removes the first row of one table, or those of all tables of an outbox. The horizon then covers no row of them.
+/// Removes the first row of one table, or of all tables of an outbox. The horizon then covers none of their rows.
 pub async fn forget(client: &Client, outbox: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
     if is_known(client).await? {
         query::write(client, WHAT).execute(statement!(first_rows, forget), &[&outbox, &table_oid]).await?;

@@ -1,11 +1,12 @@
-//! The status of the relay that holds the slot, in `walpost.checkpoint.leader_status`. Relays do not connect to each other, so this is
-//! how a standby and `doctor` learn that the leader is blocked. No decision about the slot or the checkpoint may depend on it.
+//! The status of the relay that holds the slot, in `walpost.checkpoint.leader_status`. Relays do not connect to each
+//! other, so this is how a standby and `doctor` learn that the leader is blocked. No decision about the slot or the
+//! checkpoint may depend on it.
 
 use serde::de::DeserializeOwned;
 
 use crate::postgres::{Client, QueryError, query};
 
-/// What a leader writes about itself.
+/// The status that a leader writes about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderReport {
     pub state: &'static str,
@@ -13,13 +14,13 @@ pub struct LeaderReport {
     pub remedy: Option<String>,
 }
 
-/// The leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`]. None: the slot is not
-/// in use, or another program reads it.
+/// Reads the leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`].
+/// Returns `None` if the slot is idle or another program reads it.
 pub async fn read<T: DeserializeOwned>(client: &Client, slot: &str) -> Result<Option<T>, QueryError> {
     query::checkpoint(client, "read").json(statement!(leader, read), &[&slot]).await
 }
 
-/// Changes nothing unless the checkpoint belongs to `holder`.
+/// Writes the leader's status, provided that the checkpoint belongs to `holder`.
 pub async fn write(client: &Client, slot: &str, holder: &str, report: &LeaderReport) -> Result<(), QueryError> {
     let LeaderReport { state, reason, remedy } = report;
     let params: query::Params<'_> = &[&slot, &holder, state, reason, &remedy.as_deref()];

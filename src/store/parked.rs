@@ -1,4 +1,4 @@
-//! `walpost.parked_messages`: what the rules of `parking` parked, written and read.
+//! Reads and writes `walpost.parked_messages`. [`super::parked_queues`] decides what is parked.
 
 use std::collections::HashMap;
 
@@ -16,25 +16,25 @@ use crate::units::Lsn;
 
 mod in_table;
 
-/// The version of schema `walpost` that has the table.
+/// The first version of the schema `walpost` that has this table.
 pub const SINCE_VERSION: i32 = 2;
 
-/// What one statement reads at most; the first message always fits.
+/// The limits of one batch. The first message is read even if it exceeds the byte limit.
 const BATCH_MESSAGES: i64 = 500;
 const BATCH_BYTES: i64 = 8 << 20;
 
-/// Where messages of one relay are parked.
+/// Gives one relay access to its parked messages.
 #[derive(Clone, Debug)]
 pub struct ParkedStore {
     pub slot: String,
     pub system_identifier: String,
     pub epoch: i64,
     /// The streaming process. It may park only unconfirmed rows, only in this epoch, and only while it is the
-    /// checkpoint's holder. None for rows from a table.
+    /// checkpoint's holder. `None` if the rows are read from the table.
     pub holder: Option<String>,
 }
 
-/// An amount of parked messages.
+/// The number and total size of parked messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ParkedSize {
     pub messages: u64,
@@ -55,35 +55,35 @@ pub struct ResolvedMessage {
     pub row: Option<String>,
     /// The texts of the columns of `row` that stayed in the outbox, by the index of the column.
     pub large_columns: Vec<(usize, Bytes)>,
-    /// Why a value that stayed in the outbox is unavailable.
+    /// The reason why a value that stayed in the outbox is unavailable.
     pub missing: Option<String>,
     pub resolution: Resolution,
 }
 
 impl ResolvedMessage {
-    /// What it is kept in order with.
+    /// Returns the topic and key within which the message is ordered.
     pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(&self.topic.as_deref()?.into(), self.key.as_ref())
     }
 }
 
-/// What is to become of it.
+/// What the relay should do with a parked message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// Retried, or nothing stands before it any more.
+    /// The message was retried, or no message is ahead of it any longer.
     Publish,
     Discard,
 }
 
-/// What has become of parked messages.
+/// The results of processing a batch of parked messages.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RetryOutcome {
     pub done: Vec<i64>,
-    /// Those of `done` that were not published.
+    /// The ids in `done` that were not published.
     pub discarded: Vec<i64>,
-    /// Refused once more: id, reason, error.
+    /// The id, reason and error of each message that was rejected again.
     pub failed: Vec<(i64, String, String)>,
-    /// The queues that may be empty now.
+    /// The queues that may now be empty.
     pub scopes: Vec<OrderingScope>,
 }
 
@@ -92,10 +92,11 @@ pub struct RetryOutcome {
 pub struct ParkedIds(HashMap<String, Vec<Option<Vec<u8>>>>);
 
 impl ParkedIds {
-    /// An id that is shorter than a UUID may have been given out again, for example after `TRUNCATE ... RESTART IDENTITY`.
+    /// An id that is shorter than a UUID may have been reused, for example after `TRUNCATE ... RESTART IDENTITY`.
     const UNIQUE_ID_BYTES: usize = 32;
 
-    /// Whether the row with this message id is parked. If the id is short, one of the row's `contents` must agree too.
+    /// Returns whether the row with this message id is parked. If the id is short, one of the row's `contents` must
+    /// also match.
     pub fn contains(&self, id: &[u8], contents: impl FnOnce() -> Vec<Bytes>) -> bool {
         let Some(digests) = str::from_utf8(id).ok().and_then(|id| self.0.get(id)) else { return false };
         let agrees = |content: &Bytes| digests.contains(&Some(openssl::sha::sha256(content).to_vec()));
@@ -111,13 +112,13 @@ fn write(client: &Client) -> Query<'_> {
     query::to(client, "write to", "walpost.parked_messages")
 }
 
-/// How much is parked for a slot.
+/// Returns the number and size of a slot's parked messages.
 pub async fn size(client: &Client, slot: &str) -> Result<ParkedSize, QueryError> {
     read(client).one(statement!(parked, size), &[&slot]).await
 }
 
 impl ParkedStore {
-    /// All queues and how much is in them.
+    /// Loads all queues and their total size.
     pub async fn load(&self, client: &Client) -> Result<ParkedQueues, QueryError> {
         let heads = read(client)
             .all::<(String, Vec<u8>, Option<Lsn>, Option<i64>)>(
@@ -139,8 +140,8 @@ impl ParkedStore {
         Ok(ids)
     }
 
-    /// Commits messages in this order, except those that already exist or are confirmed by now. Returns what was added, and
-    /// how far the WAL is flushed, including this commit.
+    /// Parks messages in the given order, skipping those that already exist or have since been confirmed. Returns the
+    /// size of what was added, and a WAL flush position that includes this commit.
     pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
         let states = column(messages, |message| match &message.state {
             ParkedState::Parked { reason, error } => ("parked", reason.as_str(), error.as_str()),
@@ -173,11 +174,12 @@ impl ParkedStore {
         Ok((added, write(client).one(statement!(parked, flushed), &[]).await?))
     }
 
-    /// The oldest messages that have no undecided one before them in their queue. Values that stayed in the outbox are read
-    /// from there.
+    /// Returns the oldest messages that have no unresolved message ahead of them in their queue. Values that stayed in
+    /// the outbox are read from there.
     pub async fn resolved(&self, client: &Client) -> Result<Vec<ResolvedMessage>, QueryError> {
         let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
-        // A queue grows faster than its statistics, with which the planner would sort it whole.
+        // A queue grows faster than its statistics are updated, and with stale statistics the planner would sort all of
+        // it.
         read(client).batch("BEGIN; SET LOCAL enable_sort = off; SET LOCAL jit = off").await?;
         let messages = read(client).all(statement!(parked, actionable), params).await;
         let mut messages = read(client).batch("ROLLBACK").await.and(messages)?;
@@ -188,7 +190,8 @@ impl ParkedStore {
         Ok(messages)
     }
 
-    /// Writes the outcome. Returns what was deleted and, from the same transaction, which of its queues are empty.
+    /// Writes the outcome. Returns the size of the deleted messages and, from the same transaction, which of their
+    /// queues are empty.
     pub async fn settle(
         &self,
         client: &Client,
@@ -196,9 +199,11 @@ impl ParkedStore {
         receipts: Option<&ReceiptStore>,
     ) -> Result<(ParkedSize, Vec<OrderingScope>), QueryError> {
         let RetryOutcome { done, failed, scopes, .. } = outcome;
-        let (ids, reasons) = (column(failed, |(id, ..)| *id), column(failed, |(_, reason, _)| reason));
+        let ids = column(failed, |(id, ..)| *id);
+        let reasons = column(failed, |(_, reason, _)| reason);
         let errors = column(failed, |(.., error)| without_nul(error));
-        let (topics, keys) = (column(scopes, |scope| &*scope.topic), column(scopes, |scope| &*scope.key));
+        let topics = column(scopes, |scope| &*scope.topic);
+        let keys = column(scopes, |scope| &*scope.key);
         let table = write(client);
         table.batch("BEGIN").await?;
         let transaction = async {
@@ -212,14 +217,15 @@ impl ParkedStore {
         };
         let result = transaction.await;
         if result.is_err() {
-            // If the connection is gone, so is the transaction.
+            // If this fails, the connection is closed, which also ends the transaction.
             let _ = table.batch("ROLLBACK").await;
         }
         result
     }
 
-    /// A row that was parked as columns may get another topic and key when the settings change. It must be in their queue before
-    /// newer rows are read, or they would overtake it. `last_id` advances, so that an interrupted call can resume.
+    /// Moves rows that were parked as columns into the queues of their current topics and keys, which can change with
+    /// the settings. This must happen before newer rows are read, because they would otherwise overtake the parked
+    /// rows. `last_id` advances, so that an interrupted call can resume.
     pub async fn place(
         &self,
         client: &Client,
@@ -230,7 +236,8 @@ impl ParkedStore {
             let params: Params<'_> = &[&self.slot, &*last_id, &BATCH_MESSAGES, &BATCH_BYTES];
             let rows = read(client).all::<(i64, Option<_>, Option<_>, _)>(statement!(parked, rows), params).await?;
             let Some(&(last, ..)) = rows.last() else { return Ok(()) };
-            let (mut ids, mut scopes) = (Vec::new(), Vec::new());
+            let mut ids = Vec::new();
+            let mut scopes = Vec::new();
             for (id, topic, key, row) in rows {
                 let old = topic.zip(key).map(scope);
                 if let Some(new) = scope_of(&in_table::without_values(row)).filter(|new| old.as_ref() != Some(new)) {
@@ -239,7 +246,8 @@ impl ParkedStore {
                 }
             }
             if !ids.is_empty() {
-                let (topics, keys) = (column(&scopes, |scope| &*scope.topic), column(&scopes, |scope| &*scope.key));
+                let topics = column(&scopes, |scope| &*scope.topic);
+                let keys = column(&scopes, |scope| &*scope.key);
                 let params: Params<'_> = &[&self.slot, &self.holder, &ids, &topics, &keys];
                 write(client).execute(statement!(parked, place), params).await?;
             }
@@ -248,12 +256,12 @@ impl ParkedStore {
     }
 }
 
-/// One array parameter for `unnest`.
+/// Builds one array parameter for `unnest`.
 fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(value).collect()
 }
 
-/// Postgres text cannot hold a zero byte.
+/// Replaces zero bytes, which the Postgres type `text` cannot contain.
 fn without_nul(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
@@ -262,7 +270,7 @@ fn scope((topic, key): (String, Vec<u8>)) -> OrderingScope {
     OrderingScope { topic: topic.into(), key: key.into() }
 }
 
-/// An ordinal that walpost cannot have written counts as the first, which holds the most rows.
+/// An invalid ordinal is treated as 0, which blocks the most rows.
 fn position((commit_lsn, ordinal): (Lsn, i64)) -> StreamPosition {
     StreamPosition { commit_lsn, ordinal: ordinal.try_into().unwrap_or(0) }
 }
@@ -288,7 +296,7 @@ impl FromRow for ResolvedMessage {
             topic: row.try_get(5)?,
             key: row.try_get::<_, Option<Vec<u8>>>(6)?.map(Bytes::from),
             value: row.try_get::<_, Option<Vec<u8>>>(7)?.map(Bytes::from),
-            missing: headers.is_none().then(|| "its headers are not in the form that walpost writes".to_owned()),
+            missing: headers.is_none().then(|| "its headers are not in the format that walpost writes".to_owned()),
             headers: headers.unwrap_or_default(),
             row: row.try_get(9)?,
             large_columns: Vec::new(),
@@ -301,7 +309,7 @@ impl FromRow for ResolvedMessage {
     }
 }
 
-/// A parked message as a list shows it.
+/// The summary of a parked message that `walpost parked list` shows.
 #[derive(Clone, Debug)]
 pub struct ParkedEntry {
     pub id: i64,
@@ -314,37 +322,37 @@ pub struct ParkedEntry {
     pub error: String,
     pub attempts: i32,
     pub value_bytes: u64,
-    /// RFC 3339, UTC.
+    /// An RFC 3339 timestamp in UTC.
     pub parked_at: String,
     pub age_seconds: f64,
-    /// Messages that wait behind it.
+    /// The number of messages that wait behind it.
     pub behind: u64,
 }
 
-/// A parked message, whole.
+/// A parked message with its full contents.
 #[derive(Clone, Debug)]
 pub struct ParkedDetails {
     pub message: ParkedEntry,
     pub value: Option<Vec<u8>>,
-    /// JSON: `[[name, value], ...]`.
+    /// JSON of the form `[[name, value], ...]`.
     pub headers: String,
-    /// JSON: `[[column, type oid, text], ...]`, where no record could be made.
+    /// JSON of the form `[[column, type oid, text], ...]`, if no record could be built.
     pub row: Option<String>,
     pub position: StreamPosition,
     pub epoch: i64,
 }
 
-/// What is parked for these slots, oldest first; `all`: also what waits behind others.
+/// Lists the parked messages of these slots, with the oldest first. `all` includes those that wait behind others.
 pub async fn list(client: &Client, slots: &[String], all: bool, limit: i64) -> Result<Vec<ParkedEntry>, QueryError> {
     read(client).all(statement!(parked, list), &[&slots, &all, &limit]).await
 }
 
-/// None if there is no such message.
+/// Reads one parked message, or returns `None` if it does not exist.
 pub async fn show(client: &Client, slots: &[String], id: i64) -> Result<Option<ParkedDetails>, QueryError> {
     read(client).first(statement!(parked, show), &[&slots, &id]).await
 }
 
-/// Sets `state` to `retry` or `discard` for these messages, or for all undecided ones. Returns the ids that changed.
+/// Sets `state` to `retry` or `discard` for these messages, or for all unresolved ones. Returns the ids that changed.
 pub async fn wish(
     client: &Client,
     slots: &[String],

@@ -1,6 +1,6 @@
-//! Messages that cannot be sent as they are are *parked*: stored in `walpost.parked_messages`, and what comes later for
-//! the same topic and key waits behind them, so that the order within a key holds. Pure: what is written and read is done
-//! by `store::parked`, when by the relay's loop.
+//! The queues of parked messages. A message that cannot be sent is stored in `walpost.parked_messages`, and later
+//! messages with the same topic and key wait behind it, which preserves the order of each key. This module does no I/O:
+//! [`super::parked`] reads and writes the table, and the relay's main loop decides when.
 //!
 //! ```text
 //!   refused, unroutable ──▶ parked ──retry──▶ retry ──▶ published, in order, with all that waits behind it
@@ -24,7 +24,7 @@ pub mod reference;
 
 use reference::{KEPT_BYTES_MAX, ValueReference};
 
-/// What is kept in order: one key of one topic.
+/// The unit within which messages are ordered, which is one key of one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct OrderingScope {
     pub topic: Arc<str>,
@@ -32,14 +32,15 @@ pub struct OrderingScope {
 }
 
 impl OrderingScope {
-    /// None without a key: such messages have no order among each other.
+    /// Returns `None` for a missing or empty key, because such messages have no order among each other.
     pub fn of(topic: &Arc<str>, key: Option<&Bytes>) -> Option<OrderingScope> {
         let key = key.filter(|key| !key.is_empty())?;
         Some(OrderingScope { topic: topic.clone(), key: key.clone() })
     }
 
-    /// A whole table, whose rows have neither topic nor key while its columns cannot be read. By its oid, because it may be renamed
-    /// meanwhile. No topic name contains a space.
+    /// Returns the scope of a whole table, whose rows have neither topic nor key while its columns cannot be read. It
+    /// uses the OID, because the table may be renamed. It cannot collide with a topic, whose name never contains a
+    /// space.
     pub fn table(oid: u32) -> OrderingScope {
         OrderingScope { topic: format!("{TABLE}{oid}").into(), key: Bytes::from_static(b"*") }
     }
@@ -55,7 +56,7 @@ impl OrderingScope {
 
 const TABLE: &str = "table ";
 
-/// Where a row stands in one history of the log.
+/// The position of a row within one WAL history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct StreamPosition {
     pub commit_lsn: Lsn,
@@ -63,7 +64,7 @@ pub struct StreamPosition {
 }
 
 impl StreamPosition {
-    /// Behind every parked message.
+    /// A position after that of every parked message.
     pub const LAST: StreamPosition = StreamPosition { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
 
     pub fn token(self, epoch: u64) -> Token {
@@ -71,12 +72,12 @@ impl StreamPosition {
     }
 }
 
-/// Why a message is parked.
+/// The reason why a message is parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParkedState {
-    /// Its own fault; waits for a retry or a discard.
+    /// The message itself failed, and waits to be retried or discarded.
     Parked { reason: String, error: String },
-    /// Waits behind another one of its topic and key.
+    /// The message waits behind another one with the same topic and key.
     Waiting,
 }
 
@@ -86,19 +87,19 @@ impl ParkedState {
     }
 }
 
-/// A message to be parked.
+/// A message that is about to be parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParkedMessage {
     pub position: StreamPosition,
-    /// None where the row has none that can be read.
+    /// `None` if the row has no readable id.
     pub message_id: Option<String>,
-    /// None if it could not be determined.
+    /// `None` if the topic could not be determined.
     pub topic: Option<Arc<str>>,
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
     pub headers: Vec<Header>,
-    /// As JSON: the row's columns if no record could be made of them. For a record, the [`mod@reference`] to its value and
-    /// its partition and timestamp, as far as they are needed.
+    /// JSON with the row's columns if no record could be built from them. For a record, it contains the
+    /// [`mod@reference`] to its value, its partition and its timestamp, if they are needed.
     pub row: Option<String>,
     pub state: ParkedState,
 }
@@ -115,8 +116,8 @@ impl ParkedMessage {
         ParkedMessage { value: None, row: Some(row), ..self }
     }
 
-    /// Stores the hash that chooses a record's partition and its timestamp, for a record that has one or whose key does not give
-    /// the hash.
+    /// Stores a record's partition hash and timestamp. This is needed if it has a timestamp, or if its hash cannot be
+    /// computed from its key.
     pub fn with_placement(mut self, hash: u32, timestamp: Option<NonZeroI64>) -> ParkedMessage {
         let reference = self.row.as_deref().and_then(|row| row.strip_prefix('{'));
         let rest = reference.map_or_else(|| "}".to_owned(), |members| format!(",{members}"));
@@ -125,61 +126,61 @@ impl ParkedMessage {
         self
     }
 
-    /// What it counts against `parked.max_bytes`.
+    /// Returns the size that counts toward `parked.max_bytes`.
     pub fn bytes(&self) -> u64 {
         let value = self.value.as_ref().map_or(0, Bytes::len);
         (value + self.row.as_ref().map_or(0, String::len)) as u64
     }
 }
 
-/// The hash is the first member of the JSON, so that a large row need not be parsed to find that it has none.
+/// The hash is the first field of the JSON, so that a large row need not be parsed to find that it has none.
 const PARTITION_HASH: &str = r#"{"partition_hash":"#;
 
-/// The second member, if there is one.
+/// The timestamp is the second field, if it is present.
 const TIMESTAMP: &str = r#""timestamp":"#;
 
-/// The timestamp that [`ParkedMessage::with_placement`] has stored in `row`.
+/// Returns the timestamp that [`ParkedMessage::with_placement`] has stored in `row`.
 pub fn stored_timestamp(row: Option<&str>) -> Option<NonZeroI64> {
     row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).nth(1)?.strip_prefix(TIMESTAMP)?.parse().ok()
 }
 
-/// The hash that [`ParkedMessage::with_placement`] has stored in `row`.
+/// Returns the hash that [`ParkedMessage::with_placement`] has stored in `row`.
 pub fn stored_partition_hash(row: Option<&str>) -> Option<u32> {
     row?.strip_prefix(PARTITION_HASH)?.split([',', '}']).next()?.parse().ok()
 }
 
-/// What a record's value counts against `parked.max_bytes`: nothing where it stays in the outbox.
+/// Returns the size of a value that counts toward `parked.max_bytes`. It is zero if the value stays in the outbox.
 pub fn kept_bytes(value: Option<&Bytes>) -> u64 {
     value.map(Bytes::len).filter(|bytes| *bytes <= KEPT_BYTES_MAX).unwrap_or(0) as u64
 }
 
-/// The headers of a parked message as JSON: `[[name, value], ...]`, because names may repeat and their order counts.
+/// Serializes headers as `[[name, value], ...]`, because names may repeat and their order matters.
 pub fn headers_to_json(headers: &[Header]) -> String {
     let pairs: Vec<(&str, StoredText)> =
         headers.iter().map(|header| (&*header.name, StoredText::of(header.value.as_deref()))).collect();
     serde_json::json!(pairs).to_string()
 }
 
-/// The reverse of [`headers_to_json`]; None for any other text.
+/// Parses the output of [`headers_to_json`]. Returns `None` for any other text.
 pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
     let pairs: Vec<(String, StoredText)> = serde_json::from_str(json).ok()?;
     let header = |(name, value): (String, StoredText)| Some(Header { name: name.into(), value: value.bytes()? });
     pairs.into_iter().map(header).collect()
 }
 
-/// Which topics and keys have parked messages, and how much that is.
+/// Tracks which topics and keys have parked messages, and the total size of those messages.
 #[derive(Debug, Default)]
 pub struct ParkedQueues {
-    /// With the position of the first message; None where that lies before all that may come.
+    /// The position of each queue's first message. It is `None` if that message precedes every row in the stream.
     heads: HashMap<OrderingScope, Option<StreamPosition>>,
-    /// Of them, those of whole tables.
+    /// The number of queues that block a whole table.
     tables: usize,
     messages: u64,
     bytes: u64,
 }
 
 impl ParkedQueues {
-    /// As found in the table.
+    /// Creates the queues from the contents of `walpost.parked_messages`.
     pub fn new(
         heads: impl IntoIterator<Item = (OrderingScope, Option<StreamPosition>)>,
         messages: u64,
@@ -193,9 +194,9 @@ impl ParkedQueues {
         self.messages == 0 && self.heads.is_empty()
     }
 
-    /// Whether a row of this topic and key must wait. One that stands *before* the first message of the queue comes a
-    /// second time, or was in flight when that one was refused: it goes on, or it would be published after its followers.
-    /// The first message itself, when it comes again, is there already: to wait changes nothing.
+    /// Returns whether a row with this topic and key must wait. A row that precedes the first message of the queue is a
+    /// duplicate, or was in flight when that message was rejected. It does not wait, because it would then be published
+    /// after its successors. If the first message itself arrives again, it is already parked, so waiting has no effect.
     pub fn holds(&self, topic: &Arc<str>, key: Option<&Bytes>, position: StreamPosition) -> bool {
         if self.heads.is_empty() {
             return false;
@@ -204,7 +205,7 @@ impl ParkedQueues {
         self.heads.get(&scope).is_some_and(|head| head.is_none_or(|head| position >= head))
     }
 
-    /// Whether rows of a whole table wait.
+    /// Returns whether any whole table is blocked.
     pub fn has_tables(&self) -> bool {
         self.tables > 0
     }
@@ -213,43 +214,43 @@ impl ParkedQueues {
         self.heads.contains_key(scope)
     }
 
-    /// A message of the scope is about to be parked: everything behind it waits from now on.
+    /// Blocks the scope from `position` on, because a message at that position is about to be parked.
     pub fn hold(&mut self, scope: OrderingScope, position: StreamPosition) {
         if let Some(head) = self.heads.get_mut(&scope) {
             *head = head.map(|head| head.min(position));
             return;
         }
-        // The key may be a slice of the frame that its row came in, which could be huge, and stays for as long as the queue.
+        // The key is copied because it may be a slice of a huge frame, which the queue would otherwise keep alive.
         let scope = OrderingScope { topic: scope.topic, key: Bytes::copy_from_slice(&scope.key) };
         self.tables += usize::from(scope.is_table());
         self.heads.insert(scope, Some(position));
     }
 
-    /// The table has no message of the scope any more: rows flow again.
+    /// Unblocks a scope that has no parked messages left.
     pub fn open(&mut self, scope: &OrderingScope) {
         if self.heads.remove(scope).is_some() && scope.is_table() {
             self.tables -= 1;
         }
     }
 
-    /// The table has grown.
+    /// Accounts for newly parked messages.
     pub fn added(&mut self, messages: u64, bytes: u64) {
         self.messages += messages;
         self.bytes += bytes;
     }
 
-    /// The table holds so much.
+    /// Sets the total size of the parked messages.
     pub fn resize(&mut self, messages: u64, bytes: u64) {
         (self.messages, self.bytes) = (messages, bytes);
     }
 
-    /// The table has shrunk.
+    /// Accounts for removed messages.
     pub fn removed(&mut self, messages: u64, bytes: u64) {
         self.messages = self.messages.saturating_sub(messages);
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// Whether there is room for so many messages more, of so many bytes together.
+    /// Returns whether `messages` more messages, with a total size of `bytes`, fit within the limits.
     pub fn has_room(&self, limits: ParkedLimits, messages: u64, bytes: u64) -> bool {
         self.messages + messages <= limits.max_rows && self.bytes + bytes <= limits.max_bytes
     }

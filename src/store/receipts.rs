@@ -1,7 +1,7 @@
 //! Writes `walpost.receipts` and `walpost.unsent_messages`.
 //!
-//! The publisher adds to a [`ReceiptQueue`], and an SQL session writes the queue before each checkpoint. The queue outlives a
-//! replication session, because the next session skips the rows that this one has delivered.
+//! The publisher adds to a [`ReceiptQueue`], and an SQL session writes the queue before each checkpoint. The queue
+//! outlives a replication session, because the next session skips the rows that this one has delivered.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -19,7 +19,7 @@ use crate::postgres::query::{self, Params, QueryError};
 
 const WHAT: &str = "walpost.receipts";
 
-/// The number of outbox rows in one row of `walpost.receipts`, and in one statement of the clean-up.
+/// The number of outbox rows in one row of `walpost.receipts`, and in one cleanup statement.
 pub const BATCH_ROWS: usize = 5_000;
 /// Receipts beyond this number are dropped while the queue cannot be written. They take about 20 MB.
 const QUEUED_MAX: usize = 250_000;
@@ -29,7 +29,7 @@ const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '1s'";
 /// What the session's role can do with `walpost.receipts`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReceiptAccess {
-    /// An earlier release has set up the schema.
+    /// An earlier release set up the schema, so the table does not exist.
     #[default]
     Missing,
     NotWritable,
@@ -44,7 +44,7 @@ pub async fn access(client: &Client) -> Result<ReceiptAccess, QueryError> {
     })
 }
 
-/// Adds the tables that a schema of an earlier release lacks, if the role may do that.
+/// Adds the tables that a schema of an earlier release lacks, if the role is permitted to.
 pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryError> {
     let found = access(client).await?;
     if found != ReceiptAccess::Missing {
@@ -53,7 +53,7 @@ pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryEr
     // A batch is one transaction. If another relay wins the race, this one fails and then finds the tables.
     let create = format!("SET LOCAL lock_timeout = '1s'; {}", setup_plan::schema_completion());
     if let Err(error) = query::to(client, "create", WHAT).batch(&create).await {
-        tracing::debug!(error = error.text(), "schema walpost was not completed");
+        tracing::debug!(error = error.text(), "could not add the missing tables to the schema walpost");
     }
     access(client).await
 }
@@ -63,17 +63,17 @@ pub async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
     query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox]).await.map(drop)
 }
 
-/// What became of a row that has a receipt.
+/// What happened to a row that has a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReceiptOutcome {
     Published,
-    /// The settings say that the row is no event.
+    /// The settings specify that the row is not an event.
     Discarded,
     /// The outcome is known when the parked message with this `parked_as` is resolved.
     Parked(String),
 }
 
-/// Why a message will never be in its own topic.
+/// The reason why a message will never be in its own topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnsentOutcome {
     Skipped,
@@ -85,13 +85,14 @@ pub enum UnsentOutcome {
 struct ReceiptBatch {
     columns: Arc<ReceiptColumns>,
     outlives_mark: bool,
-    /// None for parked messages.
+    /// `None` for parked messages.
     outcome: Option<&'static str>,
     keys: Vec<Vec<u8>>,
     witnesses: Vec<Witness>,
     parked_as: Vec<String>,
 }
 
+/// The contents of a [`ReceiptQueue`].
 #[derive(Debug, Default)]
 struct QueuedReceipts {
     open: Vec<ReceiptBatch>,
@@ -112,7 +113,8 @@ impl ReceiptQueue {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `outlives_mark` is true if the receipt is the only evidence for its row, so that pruning still needs it after a mark.
+    /// Queues a receipt. `outlives_mark` is true if the receipt is the only evidence for its row, so that pruning still
+    /// needs it after the row is marked.
     pub fn push(&self, receipt: Receipt, outcome: ReceiptOutcome, outlives_mark: bool) {
         let queued = &mut *self.lock();
         if queued.count >= QUEUED_MAX {
@@ -155,7 +157,7 @@ impl ReceiptQueue {
         }
     }
 
-    /// Resolves when a batch is worth writing. It is safe to cancel.
+    /// Waits until a full batch is ready to be written. This is cancel safe.
     pub async fn filled(&self) {
         self.0.1.notified().await;
     }
@@ -166,7 +168,7 @@ impl ReceiptQueue {
     }
 }
 
-/// Writes the queue of one outbox.
+/// Writes the queued receipts of one outbox to the database.
 #[derive(Clone, Debug)]
 pub struct ReceiptStore {
     pub outbox: String,
@@ -175,8 +177,8 @@ pub struct ReceiptStore {
 }
 
 impl ReceiptStore {
-    /// Commits what is queued. If the server rejects receipts, they stay in the queue and this still succeeds, because a missing
-    /// receipt only leaves a row in the table. After an error, no checkpoint may be written.
+    /// Commits what is queued. If the server rejects receipts, they stay in the queue and this still succeeds, because
+    /// a missing receipt only leaves a row in the table. After an error, no checkpoint may be written.
     pub async fn flush(&self, client: &Client) -> Result<(), QueryError> {
         self.flush_unsent(client).await?;
         let batches = {
@@ -197,10 +199,11 @@ impl ReceiptStore {
         let mut queued = self.queue.lock();
         match (&rejection, std::mem::replace(&mut queued.is_failing, rejection.is_some())) {
             (Some(error), false) => tracing::warn!(
-                "{}; walpost keeps up to {QUEUED_MAX} receipts in memory and tries again, and the rows of further ones stay in the table",
+                "{}; walpost keeps up to {QUEUED_MAX} receipts in memory and retries; beyond that number, published \
+                 rows stay in the table",
                 error.text()
             ),
-            (None, true) => tracing::info!("receipts are written again"),
+            (None, true) => tracing::info!("receipts are being written again"),
             _ => {}
         }
         if rejection.is_none() {
@@ -222,7 +225,8 @@ impl ReceiptStore {
         query::write(client, WHAT).execute(statement, &[common, last].concat()).await
     }
 
-    /// The horizon would cover an unsent message that is not recorded. If it cannot be recorded, the horizon is given up instead.
+    /// Records the unsent messages, which the horizon would otherwise cover. If they cannot be recorded, the horizon is
+    /// disabled instead.
     async fn flush_unsent(&self, client: &Client) -> Result<(), QueryError> {
         let unsent = self.queue.lock().unsent.clone();
         if unsent.is_empty() {
@@ -237,9 +241,9 @@ impl ReceiptStore {
         };
         if let Some(error) = in_transaction(client, insert).await? {
             let consequence = match first_rows::forget(client, &self.outbox, None).await {
-                Ok(()) => "clean-up now keeps all earlier rows, so that it does not delete those of unsent messages",
+                Ok(()) => "cleanup now keeps all earlier rows, so that it does not delete those of unsent messages",
                 Err(error) if error.sqlstate().is_none() => return Err(error),
-                Err(_) => "clean-up may delete the rows of messages that were skipped or sent as dead letters",
+                Err(_) => "cleanup may delete the rows of messages that were skipped or sent as dead letters",
             };
             tracing::warn!("{}; {consequence}. Run `walpost setup --grants ROLE` as the owner", error.text());
         }
@@ -247,7 +251,7 @@ impl ReceiptStore {
         Ok(())
     }
 
-    /// Gives the receipts of resolved messages their outcome. This belongs in the transaction that deletes the messages.
+    /// Sets the outcome of the receipts of resolved messages. It must run in the transaction that deletes the messages.
     pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryOutcome) -> Result<(), QueryError> {
         if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
             let params: Params<'_> = &[&self.outbox, &outcome.done, &outcome.discarded];
@@ -257,7 +261,8 @@ impl ReceiptStore {
     }
 }
 
-/// Returns the error with which the server has rejected a statement, if the session is still usable after it.
+/// Runs `statements` in a transaction. If the server rejects one and the session is still usable, returns that error as
+/// `Ok(Some(_))`.
 async fn in_transaction(
     client: &Client,
     statements: impl Future<Output = Result<(), QueryError>>,

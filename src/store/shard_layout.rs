@@ -1,15 +1,14 @@
-//! How an outbox is divided among slots: the rows of `walpost.shards`. One division takes over from another without a gap
-//! and without a relay having to stop anywhere in particular:
+//! The shard layout of an outbox, which is stored in `walpost.shards`. One generation of shards takes over from another
+//! without a gap, and no relay has to stop at a particular position:
 //!
-//! ```text
-//!  prepared ──▶ open ──▶ closing ──▶ closed
-//!               │            └ its publication passes nothing any more; its relay sends what came before, then drops the slot
-//!               └ its publication passes its rows; its relay begins when no former shard is closing any more
-//! ```
+//! `prepared` → `open` → `closing` → `closed`
 //!
-//! The step from `prepared` to `open` and the one from `open` to `closing` are one transaction, which changes all the
-//! publications while nobody writes to the table. Slots read the catalog as of each row, so every row passes exactly one
-//! division, whenever it is read. That the new relays wait for the old ones keeps the order of each key.
+//! The publication of an open shard passes its rows, but its relay starts only when no former shard is still closing.
+//! That preserves the order of each key. The publication of a closing shard passes no new rows, and its relay sends the
+//! remaining ones and then drops the slot.
+//!
+//! One transaction opens the new shards and closes the old ones, by changing all publications while the table is locked
+//! against writes. Slots see the catalog as it was at each row, so every row passes exactly one generation.
 
 use serde::Deserialize;
 
@@ -20,20 +19,20 @@ use crate::units::Lsn;
 
 const SHARDS: &str = "walpost.shards";
 
-/// What a shard does.
+/// The stage of a shard's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardState {
-    /// Its slot and publication are being made, and pass nothing.
+    /// Its slot and publication are being created, and pass no rows.
     Prepared,
     Open,
-    /// Another division has taken over; what came before has yet to be published.
+    /// Another generation has taken over, but earlier rows have yet to be published.
     Closing,
-    /// Its slot is gone; its publication is left for `setup` to drop.
+    /// Its slot was dropped. `setup` later drops its publication.
     Closed,
 }
 
-/// One shard, and where it is.
+/// A row of `walpost.shards`, which gives the slot, the publication and the state of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ShardSlot {
     pub slot: String,
@@ -43,12 +42,12 @@ pub struct ShardSlot {
     /// The number of shards in its generation.
     pub count: u32,
     pub state: ShardState,
-    /// Of one that is closing: once this is confirmed, everything is. None: nobody has asked yet.
+    /// The position up to which a closing shard must confirm. `None` until it has been determined.
     pub closes_at: Option<Lsn>,
 }
 
 impl ShardSlot {
-    /// The settings of the relay of this shard, where `config` is that of the outbox.
+    /// Derives the settings for this shard's relay from those of the outbox.
     pub fn config(&self, config: &Config) -> Config {
         let mut config = config.clone();
         config.postgres.sharded_slot = Some(config.postgres.outbox().to_owned());
@@ -58,22 +57,22 @@ impl ShardSlot {
     }
 }
 
-/// All shards of an outbox, in the order of their divisions and numbers. None of them: it is not divided.
+/// All shards of an outbox, sorted by generation and index. The list is empty if the outbox is not sharded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardLayout {
     pub places: Vec<ShardSlot>,
 }
 
-/// What the relay of a slot is to do.
+/// What the relay of a slot must do under the current layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardTask {
     /// Stream as usual.
     Stream,
-    /// Stream what is left, then drop the slot.
+    /// Stream the remaining rows, then drop the slot.
     Close,
-    /// Not yet: these slots have rows that come first.
+    /// Wait until these slots, whose rows come first, are drained.
     Wait { former: Vec<String> },
-    /// Nothing: the outbox is divided among other slots.
+    /// Stop, because other slots now serve the outbox.
     Gone,
 }
 
@@ -82,7 +81,7 @@ impl ShardLayout {
         self.in_state(ShardState::Open).next().is_some()
     }
 
-    /// The settings of the relay that has the whole outbox; None: several shards share it.
+    /// Returns the settings of the relay that serves the whole outbox, or `None` if several shards share it.
     pub fn whole(&self, config: &Config) -> Option<Config> {
         let mut open = self.in_state(ShardState::Open);
         match (open.next(), open.next()) {
@@ -96,7 +95,7 @@ impl ShardLayout {
         self.places.iter().filter(move |place| place.state == state)
     }
 
-    /// Of the slot that this relay was told to read.
+    /// Returns the task of the relay that reads `slot`.
     pub fn duty(&self, slot: &str) -> ShardTask {
         if !self.is_divided() {
             return ShardTask::Stream;
@@ -111,8 +110,8 @@ impl ShardLayout {
         }
     }
 
-    /// The shards that a process has to relay: all, or the one of its number. Those that are closing are shared out among the
-    /// numbers that there are now, because nobody else may be left who had them.
+    /// Returns the shards that a process must relay, which are all of them unless `shard` selects one. Closing shards
+    /// are distributed among the current indexes, because their former processes may no longer exist.
     pub fn served_by(&self, shard: Option<u32>) -> Vec<&ShardSlot> {
         let count = u32::try_from(self.in_state(ShardState::Open).count()).unwrap_or(u32::MAX).max(1);
         let is_mine = |place: &&ShardSlot| match (shard, place.state) {
@@ -124,18 +123,18 @@ impl ShardLayout {
         self.places.iter().filter(is_mine).collect()
     }
 
-    /// The number of the newest division.
+    /// Returns the number of the newest generation.
     pub fn generation(&self) -> u32 {
         self.places.iter().map(|place| place.generation).max().unwrap_or(0)
     }
 }
 
-/// Whether any outbox of this database was ever divided.
+/// Returns whether any outbox in this database has ever been sharded.
 pub async fn is_known(client: &Client) -> Result<bool, QueryError> {
     catalog::has_own_table(client, "shards").await
 }
 
-/// How the outbox is divided whose slot in the settings is `outbox`.
+/// Reads the layout of the outbox whose configured slot is `outbox`.
 pub async fn read(client: &Client, outbox: &str) -> Result<ShardLayout, QueryError> {
     if !is_known(client).await? {
         return Ok(ShardLayout::default());
@@ -144,41 +143,42 @@ pub async fn read(client: &Client, outbox: &str) -> Result<ShardLayout, QueryErr
     Ok(ShardLayout { places: places.unwrap_or_default() })
 }
 
-/// Where the shard of this slot ends; None: it does not. Only where outboxes are divided.
+/// Returns the position at which this slot's shard ends, or `None` if it is not closing. `walpost.shards` must exist.
 pub async fn closes_at(client: &Client, slot: &str) -> Result<Option<Lsn>, QueryError> {
-    let (read, statement) = (query::read(client, SHARDS), statement!(shard_layout, closes_at));
+    let read = query::read(client, SHARDS);
+    let statement = statement!(shard_layout, closes_at);
     let end: Option<Option<Lsn>> = read.first(statement, &[&slot]).await?;
     if end != Some(None) {
         return Ok(end.flatten());
     }
-    // Setup was interrupted right after the switch. The first process to notice sets the end.
+    // `setup` was interrupted right after the switch. The first process to notice sets the end position.
     execute(client, statement!(shard_layout, say_end), &[&slot]).await?;
     read.first(statement, &[&slot]).await
 }
 
-/// Says that the shard's slot is gone for good. False: it was not closing.
+/// Records that the shard's slot was dropped. Returns false if the shard was not closing.
 pub async fn closed(client: &Client, slot: &str) -> Result<bool, QueryError> {
     Ok(query::write(client, SHARDS).execute(statement!(shard_layout, closed), &[&slot]).await? > 0)
 }
 
-/// Notes a shard that is about to be made.
+/// Records a shard that is about to be created.
 pub async fn prepare(client: &Client, outbox: &str, place: &ShardSlot) -> Result<(), QueryError> {
     let ShardSlot { slot, publication, .. } = place;
     let [generation, index, count] = [place.generation, place.index, place.count].map(i64::from);
     execute(client, statement!(shard_layout, prepare), &[slot, &outbox, publication, &generation, &index, &count]).await
 }
 
-/// Has the prepared division take over. Only within the transaction that changes the publications.
+/// Switches to the prepared generation. It must run in the transaction that changes the publications.
 pub async fn switch(client: &Client, outbox: &str, generation: u32) -> Result<(), QueryError> {
     execute(client, statement!(shard_layout, switch), &[&outbox, &i64::from(generation)]).await
 }
 
-/// Notes the slot of an outbox that was not divided so far, so that a division can take over from it.
+/// Records the slot of an unsharded outbox, so that shards can take over from it.
 pub async fn note_undivided(client: &Client, slot: &str, publication: &str) -> Result<(), QueryError> {
     execute(client, statement!(shard_layout, undivided), &[&slot, &publication]).await
 }
 
-/// Nothing is left of the shard.
+/// Deletes the row of a shard that no longer exists.
 pub async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
     execute(client, statement!(shard_layout, forget), &[&slot]).await
 }
@@ -192,8 +192,15 @@ mod tests {
     use super::*;
 
     fn place(slot: &str, generation: u32, (index, count): (u32, u32), state: ShardState) -> ShardSlot {
-        let (slot, publication) = (slot.to_owned(), slot.to_owned());
-        ShardSlot { slot, publication, generation, index, count, state, closes_at: None }
+        ShardSlot {
+            slot: slot.to_owned(),
+            publication: slot.to_owned(),
+            generation,
+            index,
+            count,
+            state,
+            closes_at: None,
+        }
     }
 
     fn slots(places: Vec<&ShardSlot>) -> Vec<&str> {

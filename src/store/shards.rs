@@ -1,43 +1,44 @@
-//! Shards: several publications of one outbox, each of which passes only the rows whose key hashes to its own number, so
-//! that as many slots share the printing and sending of the rows. Pure: names and row filters.
+//! Builds the names and row filters of shards. Each shard has a publication that passes only the rows whose key hashes
+//! to its index, so that several slots share the work of sending rows. This module does no I/O.
 //!
 //! ```text
 //!  key ─▶ hash of its type ─▶ & 2147483647 ─▶ % shards ─▶ the one shard that passes the row
 //!  NULL ─────────────────────────────────────────────▶ shard 0
 //! ```
 //!
-//! It must never leave a row to no shard, nor to two. A row filter that is NULL drops its row, so none is ever NULL.
+//! Every row must pass exactly one shard. A row filter that evaluates to NULL drops its row, so these filters never do.
 
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 
-/// The most shards that an outbox may have. Each is a slot and a walsender that decodes the whole log.
+/// The maximum number of shards. Each one has a slot and a WAL sender that decodes the whole WAL.
 pub const MOST_SHARDS: u32 = 64;
 
-/// What Postgres keeps of a name, in bytes.
+/// The maximum length of a Postgres identifier, in bytes.
 const NAME_BYTES: usize = 63;
 
-/// Why an outbox cannot be divided as asked.
+/// The reasons why an outbox cannot be sharded as requested.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ShardError {
-    #[error("{count} shards are not possible: an outbox has 1 to {MOST_SHARDS}; each one decodes the whole log")]
+    #[error("{count} shards are not possible: an outbox has 1 to {MOST_SHARDS}, and each one decodes the whole WAL")]
     Count { count: u32 },
-    #[error("there is no shard {index} of {count}: shards are counted from 0; the last one is {}", count.saturating_sub(1))]
+    #[error("there is no shard {index} of {count}: shards are numbered from 0 to {}", count.saturating_sub(1))]
     Index { index: u32, count: u32 },
     #[error(
-        "the name {name:?} of a shard's {what} has {} bytes, and Postgres keeps {NAME_BYTES}; choose a shorter postgres.{what}",
+        "the name {name:?} of a shard's {what} has {} bytes, but Postgres allows only {NAME_BYTES}; choose a shorter \
+         postgres.{what}",
         name.len()
     )]
     Name { what: &'static str, name: String },
     #[error(
-        "rows cannot be divided by column \"{column}\": a row filter cannot hash its type {type_name}; make it text, varchar, \
-         char, name, smallint, integer, bigint, oid, numeric, uuid or bytea, or stay with one slot"
+        "rows cannot be sharded by column \"{column}\", because a row filter cannot hash its type {type_name}; change \
+         it to text, varchar, char, name, smallint, integer, bigint, oid, numeric, uuid or bytea, or use a single slot"
     )]
     KeyType { column: String, type_name: String },
 }
 
-/// One shard of an outbox: its number, of how many, in which division. It is always valid.
+/// The validated index, count and generation of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shard {
     index: u32,
@@ -46,12 +47,12 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Shard `index`, from 0, of `count`, 1 to [`MOST_SHARDS`]. Each division of an outbox has a `generation` of its own, so
-    /// that the slots of two of them can exist at once.
+    /// Creates shard `index`, counted from 0, of `count` shards. Each layout of an outbox has its own `generation`, so
+    /// that the slots of two layouts can exist at the same time.
     ///
     /// # Errors
     ///
-    /// The count or the index is out of range.
+    /// Fails if `count` is not between 1 and [`MOST_SHARDS`], or if the index is out of range.
     pub fn new(generation: u32, index: u32, count: u32) -> Result<Shard, ShardError> {
         if !(1..=MOST_SHARDS).contains(&count) {
             return Err(ShardError::Count { count });
@@ -62,35 +63,35 @@ impl Shard {
         Ok(Shard { index, count, generation })
     }
 
-    /// All shards of a division, in the order of their numbers.
+    /// Returns all shards of a generation, sorted by index.
     ///
     /// # Errors
     ///
-    /// The count is out of range.
+    /// Fails if the count is out of range.
     pub fn all(generation: u32, count: u32) -> Result<Vec<Shard>, ShardError> {
         let first = Shard::new(generation, 0, count)?;
         Ok((0..count).map(|index| Shard { index, ..first }).collect())
     }
 
-    /// Its number, from 0.
+    /// Returns the shard's index, counted from 0.
     pub fn index(self) -> u32 {
         self.index
     }
 
-    /// The name of its slot, where the outbox's is `slot`.
+    /// Derives the name of the shard's slot from that of the outbox.
     ///
     /// # Errors
     ///
-    /// The name is longer than Postgres keeps: two shards could get the same one.
+    /// Fails if Postgres would truncate the name, which could give two shards the same one.
     pub fn slot(self, slot: &str) -> Result<String, ShardError> {
         self.name("slot", slot)
     }
 
-    /// The name of its publication, where the outbox's is `publication`, bare.
+    /// Derives the name of the shard's publication from the unquoted name of the outbox's.
     ///
     /// # Errors
     ///
-    /// The name is longer than Postgres keeps.
+    /// Fails if Postgres would truncate the name.
     pub fn publication(self, publication: &str) -> Result<String, ShardError> {
         self.name("publication", publication)
     }
@@ -100,38 +101,40 @@ impl Shard {
         if name.len() > NAME_BYTES { Err(ShardError::Name { what, name }) } else { Ok(name) }
     }
 
-    /// The condition, for a row filter or a WHERE, under which a row is this shard's. `column` is the key's, bare; its type is
-    /// `type_oid`, in words `type_name`. It is true for one shard of a division and false, never NULL, for all others.
+    /// Returns the SQL condition for this shard's rows. For any row, it is true for exactly one shard of a generation,
+    /// and never NULL. `column` is the unquoted name of the key column, and `type_oid` and `type_name` give its type.
     ///
     /// # Errors
     ///
-    /// A row filter takes built-in immutable functions only, and none of them hashes this type.
+    /// Fails if no built-in immutable function hashes this type, because a row filter allows no other functions.
     pub fn row_filter(self, column: &str, type_oid: u32, type_name: &str) -> Result<String, ShardError> {
         let Some(hash) = hash(&quote_ident(column), type_oid) else {
             return Err(ShardError::KeyType { column: column.to_owned(), type_name: type_name.to_owned() });
         };
         let Shard { index, count, .. } = self;
-        // The sign goes by a mask: abs() of the smallest integer is an error, and the remainder of a negative one is negative.
+        // A mask removes the sign, because abs() fails for the smallest integer and the remainder of a negative number
+        // is negative.
         Ok(format!("((COALESCE({hash}, 0) & 2147483647) % {count}) = {index}"))
     }
 }
 
-/// Why a relay with these settings cannot serve a sharded outbox.
+/// Returns a diagnosis if a relay with these settings cannot serve a sharded outbox.
 pub fn conflict(config: &Config) -> Option<Diagnosis> {
     config.messages.prefix.as_ref()?;
     Some(Diagnosis::new(
-        "logical messages pass every slot, so each shard would publish them",
-        "write events to the table, without messages.prefix; or merge the shards: `walpost setup --shards 1`",
+        "logical messages are sent to every slot, so each shard would publish them",
+        "write events to the table and unset messages.prefix, or merge the shards with `walpost setup --shards 1`",
     ))
 }
 
-/// A condition that no row meets, and that still tells which rows met `filter` before: a recovery of a slot that is closing needs
-/// to know them. None: all did.
+/// Returns a condition that no row meets but that still contains `filter`. The recovery of a closing slot needs the
+/// original filter to select its rows.
 pub fn closed_filter(filter: Option<&str>) -> String {
     format!("{CLOSED}({})", filter.unwrap_or("true"))
 }
 
-/// What [`closed_filter`] was made of, as Postgres prints it; any other condition is left as it is.
+/// Extracts the original filter from a [`closed_filter`] as Postgres prints it. Any other condition is returned
+/// unchanged.
 pub fn reopened(filter: &str) -> &str {
     let inner = filter.trim().strip_prefix('(').and_then(|inner| inner.strip_suffix(')')).unwrap_or(filter);
     inner.trim().strip_prefix(CLOSED).unwrap_or(filter)
@@ -139,8 +142,9 @@ pub fn reopened(filter: &str) -> &str {
 
 const CLOSED: &str = "false AND ";
 
-/// The hash of a key, an `integer`. Equal keys must have equal hashes; keys that are printed alike are equal in each of these
-/// types. An enum, a domain or `citext` is a type of a user's, which no row filter may name.
+/// Returns the SQL expression for the `integer` hash of a key. In each of these types, keys with the same text are
+/// equal and therefore have the same hash. Enums, domains and `citext` are user-defined types, which a row filter may
+/// not use.
 fn hash(column: &str, type_oid: u32) -> Option<String> {
     let function = match type_oid {
         18 => "hashchar",
@@ -153,7 +157,7 @@ fn hash(column: &str, type_oid: u32) -> Option<String> {
         1042 => "hashbpchar",
         1700 => "hash_numeric",
         2950 => "uuid_hash",
-        // Before 18 no function of SQL hashes bytes.
+        // Before Postgres 18, no SQL function hashes a `bytea`.
         17 => return Some(format!("pg_catalog.hashtext(pg_catalog.encode({column}, 'hex'))")),
         _ => return None,
     };
@@ -172,14 +176,14 @@ mod tests {
         assert_eq!(shard.slot(&"a".repeat(59)).unwrap().len(), 63);
         let error = shard.slot(&"a".repeat(60)).unwrap_err().to_string();
         assert!(error.contains("64 bytes") && error.contains("shorter postgres.slot"), "{error}");
-        // Bytes count, not letters.
+        // The limit applies to bytes, not to characters.
         assert!(shard.publication(&"é".repeat(30)).is_err());
     }
 
     #[test]
     fn a_closed_filter_still_tells_what_it_was() {
         assert_eq!(closed_filter(Some("a = 1")), "false AND (a = 1)");
-        // As pg_get_expr() gives it.
+        // These are the forms that pg_get_expr() returns.
         assert_eq!(reopened("(false AND (a = 1))"), "(a = 1)");
         assert_eq!(reopened("(false AND true)"), "true");
         for other in ["(a = 1)", "((a = 1) AND (b = 2))", "a"] {
@@ -194,7 +198,7 @@ mod tests {
             assert_eq!(Shard::all(1, count), Err(ShardError::Count { count }));
         }
         let error = Shard::new(1, 2, 2).unwrap_err().to_string();
-        assert_eq!(error, "there is no shard 2 of 2: shards are counted from 0; the last one is 1");
+        assert_eq!(error, "there is no shard 2 of 2: shards are numbered from 0 to 1");
         let indexes: Vec<u32> = Shard::all(1, 3).unwrap().into_iter().map(Shard::index).collect();
         assert_eq!(indexes, [0, 1, 2]);
     }

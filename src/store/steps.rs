@@ -1,6 +1,5 @@
-//! Runs the steps of a plan, each in a transaction of its own. Where setup changes the publication itself, the checkpoint
-//! goes along in the same transaction: no row is lost by that, so it must not look like a change that somebody else
-//! made.
+//! Runs the steps of a setup plan, each in its own transaction. If a step changes the publication, the same transaction
+//! updates the checkpoint's fingerprint. Such a change loses no rows, so it must not look like an external one.
 
 use tokio_postgres::Client;
 
@@ -11,34 +10,34 @@ use crate::names::quote_ident;
 use crate::postgres::query;
 use crate::sql::fill;
 
-/// A step failed, and nothing of it was done.
+/// A step failed and was rolled back.
 #[derive(Debug, thiserror::Error)]
 #[error("could not create {title}{remedy}")]
 pub struct StepError {
     pub title: String,
-    /// Begins with a colon, or is empty.
+    /// The remedy, which begins with a colon unless it is empty.
     pub remedy: &'static str,
     pub source: tokio_postgres::Error,
 }
 
 impl StepError {
-    /// Postgres' code for the failure, where it answered.
+    /// Returns the SQLSTATE if Postgres reported the failure.
     pub fn sqlstate(&self) -> Option<&str> {
         self.source.code().map(|code| code.code())
     }
 }
 
-/// The checkpoint whose fingerprint follows a change that setup makes itself.
+/// An update of a checkpoint's fingerprint that accompanies a change made by `setup`.
 #[derive(Clone, Copy, Debug)]
 pub struct FingerprintUpdate<'a> {
     pub slot: &'a str,
-    /// The checkpoint's fingerprint as it was; a checkpoint that has another one by now is left alone.
+    /// The expected fingerprint. A checkpoint that now has a different one is left unchanged.
     pub fingerprint: &'a str,
     pub publication: &'a str,
     pub table: &'a TableFacts,
-    /// Of the server.
+    /// The server's version.
     pub version: u32,
-    /// Nobody may read the slot meanwhile.
+    /// Whether the slot must be idle during the change.
     pub alone: bool,
 }
 
@@ -53,12 +52,12 @@ pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUp
         client.batch_execute("COMMIT").await
     };
     let Err(source) = run.await else { return Ok(()) };
-    // The session may be gone with the error; what matters is the error.
+    // The error may have closed the session, in which case the rollback fails as well.
     let _ = client.batch_execute("ROLLBACK").await;
     Err(failed(step.kind, &step.title, source))
 }
 
-/// The table of shards, and privileges for the roles that write checkpoints. Of schema `walpost`, which must exist.
+/// Creates `walpost.shards`, and grants access to the roles that write checkpoints. The schema `walpost` must exist.
 pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
     let failed = |source| failed(StepKind::Schema, "table walpost.shards", source);
     client.batch_execute(include_str!("../../sql/004_shards.sql")).await.map_err(failed)?;
@@ -66,26 +65,26 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
     client.batch_execute(&grant).await.map_err(failed)
 }
 
-/// One transaction in which publications of a table pass other rows than before, while nobody writes to it. Where it fails, the
-/// client is left in the failed transaction.
+/// A transaction that changes the row filters of a table's publications while the table is locked against writes. After
+/// an error, the client is left in the failed transaction.
 pub struct PublicationSwitch<'a> {
     pub client: &'a Client,
     pub table: &'a TableFacts,
-    /// The column list, if there is to be one.
+    /// The column list, if one should be used.
     pub columns: Option<&'a [String]>,
 }
 
 impl PublicationSwitch<'_> {
     const TITLE: &'static str = "the change of the publications";
 
-    /// Waits for current writers of the table, at most [`LOCK_TIMEOUT_S`]: 55P03.
+    /// Waits for the table's current writers. Fails with SQLSTATE 55P03 after [`LOCK_TIMEOUT_S`] seconds.
     pub async fn begin(&self) -> Result<(), StepError> {
         let table = self.table.sql();
         self.run(&format!("BEGIN; SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s'; LOCK TABLE {table} IN SHARE MODE"))
             .await
     }
 
-    /// From here on the publication passes only rows that meet the condition; the checkpoint goes along.
+    /// Sets the row filter of a publication, and updates the checkpoint's fingerprint accordingly.
     pub async fn pass(&self, follow: FingerprintUpdate<'_>, row_filter: Option<&str>) -> Result<(), StepError> {
         let entry = table_entry(&self.table.sql(), self.columns, follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
@@ -116,7 +115,8 @@ impl FingerprintUpdate<'_> {
         let params: query::Params<'_> = &[publication, &table.schema, &table.name, slot, fingerprint];
         client.execute_typed(&statement, &query::typed(params)).await?;
         if self.alone {
-            // A relay that starts from here on waits for the checkpoint, and finds it changed.
+            // A relay that starts after this point waits for the lock on the checkpoint, and then sees the new
+            // fingerprint.
             let check = fill(statement!(setup, slot_is_free), &[("walpost", self.slot)]);
             client.batch_execute(&check).await?;
         }
@@ -133,21 +133,21 @@ fn remedy(kind: StepKind, sqlstate: Option<&str>) -> &'static str {
     match (kind, sqlstate) {
         (StepKind::Publication, Some("42501")) => {
             ": the role must own the table and the publication, and have CREATE on the database; run setup as the \
-            owner, or `walpost setup --print` and hand the SQL over"
+             owner, or give the owner the output of `walpost setup --print`"
         }
         (StepKind::Table | StepKind::Schema, Some("42501")) => {
-            ": the role must have CREATE on the database or schema; run setup as the owner, or `walpost setup \
-            --print` and hand the SQL over"
+            ": the role must have CREATE on the database or schema; run setup as the owner, or give the owner the \
+             output of `walpost setup --print`"
         }
         (StepKind::Grants, Some("42501")) => {
-            ": only the owners of the table and of schema walpost can grant rights on them"
+            ": only the owners of the table and of the schema walpost can grant privileges on them"
         }
         (StepKind::Publication, Some("55006")) => {
-            ": a relay that does not know of it has begun to read the slot meanwhile; stop it, and run this again"
+            ": a relay that is unaware of this change has started reading the slot; stop it, and run this command again"
         }
         (StepKind::Publication, Some("55P03")) => {
-            ": the table was in use for longer than setup waits, because writers queue behind it meanwhile; end long \
-            transactions on it, or try again"
+            ": the table could not be locked in time, and setup does not wait longer because writers queue behind it; \
+             end long transactions on the table, or try again"
         }
         _ => "",
     }

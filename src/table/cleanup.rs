@@ -1,6 +1,7 @@
-//! What clean-up does with a row that is in Kafka, and which rows stay. No message waits for clean-up.
+//! Defines what cleanup does with a published row, and which rows it keeps. No message ever waits for cleanup.
 //!
-//! [`super::receipts`] applies a [`Cleaner`] to the rows of receipts, and [`super::sweep`] to those that the horizon covers.
+//! [`super::receipts`] applies a [`Cleaner`] to the rows that have receipts, and [`super::sweep`] to those that the
+//! horizon covers.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,20 +18,20 @@ use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::units::counted;
 
-/// What is done with a row that is in Kafka.
+/// What cleanup does with a published row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleanupMode {
-    /// `published_at` is set.
+    /// Set the row's published mark.
     Mark,
-    /// The row is deleted at this age.
+    /// Delete the row once it has reached this age.
     Delete { older_than: Duration },
 }
 
 impl CleanupMode {
-    /// Deletes at any age.
+    /// Deletes rows regardless of their age.
     pub const DELETE_ALL: CleanupMode = CleanupMode::Delete { older_than: Duration::ZERO };
 
-    /// Whether a row is handled as soon as it is in Kafka, and not at some age.
+    /// Returns whether a row is handled as soon as it is published, rather than at a certain age.
     pub fn is_immediate(self) -> bool {
         matches!(self, CleanupMode::Mark | CleanupMode::DELETE_ALL)
     }
@@ -39,7 +40,7 @@ impl CleanupMode {
         if self == CleanupMode::Mark { RowAccess::Update } else { RowAccess::Delete }
     }
 
-    /// The operation, for messages.
+    /// Returns the name of the operation for use in messages.
     pub fn verb(self) -> &'static str {
         match self {
             CleanupMode::Mark => "set published_at in",
@@ -47,7 +48,7 @@ impl CleanupMode {
         }
     }
 
-    /// The modes that the settings enable.
+    /// Returns the modes that the settings enable.
     pub fn asked_for(config: &Config) -> Vec<CleanupMode> {
         let after = match config.after_publish {
             AfterPublish::Keep => None,
@@ -59,18 +60,18 @@ impl CleanupMode {
     }
 }
 
-/// The table or the settings lack something that clean-up requires.
+/// The table or the settings lack something that cleanup requires.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct CleanupUnsupported(pub Diagnosis);
 
 /// Tries to become the one session that cleans this outbox. The lock lasts until the session ends.
 pub async fn try_lock(client: &Client, outbox: &str) -> Result<bool, QueryError> {
-    query::to(client, "take", "the clean-up lock").one(statement!(cleanup, lock), &[&outbox]).await
+    query::to(client, "take", "the cleanup lock").one(statement!(cleanup, lock), &[&outbox]).await
 }
 
-/// Tunes a session for the statements of clean-up. They look ids up in hash tables, which the planner uses only if they fit into
-/// memory, and they are too short to gain from compilation.
+/// Tunes a session for cleanup. Its statements look up ids in hash tables, which the planner uses only if they fit into
+/// memory, and they are too short to benefit from JIT compilation.
 pub async fn tune_session(client: &Client) -> Result<(), QueryError> {
     query::to(client, "set", "work_mem").batch("SET work_mem = '64MB'; SET jit = off").await
 }
@@ -84,17 +85,17 @@ pub struct Cleaner {
     words: Vec<(&'static str, String)>,
 }
 
-/// The rows that are due, by whether they have evidence and why not.
+/// The numbers of rows that are due for cleanup, grouped by whether they have evidence and, if not, why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct DueRows {
     #[serde(skip)]
     pub with_evidence: u64,
     pub parked: u64,
-    /// Skipped or sent as a dead letter.
+    /// Rows that were skipped or sent as dead letters.
     pub unsent: u64,
-    /// Excluded by the row filter, or in a child table that is not published.
+    /// Rows that the row filter excludes, or that are in an unpublished child table.
     pub filtered: u64,
-    /// Written by a transaction that the checkpoint has not passed.
+    /// Rows of transactions that the checkpoint has not yet passed.
     pub unconfirmed: u64,
     pub unknown: u64,
 }
@@ -110,7 +111,7 @@ impl fmt::Display for DueRows {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reasons = [
             (self.parked, "parked (`walpost parked list`)"),
-            (self.unsent, "skipped or sent as a dead letter, so the row may be the only whole copy"),
+            (self.unsent, "skipped or sent as a dead letter, so the row may be the only complete copy"),
             (self.filtered, "excluded by the publication"),
             (self.unconfirmed, "inserted or updated after the checkpoint's horizon"),
             (self.unknown, "from before walpost or an accepted gap, or otherwise without a receipt"),
@@ -126,11 +127,13 @@ impl Cleaner {
         let name = table.sql();
         let unsupported = |reason: String, remedy: &str| Err(CleanupUnsupported(Diagnosis::new(reason, remedy)));
         let Some(message_id) = mapping.message_id_sql() else {
-            let reason = format!("SQL cannot compute the message ids of {name}, so parked rows cannot be recognised");
+            let reason = format!("SQL cannot compute the message ids of {name}, so parked rows cannot be recognized");
             return unsupported(reason, "set columns.message_id to a column, or to a path without a filter");
         };
         let created_at = created_at(table, mapping);
-        let (mut candidate, mut due, mut assignment) = ("true".to_owned(), "true".to_owned(), String::new());
+        let mut candidate = "true".to_owned();
+        let mut due = "true".to_owned();
+        let mut assignment = String::new();
         match (mode, mapping.mark(), &created_at) {
             (CleanupMode::Mark, None, _) => {
                 let remedy =
@@ -141,7 +144,7 @@ impl Cleaner {
                 let column = &mark.column;
                 let moves = format!("{name} is partitioned by {column}, so a marked row would be published again");
                 if table.moving_columns.contains(column) && (column != MARK || new_rows_are_marked(table)) {
-                    return unsupported(moves, "name another column with columns.published_at");
+                    return unsupported(moves, "set columns.published_at to another column");
                 } else if table.moving_columns.contains(column) && !outbox.publishes_mark() {
                     return unsupported(moves, "run `walpost setup`, which adds the column to the publication");
                 }
@@ -149,7 +152,10 @@ impl Cleaner {
             }
             (CleanupMode::DELETE_ALL, ..) => {}
             (CleanupMode::Delete { .. }, _, None) => {
-                return unsupported(format!("{name} has no timestamp of a row's creation"), "set columns.created_at");
+                return unsupported(
+                    format!("{name} has no column with a row's creation time"),
+                    "set columns.created_at",
+                );
             }
             (CleanupMode::Delete { older_than }, _, Some(created_at)) => {
                 due = format!("{created_at} < now() - interval '{} seconds'", older_than.as_secs());
@@ -176,13 +182,15 @@ impl Cleaner {
         fill(statement, &overrides.iter().copied().chain(own).collect::<Vec<_>>())
     }
 
-    /// Whether the session's role has the privilege that the mode requires.
+    /// Returns whether the session's role has the privilege that the mode requires.
     pub async fn is_permitted(&self, client: &Client) -> Result<bool, QueryError> {
-        let (table, right) = (&self.outbox.table, if self.mode == CleanupMode::Mark { "UPDATE" } else { "DELETE" });
+        let table = &self.outbox.table;
+        let right = if self.mode == CleanupMode::Mark { "UPDATE" } else { "DELETE" };
         query::read(client, "the table's privileges").one(statement!(cleanup, right), &[&table.oid, &right]).await
     }
 
-    /// Returns `FROM ... WHERE ...` for the rows of `table` that lack evidence. `table` is the outbox or one of its partitions.
+    /// Returns `FROM ... WHERE ...` for the rows of `table` that lack evidence. `table` is the outbox or one of its
+    /// partitions.
     pub(super) async fn rows_without_evidence(
         &self,
         client: &Client,

@@ -1,5 +1,5 @@
-//! An outbox with a partition for each day: partitions are created ahead, and dropped once all their rows are in Kafka. Both require the
-//! privileges of the table's owner.
+//! Maintains an outbox with daily partitions. Partitions are created in advance, and dropped once all their rows are in
+//! Kafka. Both operations require the privileges of the table's owner.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use crate::names::{TableName, quote_literal};
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 
-/// Not counting today. The process that creates them may be down for a week.
+/// The number of days after today for which partitions exist. It allows the relay to be down for a week.
 const DAYS_AHEAD: i32 = 7;
 
-/// Writers queue behind a lock request.
+/// The timeout is short, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '2s'";
 
 /// The result of [`drop_published`].
 #[derive(Debug, Default)]
 pub struct PrunedPartitions {
     pub dropped: Vec<String>,
-    /// They hold rows that are not known to be in Kafka.
+    /// The partitions that contain rows that are not known to be in Kafka.
     pub kept: Vec<String>,
 }
 
-/// Whether walpost manages the partitions of this table.
+/// Returns whether walpost manages the partitions of this table.
 pub async fn is_by_day(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
     query::read(client, &table.sql()).one(statement!(days, is_by_day), &[&table.oid]).await
 }
 
-/// Name suffix, lower bound and upper bound of each partition that is missing for today and the next `days`.
+/// Returns the name suffix, lower bound and upper bound of each missing partition for today and the next `days` days.
 pub async fn missing(
     client: &Client,
     table: &TableFacts,
@@ -42,7 +42,8 @@ pub async fn missing(
 
 /// Creates the missing partitions, and returns their names.
 pub async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
-    let (name, mut created) = (table.sql(), Vec::new());
+    let name = table.sql();
+    let mut created = Vec::new();
     for (day, begins, ends) in missing(client, table, DAYS_AHEAD).await? {
         let partition = TableName { name: format!("{}_p{day}", table.name), ..table.table_name() }.to_string();
         let words: [(&str, &str); 4] = [
@@ -59,7 +60,7 @@ pub async fn create_ahead(client: &Client, table: &TableFacts) -> Result<Vec<Str
     Ok(created)
 }
 
-/// The partitions whose day ended at least `older_than` ago, the oldest first.
+/// Returns the partitions whose day ended at least `older_than` ago, with the oldest first.
 pub async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> Result<Vec<String>, QueryError> {
     query::read(client, &table.sql()).all(statement!(days, old), &[&table.oid, &older_than.as_secs_f64()]).await
 }
@@ -75,7 +76,7 @@ pub async fn drop_published(
     for partition in partitions {
         let rows = cleaner.rows_without_evidence(client, evidence, &partition).await?;
         let query = query::to(client, "drop partition", &partition);
-        // Nobody may write to it between the check and the drop, and no policy may hide a row from the check.
+        // No write may occur between the check and the drop, and no policy may hide a row from the check.
         let begin =
             format!("BEGIN; {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE");
         query.batch(&begin).await?;

@@ -1,7 +1,9 @@
-//! Decides which rows of the outbox are known to be in Kafka. Every command that marks, deletes or drops rows asks here.
+//! Decides which rows of the outbox are known to be in Kafka. Every command that marks, deletes or drops rows relies on
+//! this module.
 //!
-//! There are two kinds of evidence. A *receipt* names a row as it was sent. The *horizon* speaks for all rows of older
-//! transactions, but only in a plain table, where every such row must have been in the stream. A row without evidence stays.
+//! There are two kinds of evidence. A *receipt* identifies a row as it was sent. The *horizon* covers all rows of older
+//! transactions, but only in a plain table, where every such row must have been in the stream. A row without evidence
+//! is kept.
 
 use tokio_postgres::Client;
 
@@ -20,17 +22,18 @@ use crate::store::receipts::ReceiptAccess;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::shards::reopened;
 
-/// The rows of a table for which the horizon can speak.
+/// The rows of a table that the horizon can cover.
 #[derive(Clone, Debug)]
 pub struct HorizonScope {
-    /// An SQL condition on a row. None means that the horizon speaks for no row.
+    /// An SQL condition on a row. `None` means that the horizon covers no row.
     pub condition: Option<String>,
-    /// Why new rows of the table need receipts. None means that the table is plain.
+    /// The reason why new rows of the table need receipts. `None` means that the table is plain.
     pub not_plain: Option<&'static str>,
 }
 
 impl HorizonScope {
-    /// `filter` is the row filter of one of the outbox's publications. The others differ from it only in their shard.
+    /// Determines the scope. `filter` is the row filter of any of the outbox's publications, which differ only in their
+    /// shard.
     pub async fn read(
         client: &Client,
         config: &Config,
@@ -38,7 +41,8 @@ impl HorizonScope {
         mapping: &Mapping,
         filter: Option<&str>,
     ) -> Result<HorizonScope, QueryError> {
-        let (outbox, oid) = (config.postgres.outbox(), table.oid);
+        let outbox = config.postgres.outbox();
+        let oid = table.oid;
         let none = |why| Ok(HorizonScope { condition: None, not_plain: Some(why) });
         if RowFilter::parse(filter.map(reopened)).own.is_some_and(|own| own != "true") {
             return none("the publication has a row filter");
@@ -65,49 +69,55 @@ impl HorizonScope {
     }
 }
 
-/// SQL condition: no other table has taken the name since the table was inspected.
+/// Returns an SQL condition that is true unless another table has taken this table's name since the inspection.
 fn is_same_table(table: &TableFacts) -> String {
     format!("{}::regclass = {}::oid", quote_literal(&table.sql()), table.oid)
 }
 
-/// What the checkpoints prove at one moment.
+/// The evidence that the checkpoints provide at one point in time.
 #[derive(Clone, Debug)]
 pub struct HorizonEvidence {
-    /// Kafka has confirmed the streamed rows of all transactions that are older than this one.
+    /// Kafka has acknowledged the streamed rows of all transactions that are older than this one.
     pub horizon: u64,
-    /// The SQL condition for rows that count as streamed. None means that no row does.
+    /// The SQL condition for rows that are known to have been streamed. `None` means that there are none.
     pub covers: Option<String>,
     /// A query for the ids of the messages among those rows that are not in Kafka.
     pub exceptions: String,
 }
 
-/// Why the checkpoints cannot be trusted now.
+/// The reasons why the checkpoints currently provide no horizon.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishedUnknown {
     #[error("slot {0} has no checkpoint yet")]
     NoCheckpoint(String),
     #[error("slot {0} is being recovered, or its recovery was interrupted")]
     Recovering(String),
-    #[error("the checkpoint of slot {0} belongs to another server, database or table, until a relay has started here")]
+    #[error(
+        "the checkpoint of slot {0} belongs to another server, database or table, and is unusable until a relay has \
+         started here"
+    )]
     OtherDatabase(String),
     #[error(
         "the checkpoint of slot {slot} is too old (horizon {horizon}, next transaction {next}); see `walpost status`"
     )]
     TooOld { slot: String, horizon: u64, next: u64 },
-    #[error("the publication or table is not as the relay last saw it, so rows may be missing; see `walpost status`")]
+    #[error(
+        "the publication or the table has changed since the relay last saw it, so rows may be missing; see `walpost \
+         status`"
+    )]
     PublicationChanged,
 }
 
 /// An outbox table with its mapping and publications.
 #[derive(Clone, Debug)]
 pub struct Outbox {
-    /// `postgres.slot`, also if the outbox has shards.
+    /// The setting `postgres.slot`, even if the outbox has shards.
     pub name: String,
     pub table: TableFacts,
-    /// The table that the checkpoint names: this one, or the first of several.
+    /// The table that the checkpoint refers to, which is this table or the first of several.
     pub recorded_oid: u32,
     pub mapping: Mapping,
-    /// One for each open shard. Together they pass every row that is for Kafka.
+    /// The publication of each open shard. Together, they pass every row that should be published.
     pub publications: Vec<SlotPublication>,
     pub scope: HorizonScope,
     pub receipts: ReceiptAccess,
@@ -117,14 +127,15 @@ pub struct Outbox {
 #[derive(Clone, Debug)]
 pub struct SlotPublication {
     pub slot: String,
-    /// Of the publication and the table, as they were when `facts` was read.
+    /// The fingerprint at the time when `facts` was read.
     pub fingerprint: String,
-    /// None if the publication does not exist.
+    /// `None` if the publication does not exist.
     pub facts: Option<PublicationFacts>,
 }
 
 impl Outbox {
-    /// Whether the publications include [`MARK`], which distinguishes a row that moves to another partition from a new one.
+    /// Returns whether the publications include [`MARK`], which distinguishes a row that moves to another partition
+    /// from a new one.
     pub(super) fn publishes_mark(&self) -> bool {
         self.publication_facts().all(|publication| publication.without(&[MARK.to_owned()]).is_empty())
     }
@@ -133,7 +144,8 @@ impl Outbox {
         self.publications.iter().filter_map(|publication| publication.facts.as_ref())
     }
 
-    /// SQL condition: the publication would pass the row with its present values. That is no evidence that it did pass.
+    /// Returns an SQL condition that is true if the publication would pass the row with its current values. That is not
+    /// evidence that it did pass.
     pub(super) fn passes(&self) -> String {
         let own = self.publication_facts().find_map(|it| RowFilter::parse(it.row_filter().map(reopened)).own);
         let filter = match (own, self.table.column(MARK)) {
@@ -173,8 +185,8 @@ impl Outbox {
             .await
     }
 
-    /// SQL condition: the row's message was discarded, skipped or sent as a dead letter, and the row was not written since.
-    /// The second part keeps a new row that reuses the id from being left out of a recovery.
+    /// Returns an SQL condition that is true if the row's message was discarded, skipped or sent as a dead letter, and
+    /// the row has not been written since. The second part keeps a recovery from omitting a new row that reuses the id.
     pub fn was_given_up(&self, only_discarded: bool) -> String {
         let Some(id) = self.mapping.message_id_sql().filter(|_| self.receipts != ReceiptAccess::Missing) else {
             return "false".to_owned();
@@ -187,7 +199,8 @@ impl Outbox {
         fill(statement!(cleanup, was_given_up), &words)
     }
 
-    /// Returns an SQL condition: the row has no receipt. It must be one term of a top-level AND to be planned as a join.
+    /// Returns an SQL condition that is true if the row has no receipt. It must be a term of a top-level AND to be
+    /// planned as a join.
     pub async fn has_no_receipt(&self, client: &Client) -> Result<String, QueryError> {
         let mut conditions = vec!["true".to_owned()];
         if self.receipts != ReceiptAccess::Missing {
@@ -209,7 +222,7 @@ impl Outbox {
         Ok(conditions.join(" AND "))
     }
 
-    /// Returns the SQL expression for a witness of these columns, or None if one of them no longer exists.
+    /// Returns the SQL expression for a witness of these columns, or `None` if one of them no longer exists.
     pub(super) fn witness(&self, columns: &[String]) -> Option<String> {
         let names: Option<Vec<String>> =
             columns.iter().map(|it| self.table.has_column(it).then(|| quote_ident(it))).collect();
@@ -217,14 +230,14 @@ impl Outbox {
         Some(fill(statement!(receipts, witness), &words))
     }
 
-    /// Reads the horizon. With `include_earlier`, the operator's word replaces the evidence: every row counts as streamed that
-    /// the publication would pass now, unless it is parked.
+    /// Reads the horizon. With `include_earlier`, the operator's assurance replaces the evidence: every row that the
+    /// publication would now pass is considered streamed, unless it is parked.
     pub async fn horizon(
         &self,
         client: &Client,
         include_earlier: bool,
     ) -> Result<Result<HorizonEvidence, PublishedUnknown>, QueryError> {
-        // All shards are read in one snapshot, because a new division may take over at any time.
+        // All shards are read in one snapshot, because a new generation may take over at any time.
         let query = query::read(client, "walpost.checkpoint");
         query.batch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let horizon = self.read_checkpoints(client).await;
@@ -273,10 +286,11 @@ impl Outbox {
     }
 }
 
-/// The unsent messages whose rows stay, because the row may be the only whole copy.
+/// The condition for unsent messages whose rows are kept, because the row may be the only complete copy.
 pub(super) const WITHHELD: &str = "outcome <> 'discarded'";
 
-/// A row's creation time, in SQL. None: the table has none, or stores it as a number, whose unit is unknown.
+/// Returns the SQL expression for a row's creation time. Returns `None` if the table has none, or stores it as a number
+/// of unknown unit.
 pub(super) fn created_at(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     let column = mapping.column(Field::CreatedAt).and_then(|index| table.columns.get(index));
     let is_time = column.is_none_or(|column| matches!(column.value_type_oid, DATE | TIMESTAMP | TIMESTAMPTZ));

@@ -1,4 +1,4 @@
-//! The marks of a polling relay, `published_at`, in the outbox: what `walpost tail --compare` asks for.
+//! Reads the marks that a polling relay sets in the outbox, such as `published_at`, for `walpost tail --compare`.
 
 use tokio_postgres::Client;
 
@@ -10,20 +10,20 @@ use crate::sql::fill;
 use crate::store::first_rows::integer_id;
 use crate::units::Lsn;
 
-/// Reads the marks of one table. The fields are SQL.
+/// Reads the marks of one table. All fields are SQL fragments.
 #[derive(Clone, Debug)]
 pub struct PollerMarks {
     table: String,
     message_id: String,
     message_id_type: String,
-    /// A number that grows with the inserts: the id, or else the creation time.
+    /// A number that grows with each insert, which is the id or else the creation time.
     row_id: Option<String>,
-    /// NULL where a row is not marked.
+    /// An expression that is NULL for an unmarked row.
     mark: String,
 }
 
 impl PollerMarks {
-    /// None: the table has no marks, or no id that SQL finds.
+    /// Returns `None` if the table has no mark, or no id that SQL can compute.
     pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarks> {
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
@@ -37,7 +37,7 @@ impl PollerMarks {
         })
     }
 
-    /// The largest id in the table, 0 if it is empty. None: no number grows with the inserts.
+    /// Returns the largest id, or 0 if the table is empty. Returns `None` if no column grows with each insert.
     pub async fn last_id(&self, client: &Client) -> Result<Option<i64>, QueryError> {
         if self.row_id.is_none() {
             return Ok(None);
@@ -46,17 +46,17 @@ impl PollerMarks {
         Ok(last.first().and_then(|id| id.parse().ok()))
     }
 
-    /// The message ids of marked rows that came after `last_id`, at most a million.
+    /// Returns the message ids of up to a million marked rows after `last_id`.
     pub async fn marked_since(&self, client: &Client, last_id: i64) -> Result<Vec<String>, QueryError> {
         self.select(client, statement!(marks, marked), &[&last_id]).await
     }
 
-    /// Those of `message_ids` whose rows exist and are not marked.
+    /// Returns those of `message_ids` whose rows exist and are not marked.
     pub async fn unmarked(&self, client: &Client, message_ids: &[&String]) -> Result<Vec<String>, QueryError> {
         self.select(client, statement!(marks, unmarked), &[&message_ids]).await
     }
 
-    /// Everything that was committed before lies before this position of the log.
+    /// Returns a WAL position that is after every transaction that has been committed so far.
     pub async fn flushed(&self, client: &Client) -> Result<Lsn, QueryError> {
         query::read(client, "the WAL flush position").one(statement!(parked, flushed), &[]).await
     }

@@ -1,5 +1,5 @@
-//! Chooses the order in which rows are published from the table. The table does not record the order of commits, so this picks
-//! the best substitute: the id, the transaction id or the creation time.
+//! Chooses the order in which rows are published from the table. The table does not record the order of commits, so
+//! this picks the best substitute: the id, the transaction id or the creation time.
 
 use tokio_postgres::Client;
 
@@ -12,12 +12,12 @@ use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 
-/// Returns the ORDER BY list for rows that were written recently, as in a recovery. None stands for [`BY_AGE`].
+/// Returns the ORDER BY list for rows that were written recently, as in a recovery. `None` stands for [`BY_AGE`].
 pub fn of_new_rows(mapping: &Mapping, columns: &[StreamedColumn]) -> Option<String> {
     id_column(mapping, columns).filter(|id| id.sequence && !id.pooled).map(|id| quote_ident(&id.name))
 }
 
-/// Returns the ORDER BY list for rows that may have been updated since, as in a backfill or a replay. An UPDATE renews the
+/// Returns the ORDER BY list for rows that may have been updated, as in a backfill or a replay. An UPDATE changes the
 /// transaction id, so that is the last resort here. `condition` selects the rows.
 pub async fn of_old_rows(
     client: &Client,
@@ -30,7 +30,8 @@ pub async fn of_old_rows(
     let Some(id) = id_column(mapping, columns).filter(|id| INTEGERS.contains(&id.type_oid) && !id.pooled) else {
         return Ok(by_time);
     };
-    let (name, by_id) = (table.sql(), quote_ident(&id.name));
+    let name = table.sql();
+    let by_id = quote_ident(&id.name);
     // The application assigns the ids, perhaps from a block for each of its instances.
     if let Some(time) = created_at(table, mapping).filter(|_| !id.sequence) {
         let words = [

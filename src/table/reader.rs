@@ -1,10 +1,11 @@
-//! Rows of the outbox, read from the table in one snapshot. They are printed in the text forms of the stream and become the
-//! same [`Row`]s, because they come over a connection of the same kind: a walsender, which can also make a slot in the
-//! transaction that then reads. So the snapshot *is* the slot's consistent point, and no second session has to be kept open
-//! for it.
+//! Reads rows from the outbox table in one snapshot.
 //!
-//! A cursor gives a thousand rows at a time, and they are read from the socket one by one: memory is bounded by the largest
-//! row.
+//! The reader uses a replication connection, so the values have the same text forms as in the stream and become the
+//! same [`Row`]s. That connection can also create a slot in the transaction that then reads. The snapshot is therefore
+//! exactly the slot's consistent point, and no second session has to keep it open.
+//!
+//! A cursor fetches a thousand rows at a time, and they are read from the socket one by one, so memory use is bounded
+//! by the largest row.
 
 use std::sync::Arc;
 
@@ -21,21 +22,23 @@ use crate::units::Lsn;
 const FETCH_ROWS: usize = 1_000;
 const CURSOR: &str = "walpost_rows";
 
-/// Reads one table in one transaction at a time. After an error it must be dropped.
+/// Reads one table, in one transaction at a time. It must be dropped after an error.
 pub struct TableReader {
     connection: Connection,
-    /// Of the server process, so that it can be terminated.
+    /// The id of the server process, so that it can be terminated.
     pid: Option<i32>,
     cursor: Option<Cursor>,
 }
 
+/// The open cursor of a [`TableReader`].
 struct Cursor {
     relation: Arc<Relation>,
     state: CursorState,
-    /// Rows of the fetch that is under way.
+    /// The number of rows that were received from the current fetch.
     taken: usize,
 }
 
+/// Whether a cursor is between fetches, in a fetch, or exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CursorState {
     Idle,
@@ -43,33 +46,33 @@ enum CursorState {
     Ended,
 }
 
-/// A row, and what was asked for beside it.
+/// A row that was read from the table, and whether it is marked as published.
 #[derive(Clone, Debug)]
 pub struct TableRow {
     pub row: Row,
-    /// The value of the column behind those of the relation, a boolean; false where none was asked for.
+    /// The boolean that follows the relation's columns, or false if none was selected.
     pub marked: bool,
 }
 
 impl TableReader {
-    /// Connects. The server process ends within seconds when this side is gone, also while it waits for others to end their
-    /// transactions (where the server's platform can look for that).
+    /// Connects. If the server's platform supports the check, the server process exits within seconds of a disconnect,
+    /// even while it waits for other transactions.
     pub async fn connect(connector: &Connector, application_name: &str) -> Result<TableReader, ConnectError> {
         let mut connection = Connection::connect(connector, application_name).await?;
         let _ = connection.simple_query("SET client_connection_check_interval = '2s'").await;
-        // A replication command does not start the server's clock for that check, a query does, and it runs on.
+        // Only a query starts the timer for that check, not a replication command. The timer then keeps running.
         let rows = connection.simple_query("SELECT pg_backend_pid()").await?;
         let pid = rows.into_iter().flatten().next().flatten();
         Ok(TableReader { connection, pid: pid.and_then(|pid| pid.parse().ok()), cursor: None })
     }
 
-    /// Of the server process.
+    /// Returns the id of the server process.
     pub fn pid(&self) -> Option<i32> {
         self.pid
     }
 
-    /// Begins a read-only transaction. Its snapshot is taken by what comes first: a slot, or rows. Rather an error than
-    /// fewer rows, where row security would leave some out.
+    /// Begins a read-only transaction. Its snapshot is taken when it first creates a slot or reads rows. Reading fails
+    /// if row security would hide rows.
     pub async fn begin(&mut self) -> Result<(), ConnectError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL row_security = off";
         self.connection.simple_query(begin).await.map(|_| ())
@@ -81,10 +84,11 @@ impl TableReader {
         self.connection.simple_query("ROLLBACK").await.map(|_| ())
     }
 
-    /// Creates a slot as the first step of a transaction, which then sees what commits before the slot's consistent point: that is
-    /// returned. What commits after it is what the slot will send. The slot outlives the transaction, however that ends.
+    /// Creates a slot as the first step of a transaction, and returns its consistent point. The transaction sees
+    /// everything that was committed before that point, and the slot sends everything after it. The slot persists even
+    /// if the transaction is rolled back.
     ///
-    /// Waits for every transaction that is open at that moment, as long as it takes.
+    /// This waits without a timeout for all transactions that are open at that moment.
     pub async fn create_slot(&mut self, slot: &str) -> Result<Lsn, ConnectError> {
         let command = protocol::create_slot_with_snapshot(slot, self.connection.server_version());
         self.create(&command).await
@@ -94,26 +98,28 @@ impl TableReader {
         let rows = self.connection.simple_query(command).await?;
         let text = rows.into_iter().next().and_then(|row| row.into_iter().nth(1)).flatten().unwrap_or_default();
         text.parse().map_err(|_| {
-            let odd = ProtocolError::Other(format!("the new slot has no consistent point but {text:?}"));
+            let odd = ProtocolError::Other(format!("the new slot has the invalid consistent point {text:?}"));
             self.connection.failed(command, ConnectionFailure::from(odd))
         })
     }
 
-    /// What the transaction sees, as Postgres prints a `pg_snapshot`. In one that has made a slot, it is what had committed before that.
+    /// Returns the transaction's `pg_snapshot` as text. If the transaction has created a slot, this is the slot's
+    /// snapshot.
     pub async fn snapshot(&mut self) -> Result<String, ConnectError> {
         let rows = self.connection.simple_query("SELECT pg_current_snapshot()").await?;
         Ok(rows.into_iter().flatten().next().flatten().unwrap_or_default())
     }
 
-    /// The same with a slot that nobody reads, and that goes with this connection: for the snapshot and its position alone.
+    /// Like [`TableReader::create_slot`], but creates a temporary slot that serves only to obtain a snapshot and its
+    /// position.
     pub async fn create_temporary_slot(&mut self) -> Result<Lsn, ConnectError> {
         let slot = format!("walpost_moment_{}", self.pid.unwrap_or_default());
         let command = protocol::create_temporary_slot_with_snapshot(&slot);
         self.create(&command).await
     }
 
-    /// Opens the rows of `select`, whose columns are those of `relation`, and then at most one boolean, in place of those that are
-    /// open. Fails where the role may not read the table.
+    /// Opens a cursor for `select`, and closes any previous one. The statement must return the columns of `relation`,
+    /// optionally followed by one boolean. Fails if the role may not read the table.
     pub async fn open(&mut self, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
         if self.cursor.take().is_some() {
             self.connection.simple_query(&format!("CLOSE {CURSOR}")).await?;
@@ -124,17 +130,17 @@ impl TableReader {
         Ok(())
     }
 
-    /// All rows were taken.
+    /// Returns whether all rows have been read.
     pub fn is_at_end(&self) -> bool {
         self.cursor.as_ref().is_none_or(|cursor| cursor.state == CursorState::Ended)
     }
 
-    /// [`TableReader::row`] has to be preceded by [`TableReader::fetch`].
+    /// Returns whether [`TableReader::fetch`] must be called before [`TableReader::row`].
     pub fn needs_fetch(&self) -> bool {
         self.cursor.as_ref().is_some_and(|cursor| cursor.state == CursorState::Idle)
     }
 
-    /// Asks for the next rows. Does not wait for them, and must not be cancelled.
+    /// Requests the next rows without waiting for them. This is not cancel safe.
     pub async fn fetch(&mut self) -> Result<(), ConnectError> {
         let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Idle) else {
             return Ok(());
@@ -144,7 +150,7 @@ impl TableReader {
         sent.map_err(|failure| self.reading(failure))
     }
 
-    /// The next row of what was asked for; None when there is no more of it. Cancel-safe.
+    /// Returns the next row of the current fetch, or `None` at its end. This is cancel safe.
     pub async fn row(&mut self) -> Result<Option<TableRow>, ConnectError> {
         let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.state == CursorState::Fetching) else {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! Marks or deletes the rows that receipts name, and removes the receipts that are no longer needed. Rows are found by their
-//! keys, so the cost does not depend on the size of the table.
+//! Marks or deletes the rows that receipts identify, and removes the receipts that are no longer needed. Rows are found
+//! by their keys, so the cost does not depend on the size of the table.
 //!
 //! ```text
 //!  parked ──resolved──▶ new ──marked, and pruning will need it──▶ marked ──its rows are gone──▶ removed
@@ -21,7 +21,7 @@ use crate::store::receipts::{BATCH_ROWS, ReceiptAccess};
 
 const WHAT: &str = "walpost.receipts";
 
-/// The stages in which a receipt is evidence, those with the oldest receipts first.
+/// The stages in which a receipt is evidence, starting with the stage that has the oldest receipts.
 const STAGES: [&str; 3] = ["marked", "waiting", "new"];
 
 /// One row of `walpost.receipts`.
@@ -31,7 +31,7 @@ struct StoredReceipt {
     witness_columns: Vec<String>,
     keys: Vec<Vec<u8>>,
     witnesses: Vec<Vec<u8>>,
-    /// A row that is not found now will never be.
+    /// Whether a row that is not found now can never appear later.
     is_final: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct ReceiptScan {
     stage: usize,
     /// The last id that was read in that stage.
     after: i64,
-    /// How many batches in a row have kept most of their rows.
+    /// The number of consecutive batches in which most rows were too young to be deleted.
     pub young_batches: u32,
 }
 
@@ -63,8 +63,8 @@ impl ReceiptScan {
         *self = ReceiptScan { stage: self.stage + 1, ..ReceiptScan::default() };
     }
 
-    /// Handles the next batch, and returns how many rows were marked or deleted. Without a `cleaner`, this only removes the
-    /// receipts whose rows the application has deleted.
+    /// Handles the next batch, and returns how many rows were marked or deleted. Without a `cleaner`, this only removes
+    /// the receipts whose rows the application has deleted.
     pub async fn step(
         &mut self,
         client: &Client,
@@ -85,7 +85,8 @@ impl ReceiptScan {
         self.after = last.id;
         let size: usize = receipts.iter().map(|receipt| receipt.keys.len()).sum();
         receipts.sort_by(|a, b| (&a.key_columns, &a.witness_columns).cmp(&(&b.key_columns, &b.witness_columns)));
-        let (mut changed, mut remaining) = (0, 0);
+        let mut changed = 0;
+        let mut remaining = 0;
         for batch in
             receipts.chunk_by(|a, b| (&a.key_columns, &a.witness_columns) == (&b.key_columns, &b.witness_columns))
         {
@@ -97,23 +98,26 @@ impl ReceiptScan {
     }
 }
 
-/// Applies receipts that have the same columns, in one transaction. Returns how many rows were changed, and how many were too
-/// young to be deleted. An error leaves the session in a failed transaction.
+/// Applies receipts that have the same columns, in one transaction. Returns how many rows were changed, and how many
+/// were too young to be deleted. An error leaves the session in a failed transaction.
 async fn apply(
     client: &Client,
     outbox: &Outbox,
     cleaner: Option<&Cleaner>,
     receipts: &[StoredReceipt],
 ) -> Result<(u64, usize), QueryError> {
-    let (table, mode) = (outbox.table.sql(), cleaner.map(|cleaner| cleaner.mode));
+    let table = outbox.table.sql();
+    let mode = cleaner.map(|cleaner| cleaner.mode);
     let rows = query::to(client, mode.map_or("read", CleanupMode::verb), &table);
     let witnesses: Vec<&[u8]> = receipts.iter().flat_map(|receipt| &receipt.witnesses).map(Vec::as_slice).collect();
     let keys = || receipts.iter().flat_map(|receipt| &receipt.keys);
     let key_column = |index| keys().map(|key| key.split(|byte| *byte == 0).nth(index).unwrap_or_default()).collect();
     let key_columns: Vec<Vec<&[u8]>> = (0..receipts[0].key_columns.len()).map(key_column).collect();
     let params: Vec<&dyn Param> = [&witnesses].into_iter().chain(&key_columns).map(|array| array as _).collect();
-    let (mut changed, mut remaining) = (0, HashSet::new());
-    // The statistics of a queue are often those of an empty table, which the planner would rather read whole.
+    let mut changed = 0;
+    let mut remaining = HashSet::new();
+    // The statistics of a queue are often those of an empty table, for which the planner would choose a sequential
+    // scan.
     let has_index = outbox.table.has_primary_key;
     rows.batch(if has_index { "BEGIN; SET LOCAL enable_seqscan = off" } else { "BEGIN" }).await?;
     if let Some((has_receipt, witness)) = condition(outbox, &receipts[0]) {
@@ -125,8 +129,8 @@ async fn apply(
             remaining.extend(rows.all::<Vec<u8>>(&fill(statement!(cleanup, remaining), &words), &params).await?);
         }
     }
-    // Row security may have been enabled since the table was inspected, and a hidden row would lose its receipt. The server
-    // reports that as an error once it may not apply policies.
+    // Row security may have been enabled since the table was inspected, and a hidden row would lose its receipt. With
+    // `row_security = off`, the server reports that as an error.
     if changed < witnesses.len() as u64
         && catalog::hidden_rows(client, &outbox.table, mode.map_or(RowAccess::Select, CleanupMode::access))
             .await?
@@ -134,7 +138,9 @@ async fn apply(
     {
         rows.batch(&format!("SET LOCAL row_security = off; SELECT FROM {table} LIMIT 0")).await?;
     }
-    let (mut removed, mut marked, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut marked = Vec::new();
+    let mut waiting = Vec::new();
     for receipt in receipts.iter().filter(|it| !it.witnesses.iter().any(|witness| remaining.contains(witness))) {
         match mode {
             _ if !receipt.is_final && changed < witnesses.len() as u64 => waiting.push(receipt.id),
@@ -149,11 +155,14 @@ async fn apply(
     Ok((changed, remaining.len()))
 }
 
-/// Returns the SQL condition for the rows of such receipts, and the expression of their witness. None means that one of their
-/// columns was dropped or renamed, so that they prove nothing any more.
+/// Returns the SQL condition for the rows of such receipts, and the expression of their witness. Returns `None` if one
+/// of their columns was dropped or renamed, so that they no longer prove anything.
 fn condition(outbox: &Outbox, receipt: &StoredReceipt) -> Option<(String, String)> {
     let witness = outbox.witness(&receipt.witness_columns)?;
-    let (mut names, mut values, mut arrays, mut aliases) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut values = Vec::new();
+    let mut arrays = Vec::new();
+    let mut aliases = Vec::new();
     for (index, name) in receipt.key_columns.iter().enumerate() {
         let type_name = &outbox.table.column(name)?.type_name;
         names.push(quote_ident(name));

@@ -1,13 +1,12 @@
-//! The SQL steps of a recovery. The command decides their order:
+//! The SQL steps of a recovery, which the command runs in this order:
 //!
-//! ```text
-//!  lock      one recovery of a slot at a time, for as long as its session lives
-//!  begin     the checkpoint says `recovering`: nothing streams, and the horizon stays for another attempt
-//!  finish    the checkpoint of the new slot, in the same statement that ends that state
-//!  give_up   the user continues without the recovery
-//! ```
+//! 1. [`lock`] admits one recovery of a slot at a time, for as long as its session lasts.
+//! 2. [`begin`] marks the checkpoint as `recovering`, so that no relay streams. It keeps the horizon for another
+//!    attempt.
+//! 3. [`finish`] writes the checkpoint of the new slot and ends that state in one statement. Alternatively, [`give_up`]
+//!    continues without the recovery.
 //!
-//! A session that begins or finishes must not run with `synchronous_commit = off`.
+//! A session that begins or finishes a recovery must not run with `synchronous_commit = off`.
 
 use std::collections::BTreeMap;
 
@@ -23,20 +22,23 @@ use crate::sql::fill;
 use crate::store::checkpoint::{Checkpoint, CheckpointState, EpochStart, execute};
 use crate::units::Lsn;
 
-/// Ids of 32 bits compare as older or newer within half of their range; less what may be given out meanwhile.
+/// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
+/// that are assigned in the meantime.
 pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
-/// The oldest transaction first. Its rows are stored in about the order in which they were inserted. (What is older than 2^31
-/// transactions has a negative age: see `statement!(catalog, rows_at_risk)`.)
+/// An ORDER BY list that puts the oldest transaction first. The rows of a transaction are stored in roughly the order
+/// of their insertion. A row that is older than 2^31 transactions has a negative age, as explained at
+/// `statement!(catalog, rows_at_risk)`.
 pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";
 
-/// The condition for rows that this transaction or a later one has written; `statement!(catalog, rows_at_risk)` has the same.
+/// Returns the condition for rows that this transaction or a later one has written. `statement!(catalog, rows_at_risk)`
+/// uses the same condition.
 pub fn written_since(horizon: u64) -> String {
     format!("age(xmin) BETWEEN -100000000 AND age('{horizon}'::xid8::xid)")
 }
 
-/// The condition for the rows at risk: those written since the horizon, and all rows of a child table that was added to the
-/// publication since.
+/// Returns the condition for the rows at risk: those written since the horizon, and all rows of a child table that was
+/// added to the publication since then.
 pub fn at_risk_condition(table: &TableFacts, publication: &PublicationFacts, horizon: u64) -> String {
     let is_new = written_since(horizon);
     if table.children.is_empty() {
@@ -46,7 +48,7 @@ pub fn at_risk_condition(table: &TableFacts, publication: &PublicationFacts, hor
     format!("{is_new} OR tableoid <> {}::oid AND tableoid IN ({added})", table.oid)
 }
 
-/// Takes the lock, which is held until the session ends. Some: it is held by somebody else, whom the text names.
+/// Takes the lock until the session ends. If another session holds it, returns a description of that session.
 pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryError> {
     let query = query::to(client, "take", "the recovery lock");
     if query.one::<bool>(statement!(recovery, lock), &[&slot]).await? {
@@ -56,33 +58,33 @@ pub async fn lock(client: &Client, slot: &str) -> Result<Option<String>, QueryEr
     Ok(Some(holder.map_or("a session that has just ended".to_owned(), |holder| holder.0.to_string())))
 }
 
-/// Gives the lock back, for a session that lives on.
+/// Releases the lock, for a session that remains open.
 pub async fn unlock(client: &Client, slot: &str) -> Result<(), QueryError> {
     query::to(client, "release", "the recovery lock").execute(statement!(recovery, unlock), &[&slot]).await.map(drop)
 }
 
-/// Commits the state `recovering`. False: the checkpoint is not the one that was inspected.
+/// Commits the state `recovering`. Returns false if the checkpoint has changed since it was inspected.
 pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result<bool, QueryError> {
     execute(client, statement!(recovery, begin), &[&record.slot_name, &record.epoch, &record.confirmed_lsn, &holder])
         .await
 }
 
-/// What the checkpoint holds after a recovery.
+/// The contents of the checkpoint after a recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct RecoveredSlot<'a> {
-    /// As it was inspected.
+    /// The checkpoint as it was inspected.
     pub record: &'a Checkpoint,
-    /// The new slot's: everything that committed before it is in Kafka.
+    /// The new slot's consistent point. Every row that was committed before it is in Kafka.
     pub consistent_point: Lsn,
     pub identity: &'a DatabaseIdentity,
     pub table_oid: u32,
     pub kafka_cluster_id: Option<&'a str>,
-    /// From before the slot was made, so that a later change of the publication is noticed.
+    /// The fingerprint from before the slot was created, so that a later change of the publication is detected.
     pub fingerprint: &'a str,
 }
 
-/// Ends the recovery. None, and nothing is changed: the checkpoint is not `recovering` any more, or the slot is not the one that
-/// was made, or it is lost again.
+/// Ends the recovery. Returns `None` and changes nothing if the checkpoint is no longer `recovering`, or if the new
+/// slot was replaced or lost.
 pub async fn finish(client: &Client, new: RecoveredSlot<'_>) -> Result<Option<EpochStart>, QueryError> {
     let params: Params<'_> = &[
         &new.record.slot_name,
@@ -98,18 +100,18 @@ pub async fn finish(client: &Client, new: RecoveredSlot<'_>) -> Result<Option<Ep
     query::checkpoint(client, "write").first(statement!(recovery, finish), params).await
 }
 
-/// Ends the state `recovering` without a recovery. False: it was not that.
+/// Ends the state `recovering` without a recovery. Returns false if the checkpoint was not in that state.
 pub async fn give_up(client: &Client, slot: &str) -> Result<bool, QueryError> {
     execute(client, statement!(recovery, give_up), &[&slot]).await
 }
 
-/// The id of the next transaction, in the 64 bits that do not wrap.
+/// Returns the id of the next transaction, in its 64-bit form that does not wrap around.
 pub async fn next_transaction(client: &Client) -> Result<u64, QueryError> {
     let query = query::read(client, "the next transaction id");
     Ok(query.one::<ParsedText<u64>>(statement!(recovery, next_transaction), &[]).await?.0)
 }
 
-/// The files of a table and of what a read of it reads beside it. See [`rewritten`].
+/// The file node of a table and of each partition or child table, by OID. See [`rewritten`].
 pub type TableStorage = BTreeMap<u32, Option<u32>>;
 
 pub async fn storage(client: &Client, table_oid: u32) -> Result<TableStorage, QueryError> {
@@ -117,8 +119,8 @@ pub async fn storage(client: &Client, table_oid: u32) -> Result<TableStorage, Qu
     Ok(query.all::<(u32, _)>(statement!(recovery, storage), &[&table_oid]).await?.into_iter().collect())
 }
 
-/// Whether a part of the table was rewritten, truncated or taken out between two inspections. A snapshot from between them may
-/// then miss its rows. Partitions added in between do not matter.
+/// Returns whether a part of the table was rewritten, truncated or detached between two inspections. A snapshot from
+/// between them may then miss its rows. Partitions that were added in between do not matter.
 pub fn rewritten(before: &TableStorage, after: &TableStorage) -> bool {
     before.iter().any(|(oid, file)| after.get(oid) != Some(file))
 }
@@ -130,19 +132,20 @@ pub struct StreamedColumn {
     /// For a domain, its base type.
     pub type_oid: u32,
     pub generated: GeneratedColumn,
-    /// A whole number that a sequence gives out: its order is that of the inserts, nearly.
+    /// Whether it is an integer from a sequence, so that its order is close to that of the inserts.
     pub sequence: bool,
-    /// Its sequence gives out ids in blocks, so they do not follow the inserts.
+    /// Whether its sequence hands out ids in blocks, so that they do not follow the order of the inserts.
     pub pooled: bool,
 }
 
-/// All columns of the table.
+/// Reads all columns of the table.
 pub async fn columns(client: &Client, table_oid: u32) -> Result<Vec<StreamedColumn>, QueryError> {
     let query = query::read(client, "the table's columns");
     Ok(query.one::<Json<_>>(statement!(recovery, streamed_columns), &[&table_oid]).await?.0)
 }
 
-/// The table as a Relation message of this publication would describe it: what it leaves out, the checkpoints must leave out, too.
+/// Describes the table as a Relation message of this publication would. Records built from the table must omit the same
+/// columns as those built from the stream.
 pub fn streamed_relation(
     table: &TableFacts,
     columns: &[StreamedColumn],
@@ -162,48 +165,48 @@ pub fn streamed_relation(
     Relation { oid: table.oid, schema: table.schema.clone(), name: table.name.clone(), columns: columns.collect() }
 }
 
-/// Which rows of the table are published again.
+/// The rows of the table that a recovery republishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowsAtRisk {
-    /// Those that were written by this transaction or a later one.
+    /// The rows that were written by this transaction or a later one.
     Since(u64),
     All,
 }
 
-/// Why the checkpoint does not tell which rows are at risk; the user must choose.
+/// The reasons why the checkpoint cannot identify the rows at risk, so that the user must choose them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RiskUnknown {
     #[error(
-        "this is another database cluster (system identifier {now}, recorded {recorded}), so the recorded transaction ids \
-         may mean nothing here"
+        "this is another database cluster (system identifier {now}, recorded {recorded}), so the recorded transaction \
+         ids may not apply to it"
     )]
     Cluster { recorded: String, now: String },
     #[error(
-        "this database is not the one that was recorded (oid {now}, recorded {recorded}), as after restoring a dump: the \
-         recorded transaction ids mean nothing here"
+        "this database is not the one that was recorded (oid {now}, recorded {recorded}), as after restoring a dump, \
+         so the recorded transaction ids do not apply to it"
     )]
     Database { recorded: u32, now: u32 },
     #[error(
-        "the table is not the one that was recorded (oid {now}, recorded {recorded}): it was dropped and made again, \
-         swapped, or restored from a dump, and the transaction ids of its rows need not be those of their first insert"
+        "the table is not the one that was recorded (oid {now}, recorded {recorded}): it was recreated, swapped, or \
+         restored from a dump, so its rows may no longer have their original transaction ids"
     )]
     Table { recorded: u32, now: u32 },
-    #[error("the checkpoint has no horizon, so nothing tells how old the oldest unpublished row is")]
+    #[error("the checkpoint has no horizon, so the age of the oldest unpublished row is unknown")]
     NoHorizon,
     #[error(
-        "the checkpoint's horizon, transaction {horizon}, lies after the server's next transaction, {next}: its transaction ids \
-         went back"
+        "the checkpoint's horizon, transaction {horizon}, is after the server's next transaction, {next}: the server's \
+         transaction ids went back"
     )]
     Ahead { horizon: u64, next: u64 },
     #[error(
-        "the checkpoint's horizon, transaction {horizon}, is more than 2 billion transactions old (the next is {next}): what is \
-         older and what newer can no longer be told"
+        "the checkpoint's horizon, transaction {horizon}, is more than 2 billion transactions old (the next is \
+         {next}), so older rows can no longer be distinguished from newer ones"
     )]
     TooOld { horizon: u64, next: u64 },
 }
 
-/// Which rows may not have been published. `upgraded`: the user states that the cluster was created from the recorded one by
-/// pg_upgrade, which keeps the ids of transactions and tables.
+/// Determines which rows may be unpublished. `upgraded` is the user's statement that pg_upgrade created this cluster
+/// from the recorded one, which preserves the ids of transactions and tables.
 pub fn at_risk(
     record: &Checkpoint,
     identity: &DatabaseIdentity,
@@ -229,24 +232,25 @@ pub fn at_risk(
     }
 }
 
-/// What is read of the table.
+/// The rows and columns to read from the table.
 #[derive(Clone, Debug)]
 pub struct RowSelection<'a> {
     pub table: &'a TableFacts,
-    /// In this order.
+    /// The columns, in the order in which they are selected.
     pub columns: &'a [Column],
-    /// It must be in parentheses if it contains OR. None selects all rows.
+    /// The condition must be in parentheses if it contains OR. `None` selects all rows.
     pub condition: Option<&'a str>,
-    /// As SQL writes it. None: [`BY_AGE`].
+    /// The ORDER BY list. `None` stands for [`BY_AGE`].
     pub order_by: Option<&'a str>,
-    /// In SQL, NULL where a polling relay has not published the row: whether it is set stands behind the columns. None: the table has no mark.
+    /// An SQL expression that is NULL if a polling relay has not published the row. Whether it is set is selected after
+    /// the columns. `None` if the table has no mark.
     pub mark: Option<&'a str>,
-    /// Leave out the marked rows.
+    /// Whether to omit the marked rows.
     pub unmarked_only: bool,
 }
 
 impl RowSelection<'_> {
-    /// The statement.
+    /// Builds the SELECT statement.
     pub fn sql(&self) -> String {
         let mut columns: Vec<String> = self.columns.iter().map(|column| quote_ident(&column.name)).collect();
         columns.extend(self.mark.map(|mark| format!("{mark} IS NOT NULL")));
@@ -256,14 +260,16 @@ impl RowSelection<'_> {
             conditions.push("true".to_owned());
         }
         let order = self.order_by.unwrap_or(BY_AGE);
-        let (columns, conditions, table) = (columns.join(", "), conditions.join(" AND "), self.table.sql());
+        let columns = columns.join(", ");
+        let conditions = conditions.join(" AND ");
+        let table = self.table.sql();
         let words: [(&str, &str); 4] =
             [("columns", &columns), ("outbox_messages", &table), ("conditions", &conditions), ("ordering", order)];
         fill(statement!(recovery, rows_of_the_table), &words)
     }
 }
 
-/// Whether a recovery that was interrupted, or is running, has left its state in the checkpoint.
+/// Returns whether the checkpoint shows a recovery that is running or was interrupted.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
     record.is_some_and(|record| record.state == CheckpointState::Recovering)
 }

@@ -17,20 +17,20 @@ use crate::store::first_rows::integer_id;
 /// The user's criteria. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplayFilter {
-    /// By the time when the row was created, as Postgres reads a time: from this one on.
+    /// The earliest creation time, in any form that Postgres accepts.
     pub since: Option<String>,
-    /// And before this one.
+    /// The creation time before which the selection ends.
     pub until: Option<String>,
     pub ids: Option<(i64, i64)>,
     pub aggregate_type: Option<String>,
-    /// One of them.
+    /// A row must have one of these keys, unless the list is empty.
     pub aggregate_ids: Vec<String>,
-    /// One of them.
+    /// A row must have one of these message ids, unless the list is empty.
     pub message_ids: Vec<String>,
 }
 
 impl ReplayFilter {
-    /// As a condition. An error names the field for which the table has no column.
+    /// Builds the SQL condition. The error is the field for which the table has no column.
     fn sql(&self, column: impl Fn(Field) -> Option<String>) -> Result<String, Field> {
         let of = |field| column(field).ok_or(field);
         let one_of = |texts: &[String]| texts.iter().map(|text| quote_literal(text)).collect::<Vec<_>>().join(", ");
@@ -58,36 +58,39 @@ impl ReplayFilter {
     }
 }
 
-/// Why rows cannot be chosen so.
+/// The reasons why rows cannot be selected for a replay.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayFilterError {
     #[error(
-        "the ids of {0} are not integers, so its rows cannot be replayed in order; name an integer column with columns.id"
+        "the ids of {0} are not integers, so its rows cannot be replayed in order; set columns.id to an integer column"
     )]
     NoIntegerId(String),
-    #[error("{table} has no column for {}; name it with columns.{}, or choose rows by something else", .field.name(), .field.name())]
+    #[error(
+        "{table} has no column for {name}; set columns.{name}, or select the rows by another criterion",
+        name = .field.name()
+    )]
     NoColumn { table: String, field: Field },
     #[error(transparent)]
     Read(#[from] QueryError),
 }
 
-/// The rows of a replay.
+/// The rows that a replay publishes.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayedRows {
-    /// In the order in which they are published.
+    /// Their ids, in the order in which they are published.
     pub ids: Vec<i64>,
-    /// That order in SQL.
+    /// The ORDER BY list that produces that order.
     order_by: String,
     row_id: String,
     pub left_out: LeftOutRows,
 }
 
-/// Selected rows that a replay does not publish.
+/// The numbers of selected rows that a replay does not publish.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 pub struct LeftOutRows {
     pub parked: u64,
     pub discarded: u64,
-    /// The publication excludes them.
+    /// Rows that the publication excludes.
     pub filtered: u64,
 }
 
@@ -133,7 +136,8 @@ pub async fn rows(
 }
 
 impl ReplayedRows {
-    /// Skips the rows up to the one with this id, where an earlier replay ended. Returns false if that place cannot be found.
+    /// Skips the rows up to the one with this id, at which an earlier replay ended. Returns false if that row cannot be
+    /// found.
     pub fn resume_after(&mut self, id: i64) -> bool {
         if self.order_by == self.row_id {
             self.ids.retain(|later| *later > id);
@@ -174,7 +178,8 @@ mod tests {
         let column = |field: Field| (field != Field::AggregateType).then(|| field.name().to_owned());
         assert_eq!(
             choice.sql(column).unwrap(),
-            "true AND created_at >= '2026-12-01'''::timestamptz AND id BETWEEN -3 AND 9 AND aggregate_id::text IN ('a', E'b\\\\')"
+            "true AND created_at >= '2026-12-01'''::timestamptz AND id BETWEEN -3 AND 9 AND aggregate_id::text IN \
+             ('a', E'b\\\\')"
         );
         let choice = ReplayFilter { aggregate_type: Some("order".to_owned()), ..ReplayFilter::default() };
         assert_eq!(choice.sql(column), Err(Field::AggregateType));

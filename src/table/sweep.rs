@@ -1,7 +1,7 @@
 //! Marks or deletes the rows that the horizon covers.
 //!
-//! A table with an integer id is read in batches by id. Any other table is read once into a cursor, and its rows are addressed by
-//! `ctid`; that happens only for `--include-earlier`, and for rows that an earlier release has published.
+//! A table with an integer id is read in batches by id. Any other table is read once into a cursor, and its rows are
+//! addressed by `ctid`. That happens only for `--include-earlier`, and for rows that an earlier release has published.
 
 use std::time::{Duration, Instant};
 
@@ -13,21 +13,22 @@ use crate::postgres::query::{self, QueryError};
 use crate::store::first_rows::integer_id;
 use crate::store::receipts::BATCH_ROWS;
 
-/// A row as one transaction wrote it.
+/// Identifies a row as one transaction wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowVersion {
     /// The integer id, or else a hash of the message id.
     pub id: i64,
-    /// Its `xmin`; without an integer id also its `ctid`.
+    /// The row's `xmin`, followed by its `ctid` if the table has no integer id.
     pub written_by: String,
 }
 
+/// What a scan has found out about one row.
 #[derive(Clone, Debug)]
 struct ScannedRow {
     version: RowVersion,
-    /// The checkpoint is past it.
+    /// Whether the checkpoint has passed the row.
     confirmed: bool,
-    /// A parked, skipped or dead-lettered row is confirmed, but not in Kafka.
+    /// Whether the row was parked, skipped or sent as a dead letter. Such a row is confirmed, but not in its topic.
     parked: bool,
     age_seconds: Option<f64>,
 }
@@ -40,7 +41,7 @@ pub struct CleanupScan {
     /// Every row up to this id is confirmed, so the next scan may start here.
     pub done_to: i64,
     pub is_over: bool,
-    /// How long it took to fill the cursor. None: no cursor was opened.
+    /// The time that it took to fill the cursor, or `None` if no cursor was opened.
     pub cursor_time: Option<Duration>,
 }
 
@@ -73,7 +74,8 @@ impl CleanupScan {
             }
             self.at = row.version.id;
         }
-        // Ids roughly follow time: no old row comes after a whole batch of young ones, and no confirmed row after unconfirmed ones.
+        // Ids roughly follow time, so no old row follows a whole batch of young ones, and no confirmed row follows a
+        // batch of unconfirmed ones.
         self.is_over = rows.len() < BATCH_ROWS || due == 0 || rows.iter().all(|row| !row.confirmed);
         ids
     }
@@ -84,7 +86,7 @@ impl Cleaner {
         integer_id(&self.outbox.table, &self.outbox.mapping)
     }
 
-    /// [`Cleaner::sql`] with the placeholders that identify the version of a row.
+    /// Like [`Cleaner::sql`], but also fills in the placeholders that identify the version of a row.
     fn sweep_sql(&self, statement: &str, words: &[(&str, &str)]) -> String {
         let (address, version, id) = match self.integer_id() {
             Some(id) => (format!("{id} = ANY ($1::int8[])"), "xmin::text", id),
@@ -118,8 +120,9 @@ impl Cleaner {
             pass.is_over = true;
             return Ok(0);
         };
-        let (table, horizon, has_integer_id) =
-            (self.outbox.table.sql(), evidence.horizon.to_string(), self.integer_id().is_some());
+        let table = self.outbox.table.sql();
+        let horizon = evidence.horizon.to_string();
+        let has_integer_id = self.integer_id().is_some();
         let query = query::read(client, &table);
         let scan = |scope: &str| {
             let scope = self.sweep_sql(scope, &[]);
@@ -166,7 +169,8 @@ impl Cleaner {
             return Ok(0);
         }
         let (ids, versions): (Vec<i64>, Vec<&str>) = rows.iter().map(|row| (row.id, &*row.written_by)).unzip();
-        let (table, statement) = (self.outbox.table.sql(), self.sweep_sql(statement!(cleanup, by_version), &[]));
+        let table = self.outbox.table.sql();
+        let statement = self.sweep_sql(statement!(cleanup, by_version), &[]);
         query::to(client, self.mode.verb(), &table).execute(&statement, &[&ids, &versions]).await
     }
 }

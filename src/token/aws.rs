@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, SignatureLocation, SigningSettings, sign};
 use aws_sigv4::sign::v4::SigningParams;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
 use super::{Audience, Token};
 use crate::config::Secret;
@@ -16,7 +17,7 @@ mod io;
 /// The longest lifetime that both services accept.
 const LIFETIME_MAX: Duration = Duration::from_secs(900);
 
-/// Obtains credentials and signs a token with them. Blocks.
+/// Obtains credentials and signs a token with them. This blocks.
 pub fn token(audience: &Audience) -> Result<Token, Diagnosis> {
     let hosts = match audience {
         Audience::Postgres { host, .. } => host,
@@ -34,7 +35,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The region in `b-1.name.id.c2.kafka.REGION.amazonaws.com:9098` or in `name.id.REGION.rds.amazonaws.com`.
+/// Extracts the region from `b-1.name.id.c2.kafka.REGION.amazonaws.com:9098` or `name.id.REGION.rds.amazonaws.com`.
 fn region_of(hosts: &str) -> Option<String> {
     let hosts = hosts.to_ascii_lowercase();
     let (name, _) = hosts.split(',').find_map(|host| host.split_once(".amazonaws.com"))?;
@@ -48,10 +49,7 @@ fn presign(audience: &Audience, region: &str, credentials: Credentials, now: Sys
     let left = credentials.expiry().map_or(LIFETIME_MAX, |at| at.duration_since(now).unwrap_or_default());
     let lifetime = Duration::from_secs(left.min(LIFETIME_MAX).as_secs());
     if lifetime.is_zero() {
-        return Err(Diagnosis::new(
-            "the AWS credentials have expired",
-            "renew them, and check the clock of this machine",
-        ));
+        return Err(Diagnosis::new("the AWS credentials have expired", "renew them, and check the clock of this host"));
     }
     let (service, url) = match audience {
         Audience::Kafka { .. } => {
@@ -95,12 +93,10 @@ fn signed_url(
     Ok(url + &query.collect::<String>())
 }
 
-fn percent_encoded(text: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
+/// Escapes everything except the unreserved characters of RFC 3986, as Signature Version 4 requires.
+fn percent_encoded(text: &str) -> PercentEncode<'_> {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ESCAPED)
 }
 
 #[cfg(test)]
@@ -113,7 +109,7 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// The address and the parameters of a token, in any order and without the client's name.
+    /// Returns the URL and the parameters of a token as a set, without the user agent.
     fn parts(token: &str) -> BTreeSet<String> {
         let mut url = token.to_owned();
         if !token.contains('?') {

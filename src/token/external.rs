@@ -1,4 +1,4 @@
-//! Tokens that another program provides, in a file or on its standard output.
+//! Reads tokens that another program provides, in a file or on its standard output.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::files::{SECRET_BYTES_MAX, read_limited};
 use crate::subprocess::output_limited;
 
 const FORMATS: &str = "provide the token on one line, or a JSON object with the field access_token";
-/// How much of a failed command's standard error is shown.
+/// The number of characters of a failed command's standard error that are shown.
 const MESSAGE_CHARACTERS_MAX: usize = 300;
 /// A longer word, or an argument of at least the shorter length, may be a secret.
 const WORD_LENGTH_MAX: usize = 24;
@@ -20,7 +20,7 @@ const ARGUMENT_LENGTH_MIN: usize = 6;
 
 pub fn from_file(path: &Path) -> Result<Token, Diagnosis> {
     let read = || {
-        // Opening a named pipe would block until somebody writes to it.
+        // Opening a named pipe would block until another process writes to it.
         let metadata = path.metadata()?;
         if !metadata.is_file() {
             return Err(std::io::Error::other("it is not a regular file"));
@@ -35,7 +35,7 @@ pub fn from_file(path: &Path) -> Result<Token, Diagnosis> {
 }
 
 pub fn from_command(words: &[Secret]) -> Result<Token, Diagnosis> {
-    const TRY_IT: &str = "run the command by hand, as walpost's operating system user";
+    const TRY_IT: &str = "run the command manually as walpost's operating system user";
     let (program, arguments) = words.split_first().expect("the settings require a program");
     let started_at = SystemTime::now();
     let output = output_limited(Command::new(program.expose()).args(arguments.iter().map(Secret::expose)));
@@ -51,7 +51,8 @@ pub fn from_command(words: &[Secret]) -> Result<Token, Diagnosis> {
     format::parse(&output.stdout, started_at).map_err(|why| Diagnosis::new(format!("its output {why}"), FORMATS))
 }
 
-/// The beginning of a program's error message, on one line, without the words that could be a token or one of its arguments.
+/// Returns the start of a program's error message on one line, and masks words that could be a token or one of its
+/// arguments.
 pub(super) fn without_secrets<'a>(stderr: &[u8], arguments: impl Iterator<Item = &'a str>) -> String {
     let parts = arguments.flat_map(|argument| argument.split([' ', '=', ':', '\'', '"']));
     let parts = Vec::from_iter(parts.filter(|part| part.len() >= ARGUMENT_LENGTH_MIN && !part.starts_with('-')));

@@ -1,4 +1,4 @@
-//! Finds the token and its expiry in what a file or a command provides. Pure.
+//! Extracts the token and its expiry from the contents of a file or the output of a command. This module does no I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,12 +7,13 @@ use serde_json::{Map, Value};
 use super::Token;
 use crate::config::Secret;
 
-/// As OAuth 2.0, the Azure CLI and other tools name them.
+/// The names of the token's field in OAuth 2.0, the Azure CLI and other tools.
 const TOKEN_FIELDS: [&str; 3] = ["access_token", "accessToken", "token"];
-/// Later times are not meant as seconds, or mean "never".
+/// A larger number is either not in seconds, or means that the token never expires.
 const SECONDS_MAX: f64 = 1e10;
 
-/// `expires_in` is relative to `issued_at`. An error completes a sentence about the source, and never quotes it.
+/// Parses a bare token or a JSON object, whose `expires_in` is relative to `issued_at`. An error completes a sentence
+/// about the source, and never quotes its contents.
 pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<Token, &'static str> {
     let text = str::from_utf8(bytes).map_err(|_| "is not UTF-8 text")?.trim_start_matches('\u{feff}').trim();
     let object: Map<String, Value> = match text.starts_with('{') {
@@ -27,7 +28,7 @@ pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<Token, &'static str>
         return Err("is empty");
     }
     if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("contains spaces, several lines, or other characters that no token has");
+        return Err("contains spaces, line breaks or other characters that are invalid in a token");
     }
     let after = |start: SystemTime, field: Option<&Value>| start.checked_add(seconds(field?)?);
     let expiries = [
@@ -38,13 +39,13 @@ pub fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<Token, &'static str>
     Ok(Token { value: Secret::new(value), expires_at: expiries.into_iter().flatten().min() })
 }
 
-/// Azure sends numbers as strings.
+/// Parses a number of seconds, which Azure sends as a string.
 fn seconds(value: &Value) -> Option<Duration> {
     let seconds = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;
     Duration::try_from_secs_f64(seconds).ok().filter(|_| seconds < SECONDS_MAX)
 }
 
-/// The signature is not verified: that is the server's task.
+/// Decodes the claims of a JWT. The signature is not verified, because that is the server's task.
 fn jwt_claims(token: &str) -> Option<Value> {
     let mut claims = token.split('.').nth(1)?.replace('-', "+").replace('_', "/");
     while !claims.len().is_multiple_of(4) {

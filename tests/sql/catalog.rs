@@ -71,7 +71,7 @@ async fn the_plan_is_done_once_it_was_run_whatever_the_names() {
     let TableLookup::Found(table) = found else { panic!("{found:?}") };
     let role = server::role(&relay, Some(&table)).await.unwrap();
     assert!(role.replication && !role.superuser);
-    assert_eq!((role.table_select, role.table_schema_usage, role.walpost_usage), (Some(true), Some(true), Some(true)));
+    assert_eq!((role.table_select, role.table_schema_usage), (Some(true), Some(true)));
     assert_eq!((role.table_owner, role.checkpoint_missing), (Some(false), Some(vec![])));
     // A relay's role can begin and keep its record with these rights.
     let identity = catalog::identity(&relay).await.unwrap();
@@ -236,8 +236,8 @@ async fn the_server_and_its_limits_are_read_also_by_a_plain_role() {
     }
     let plain = database.as_role("walpost_sql_plain").await;
     let role = server::role(&plain, Some(&database.table().await)).await.unwrap();
-    assert!(!role.replication && !role.superuser && !role.replication_member && !role.create_in_database);
-    assert_eq!((role.table_select, role.walpost_usage), (Some(false), Some(false)));
+    assert!(!role.replication && !role.superuser && !role.replication_member);
+    assert_eq!(role.table_select, Some(false));
     assert_eq!(role.checkpoint_missing.unwrap().len(), 4);
     assert_eq!(server::pending_setting(&plain, "wal_level").await, None);
     let configured = if database.version >= 190_000 { "replica" } else { "logical" };

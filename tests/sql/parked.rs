@@ -166,7 +166,7 @@ async fn a_value_by_reference_is_read_from_the_outbox_or_said_to_be_gone() {
     }
     assert_eq!(found[0], (Some("{\"n\": \"ü\"}".into()), String::new()));
     assert!(found[1..].iter().all(|(value, _)| value.is_none()));
-    for (index, word) in [(1, "no row"), (2, "no_such"), (3, "no_such_table"), (4, "type")] {
+    for (index, word) in [(1, "no longer exists"), (2, "no_such"), (3, "no_such_table"), (4, "type")] {
         assert!(found[index].1.contains(word), "{}", found[index].1);
     }
     database.clean_up().await;

@@ -166,7 +166,7 @@ async fn a_publication_that_was_changed_is_accepted_where_it_is_and_one_made_ane
     let at = database.slot_at().await;
     database.sql("ALTER PUBLICATION walpost SET (publish = 'insert, update')").await;
     let error = database.setup_fails(SetupArgs::default()).await;
-    assert!(error.to_string().contains("what is published was changed"), "{error}");
+    assert!(error.to_string().contains("the publication or its table has changed"), "{error}");
     database.setup(accept_gap()).await;
     assert_eq!(database.slot_at().await, at);
 

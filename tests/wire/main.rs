@@ -52,7 +52,7 @@ async fn each_authentication_method_logs_in_or_names_the_cause() {
         ("user=relay sslmode=disable", "plain"),
         ("user=clear password='clear secret' sslmode=disable", "plain"),
         ("user=clear password=wrong sslmode=disable", "the password of \"clear\" is wrong"),
-        ("user=clear sslmode=disable", "none is given"),
+        ("user=clear sslmode=disable", "none is configured"),
         ("user=hashed password='md5 secret' sslmode=disable", "plain"),
         ("user=hashed password='md5 wrong' sslmode=disable", "SQLSTATE 28P01"),
         ("user=scram password='pä ß \u{2168}' sslmode=disable", "plain"),
@@ -69,7 +69,7 @@ async fn each_authentication_method_logs_in_or_names_the_cause() {
     ];
     check(&server, &table).await;
     let passfile = format!("user=passfile passfile={passfile} sslmode=disable");
-    check(&server, &[(&passfile, "plain"), (&format!("{passfile} host=localhost"), "none is given")]).await;
+    check(&server, &[(&passfile, "plain"), (&format!("{passfile} host=localhost"), "none is configured")]).await;
 
     let error = server.connection("user=norepl").await.unwrap_err();
     assert_eq!((error.kind(), error.sqlstate()), (ErrorKind::NotPermitted, Some("42501")), "{error}");
@@ -104,7 +104,7 @@ async fn every_sslmode_does_what_libpq_does() {
         (format!("sslmode=verify-ca sslrootcert={ca} sslcrl={none}"), "TLS"),
         (format!("sslmode=verify-ca sslrootcert={ca} sslcrl={revoked}"), "revoked"),
         (format!("sslmode=require user=certified sslcert={crt} sslkey={key}"), "TLS"),
-        ("sslmode=require user=certified".to_owned(), "as sslcert and its key as sslkey"),
+        ("sslmode=require user=certified".to_owned(), "and sslkey to its key"),
         ("sslmode=require ssl_min_protocol_version=TLSv1.3".to_owned(), "TLS"),
     ];
     let rows: Vec<(&str, &str)> = rows.iter().map(|(settings, expected)| (settings.as_str(), *expected)).collect();
@@ -123,7 +123,7 @@ async fn a_server_without_tls_is_refused_or_taken_as_the_mode_says() {
     let table = [
         ("sslmode=allow", "plain"),
         ("sslmode=prefer", "plain"),
-        ("sslmode=require", "the server does not offer TLS, and sslmode=require"),
+        ("sslmode=require", "the server does not offer TLS, but sslmode=require"),
     ];
     check(&server, &table).await;
 }
@@ -146,9 +146,9 @@ async fn hosts_are_tried_in_order_and_all_named() {
         (format!("port={port} target_session_attrs=read-write"), "plain"),
         (format!("port={port} target_session_attrs=prefer-standby"), "plain"),
         (format!("port={port} target_session_attrs=standby"), "ReadOnly: "),
-        (format!("port={dead}"), "nothing listens there"),
-        (format!("port={silent} connect_timeout=1"), "no answer within 1 s"),
-        ("host=/nonexistent".to_owned(), "no socket file there"),
+        (format!("port={dead}"), "nothing is listening there"),
+        (format!("port={silent} connect_timeout=1"), "no response within 1 s"),
+        ("host=/nonexistent".to_owned(), "the socket file does not exist"),
     ];
     let rows: Vec<(&str, &str)> = rows.iter().map(|(settings, expected)| (settings.as_str(), *expected)).collect();
     check(&server, &rows).await;

@@ -1,4 +1,4 @@
-//! The judgement as a table: every rule, and every pair of rules whose order matters.
+//! Tests of every rule, and of every pair of rules whose order matters.
 
 use super::*;
 use crate::catalog::slot::WalStatus;
@@ -53,7 +53,7 @@ fn record() -> Checkpoint {
     }
 }
 
-/// A situation, whole by default, that each case changes.
+/// The inputs of the decision. They describe a healthy slot until a test changes them.
 struct Case {
     slot: Option<SlotFacts>,
     record: Option<Checkpoint>,
@@ -121,14 +121,14 @@ fn an_unchanged_history_resumes_at_what_was_confirmed() {
     let resume = |lsn| ResumeVerdict::Resume { start_lsn: Lsn(lsn) };
     assert_eq!(case(|_| ()), resume(0x1000));
     assert_eq!(with_record(|r| r.state = CheckpointState::SignedOff), resume(0x1000));
-    // The slot moved back over a clean restart (up to 16): our own position is asked for.
+    // Up to Postgres 16, the slot can move back in a clean restart, so the relay requests its own position.
     assert_eq!(with_record(|r| r.confirmed_lsn = Lsn(0x1800)), resume(0x1800));
-    // What was confirmed but could not be recorded counts within the process.
+    // Within a process, a position that was confirmed but not checkpointed also applies.
     assert_eq!(case(|c| c.memory = remembered(0x1800)), resume(0x1800));
     assert_eq!(case(|c| c.memory = remembered(0x0800)), resume(0x1000));
-    // A server that ends exactly at what was confirmed has lost nothing.
+    // A server whose WAL ends exactly at the confirmed position has lost nothing.
     assert_eq!(case(|c| c.identity.flush_lsn = Lsn(0x1000)), resume(0x1000));
-    // Not known is not different.
+    // An unknown value is not treated as a difference.
     assert_eq!(case(|c| c.kafka = None), resume(0x1000));
     assert_eq!(with_record(|r| r.kafka_cluster_id = None), resume(0x1000));
     assert_eq!(case(|c| c.fingerprint = None), resume(0x1000));
@@ -184,10 +184,8 @@ fn a_slot_ahead_of_what_was_confirmed_is_a_gap() {
         c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.identity.timeline = Some(4);
     });
-    assert!(
-        matches!(promoted, ResumeVerdict::Gap { diagnosis: Diagnosis { reason, .. }, .. } if reason.contains("from 3 to 4"))
-    );
-    // What the process confirmed closes it.
+    assert!(matches!(promoted, ResumeVerdict::Gap { diagnosis, .. } if diagnosis.reason.contains("from 3 to 4")));
+    // A position that this process confirmed closes the gap.
     let confirmed = case(|c| {
         c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
         c.memory = remembered(0x1000);
@@ -221,8 +219,8 @@ fn a_memory_of_another_server_does_not_count_against_the_record() {
     assert_eq!(moved, ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
 }
 
-/// The commit LSNs that were read above the confirmed one will be given to other rows: no token may be used again, and
-/// nothing that is remembered may be skipped.
+/// The server will reuse the commit LSNs that were read beyond the confirmed position. The relay must therefore neither
+/// reuse a token nor skip a row that it remembers.
 #[test]
 fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
     let end = identity().flush_lsn;
@@ -232,7 +230,7 @@ fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
     assert_eq!(at(Lsn(end.0 + 1)), "new epoch");
 }
 
-/// Its log has grown past everything that was read, and not even the timeline tells.
+/// The server's WAL has grown past everything that was read, and its timeline is unchanged.
 #[test]
 fn a_record_that_has_gone_back_is_an_older_copy_of_the_disk() {
     let committed =
@@ -241,7 +239,7 @@ fn a_record_that_has_gone_back_is_an_older_copy_of_the_disk() {
     assert_eq!(kind(&committed(Lsn(0x1001))), "new epoch");
 }
 
-/// On a history that survived another one, the slot is judged by its checkpoint alone.
+/// In a history that has replaced another one, only the checkpoint applies.
 #[test]
 fn what_was_confirmed_on_a_lost_history_hides_no_gap() {
     let gap = |change: fn(&mut Case)| {
@@ -255,7 +253,7 @@ fn what_was_confirmed_on_a_lost_history_hides_no_gap() {
     assert_eq!(gap(|c| c.identity.timeline = Some(4)), "gap");
     assert_eq!(gap(|c| c.identity.flush_lsn = Lsn(0x17ff)), "gap");
     assert_eq!(gap(|c| c.memory.as_mut().unwrap().recorded = Lsn(0x1000)), "gap");
-    // A slot that the server copied from the old primary is where that had been told.
+    // A synchronized slot is at the position that was confirmed to the old primary.
     let copied = |c: &mut Case| {
         c.identity.timeline = Some(4);
         c.slot.as_mut().unwrap().flags.synced = true;
@@ -294,7 +292,7 @@ fn a_slot_that_is_gone_or_invalidated_is_lost_if_it_was_ever_ours() {
     assert!(reason.contains("idle_replication_slot_timeout"), "{reason}");
     assert_eq!(kind(&with_slot(|s| s.wal_status = Some(WalStatus::Lost))), "lost");
     assert_eq!(kind(&with_slot(|s| s.health.conflicting = Some(true))), "lost");
-    // An invalidated slot that nobody recorded is lost too: it can never be taken over.
+    // An invalidated slot without a checkpoint is also lost, because it can never be adopted.
     let unrecorded = case(|c| {
         c.record = None;
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
@@ -368,7 +366,7 @@ fn ownership_is_judged_before_everything_else() {
     ] {
         assert_eq!(kind(&foreign(change)), "refused");
     }
-    // A slot of another database with our name is not our slot lost.
+    // A slot with the same name in another database is refused rather than reported as lost.
     let wrong_database = case(|c| {
         c.identity.database = "appp".into();
         c.identity.database_oid = 9;

@@ -1,4 +1,4 @@
-//! Plans as the operator would read them, for databases that lack this or that.
+//! Tests of the plans for databases in various states.
 
 use super::*;
 use crate::catalog::{GeneratedColumn, Persistence, RelationKind, TableLookup, usable};
@@ -28,7 +28,7 @@ fn table() -> TableFacts {
 }
 
 fn column(name: &str, type_name: &str) -> ColumnFacts {
-    // An unmapped column of JSON is what makes a column list worthwhile.
+    // An unmapped JSON column makes a column list worthwhile.
     let type_oid = if name == "attempts" { crate::pgoutput::oid::JSONB } else { 25 };
     ColumnFacts {
         name: name.into(),
@@ -85,7 +85,8 @@ fn strings(names: &[&str]) -> Vec<String> {
 }
 
 fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&SlotFacts>) -> SetupPlan {
-    let (name, table) = (name(), table());
+    let name = name();
+    let table = table();
     let columns = Some(strings(&["aggregate_id", "payload"]));
     let wanted = DesiredState {
         table: &name,
@@ -189,7 +190,7 @@ fn a_table_joins_a_publication_only_under_a_lock_that_gives_up() {
         added,
         format!("{locked}ALTER PUBLICATION walpost ADD TABLE public.outbox_messages (aggregate_id, payload);\nCOMMIT;")
     );
-    // The same for a new publication, when a slot reads already.
+    // A new publication also needs the lock if a slot already exists.
     assert!(sql_of(&planned(170_000, None, Some(&slot())), StepKind::Publication).starts_with(locked));
 }
 

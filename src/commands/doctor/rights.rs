@@ -126,11 +126,9 @@ mod tests {
             replication: true,
             bypass_row_security: false,
             replication_member: false,
-            create_in_database: false,
             table_schema_usage: Some(true),
             table_select: Some(true),
             table_owner: Some(false),
-            walpost_usage: Some(true),
             checkpoint_missing: Some(Vec::new()),
             parked_missing: Some(Vec::new()),
         }

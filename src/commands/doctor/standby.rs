@@ -222,7 +222,7 @@ mod tests {
         lacks(|standby| standby.slot = None, "SELECT pg_create_physical_replication_slot");
         lacks(|standby| standby.feedback = false, "hot_standby_feedback = on");
         lacks(|standby| standby.has_logical_slots = false, "sync_replication_slots = on");
-        lacks(|standby| standby.has_logical_slots = false, "wal_level = logical  # takes a restart");
+        lacks(|standby| standby.has_logical_slots = false, "wal_level = logical  # needs a restart");
     }
 
     #[test]

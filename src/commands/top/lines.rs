@@ -262,6 +262,9 @@ mod tests {
     #[test]
     fn says_plainly_that_no_relay_answers() {
         let text = shown(Some(&Err(RequestError::Off)), 80, 24, true).join("\n");
-        assert!(text.starts_with("No relay answers\nno relay can be asked") && text.ends_with("q ends this"), "{text}");
+        assert!(
+            text.starts_with("No relay answers\ncannot query the relay") && text.ends_with("q ends this"),
+            "{text}"
+        );
     }
 }

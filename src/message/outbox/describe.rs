@@ -1,5 +1,5 @@
-//! Messages and rows as text for logs: short, to be recognised by, and whole, for `on_poison = "skip"`, where the log
-//! line is all that is left of a row.
+//! Formats messages and rows for logs. The short form identifies a message. The full form is for `on_poison = "skip"`,
+//! where the log line is the only remaining copy of the row.
 
 use std::fmt;
 
@@ -8,14 +8,14 @@ use serde_json::{Map, Value as Json, json};
 use super::{OutboxMessage, column_bytes};
 use crate::pgoutput::Row;
 
-/// How much of a key or topic a log line shows.
+/// The number of characters of a key or topic that a log line shows.
 const SHOWN_CHARS: usize = 64;
 
-/// How much of one value the whole text holds; a log line of any size would only move the problem.
+/// The number of bytes of each value that the full form includes, which keeps log lines bounded.
 const WHOLE_BYTES: usize = 64 * 1024;
 
 impl OutboxMessage {
-    /// `message_id 42, aggregate_id "order-7", topic "orders"`: for log lines about a message.
+    /// Identifies the message for a log line, as in `message_id "42", aggregate_id "order-7", topic "orders"`.
     pub fn describe(&self) -> String {
         let key = self.aggregate_id.as_ref().map_or("NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let route = match (&self.topic, &self.aggregate_type) {
@@ -27,15 +27,15 @@ impl OutboxMessage {
     }
 }
 
-/// Every column of a row as a JSON object on one line. Invalid UTF-8 appears as `{"escaped": "\\xff..."}`, and a value above 64 KiB as
-/// its beginning and size.
+/// Formats all columns of a row as a JSON object on one line. Invalid UTF-8 appears as `{"escaped": "\\xff..."}`, and a
+/// value above 64 KiB is truncated and given with its size.
 pub fn row_json(row: &Row) -> String {
     object_json(
         row.relation.columns.iter().enumerate().map(|(index, column)| (column.name.as_str(), column_bytes(row, index))),
     )
 }
 
-/// Named values as a JSON object on one line.
+/// Formats named values as a JSON object on one line.
 pub fn object_json<'a>(values: impl IntoIterator<Item = (&'a str, Option<&'a [u8]>)>) -> String {
     let members = values.into_iter().map(|(name, value)| (name.to_owned(), value.map_or(Json::Null, whole)));
     Json::Object(members.collect::<Map<_, _>>()).to_string()
@@ -44,7 +44,7 @@ pub fn object_json<'a>(values: impl IntoIterator<Item = (&'a str, Option<&'a [u8
 fn whole(value: &[u8]) -> Json {
     let text = |bytes| match std::str::from_utf8(bytes) {
         Ok(text) => ("text", text.to_owned()),
-        // A cut may go through a character.
+        // The truncation may have split a character.
         Err(error) if bytes.len() < value.len() && error.error_len().is_none() => {
             ("text", String::from_utf8_lossy(bytes.get(..error.valid_up_to()).unwrap_or_default()).into_owned())
         }
@@ -62,7 +62,7 @@ fn whole(value: &[u8]) -> Json {
     }
 }
 
-/// A user's text for a terminal: whole and without quotes, but with control characters escaped.
+/// Displays user-supplied text in full and without quotes, but with control characters escaped.
 pub struct Printable<'a>(pub &'a str);
 
 impl fmt::Display for Printable<'_> {
@@ -77,12 +77,13 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
-/// Bytes of a user in a sentence: quoted, control characters escaped, at most 64 characters, and then how long it is.
+/// Displays user-supplied bytes in quotes, with control characters escaped. After 64 characters, the text is truncated
+/// and its length is given.
 pub struct QuotedBytes<'a>(pub &'a [u8]);
 
 impl fmt::Display for QuotedBytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // No character takes more than four bytes, and one byte more shows that there is more.
+        // A character has at most four bytes, and one more character reveals whether the text continues.
         let beginning = self.0.get(..SHOWN_CHARS * 4 + 4).unwrap_or(self.0);
         let text = String::from_utf8_lossy(beginning);
         let mut chars = text.chars();

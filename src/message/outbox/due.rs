@@ -1,37 +1,30 @@
-//! Whether a row says that it is not due yet (`available_at`, the back-off of a polling relay).
+//! Detects rows that are not yet due according to `available_at`, which a polling relay uses to delay them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Clocks differ, and a row is read a moment after it was written.
+use jiff::civil::{DateTime, datetime};
+use jiff::fmt::temporal::DateTimeParser;
+
+/// The tolerance allows for clock skew between Postgres and the relay.
 const TOLERANCE: Duration = Duration::from_secs(60);
 
-/// Whether the text of a timestamp, as Postgres prints it in ISO style and in UTC, lies more than a minute after `now`.
-/// `infinity` does; what cannot be read does not.
+/// Returns whether a timestamp, as Postgres prints it in ISO style and UTC, is more than a minute after `now`. That is
+/// true for `infinity`, and false for text that cannot be parsed.
 pub fn is_ahead(text: &[u8], now: SystemTime) -> bool {
-    if text == b"infinity" {
+    // Postgres allows years of up to six digits, but jiff ends at 9999.
+    let year_digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if text == b"infinity" || matches!(year_digits, 5 | 6) && text.get(year_digits) == Some(&b'-') {
         return true;
     }
-    let Some(seconds) = std::str::from_utf8(text).ok().and_then(unix_seconds) else { return false };
     let now = (now + TOLERANCE).duration_since(UNIX_EPOCH).unwrap_or_default();
-    seconds > i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+    unix_seconds(text).is_some_and(|seconds| seconds > i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// `2026-11-30 16:00:00`, with or without a fraction and `+00` behind it. Up to Postgres' last year; `BC` is not read.
-fn unix_seconds(text: &str) -> Option<i64> {
-    let (date, time) = text.split_once(' ')?;
-    let mut date = date.splitn(3, '-').map(str::parse::<i64>);
-    let (year, month, day) = (date.next()?.ok()?, date.next()?.ok()?, date.next()?.ok()?);
-    let mut time = time.get(..8)?.splitn(3, ':').map(str::parse::<i64>);
-    let (hour, minute, second) = (time.next()?.ok()?, time.next()?.ok()?, time.next()?.ok()?);
-    let possible = (1..=12).contains(&month) && (1..=31).contains(&day) && (0..=294_276).contains(&year);
-    if !possible || !(0..=24).contains(&hour) || !(0..60).contains(&minute) || !(0..=60).contains(&second) {
-        return None;
-    }
-    // Counted from March, so that the leap day is the last day of its year.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    let days = year * 365 + leap_days + (153 * month + 2) / 5 + day - 1 - 719_468;
-    Some(days * 86_400 + hour * 3_600 + minute * 60 + second)
+/// Parses a timestamp such as `2026-11-30 16:00:00`, and ignores any fraction and zone that follow it.
+fn unix_seconds(text: &[u8]) -> Option<i64> {
+    const UNIX_START: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+    let text = text.get(.."2026-11-30 16:00:00".len()).filter(|text| text[10] == b' ')?;
+    Some(DateTimeParser::new().parse_datetime(text).ok()?.duration_since(UNIX_START).as_secs())
 }
 
 #[cfg(test)]
@@ -41,11 +34,11 @@ mod tests {
 
     #[test]
     fn a_moment_is_read_as_postgres_prints_it() {
-        assert_eq!(unix_seconds("1970-01-01 00:00:00"), Some(0));
-        assert_eq!(unix_seconds("2000-02-29 23:59:59.5+00"), Some(951_868_799));
-        assert_eq!(unix_seconds("2026-11-30 16:00:00"), Some(1_796_054_400));
-        assert_eq!(unix_seconds("1969-12-31 23:59:59"), Some(-1));
-        assert_eq!(unix_seconds("16:00"), None);
+        assert_eq!(unix_seconds(b"1970-01-01 00:00:00"), Some(0));
+        assert_eq!(unix_seconds(b"2000-02-29 23:59:59.5+00"), Some(951_868_799));
+        assert_eq!(unix_seconds(b"2026-11-30 16:00:00"), Some(1_796_054_400));
+        assert_eq!(unix_seconds(b"1969-12-31 23:59:59"), Some(-1));
+        assert_eq!(unix_seconds(b"16:00"), None);
     }
 
     #[test]
@@ -55,6 +48,8 @@ mod tests {
             ("2026-11-30 16:00:59", false),
             ("2026-11-30 16:01:01", true),
             ("2026-11-30 15:00:00+00", false),
+            ("9999-12-31 23:59:59+00", true),
+            ("12026-11-30 16:00:00", true),
             ("infinity", true),
             ("-infinity", false),
             ("", false),
@@ -66,7 +61,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(text: String, digits in "[0-9]{0,20}-[0-9]{0,20}-[0-9]{0,20} [0-9]{0,4}:[0-9:]{0,9}") {
+        fn no_text_makes_it_panic(text: String, digits in "[0-9]{0,20}-[0-9]{0,20}-[0-9]{0,20} \
+                                                           [0-9]{0,4}:[0-9:]{0,9}") {
             is_ahead(text.as_bytes(), SystemTime::now());
             is_ahead(digits.as_bytes(), SystemTime::now());
         }

@@ -1,5 +1,5 @@
-//! What `columns.*` and the braces of the topic template may name: a column, a member of the JSON in it, the whole row, and filters on the
-//! text. Parsed once; [`super::reader`] reads rows with it.
+//! Parses column expressions, which appear in `columns.*` and in the braces of the topic template. An expression
+//! selects a column, a JSON field within it or the whole row, and may apply filters. [`super::reader`] evaluates it.
 //!
 //! ```text
 //! aggregate_id    payload->>'orderId'    payload.data.orderNo    "Content"->'Value'    resource_class|last|snake    *
@@ -7,35 +7,37 @@
 
 use std::fmt;
 
-/// A column, a path into its JSON, and filters.
+/// A parsed column expression, which consists of a source and the filters that are applied to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expression {
     pub source: ValueSource,
     pub filters: Vec<Filter>,
 }
 
+/// The part of a row that an expression selects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueSource {
-    /// `*`: the whole row as a JSON object.
+    /// The whole row as a JSON object, written `*`.
     Row,
     Column {
         name: String,
         path: Vec<PathStep>,
-        /// `->` at the end: a string keeps its quotes.
+        /// Whether the path ends with `->`, so that a string keeps its quotes.
         as_json: bool,
     },
 }
 
-/// One step of a path, as Postgres' `->` takes it.
+/// One step of a JSON path, like the operand of the Postgres operator `->`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathStep {
     Member(String),
-    /// Counted from 0.
+    /// An array element, counted from 0.
     Element(usize),
-    /// A member whose name is like one of these. Settings cannot express this.
+    /// A field whose normalized name is one of these. Settings cannot express this.
     Like(&'static [&'static str]),
 }
 
+/// A transformation that follows a `|` in an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filter {
     Last,
@@ -60,20 +62,20 @@ impl Filter {
     }
 }
 
-/// The text names nothing that could be read.
+/// The reasons why a column expression is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpressionError {
-    #[error("there is no filter {0:?}; there are last, lower, snake, kebab and base64")]
+    #[error("there is no filter {0:?}; the filters are last, lower, snake, kebab and base64")]
     UnknownFilter(String),
     #[error("no column is named before the path or the filter")]
     NoColumn,
-    #[error("the path ends with an arrow or a dot; name a member after it, as in payload->>'order_id'")]
+    #[error("the path ends with an arrow or a dot; add a field name after it, as in payload->>'order_id'")]
     NoMember,
     #[error("a quote is not closed")]
     Unclosed,
-    #[error("a path counts the elements of an array from 0, not from their end")]
+    #[error("array indexes start at 0, and negative indexes are not supported")]
     FromTheEnd,
-    #[error("->> gives a text, in which no further member can be found; only the last arrow may be ->>")]
+    #[error("->> returns a string, which has no fields; only the last arrow may be ->>")]
     MemberOfText,
 }
 
@@ -87,7 +89,7 @@ impl Expression {
     }
 }
 
-/// At the first `|` outside of quotes.
+/// Splits an expression at the first `|` outside of quotes.
 fn split_filters(text: &str) -> (&str, Option<&str>) {
     let mut quote = None;
     for (at, char) in text.char_indices() {
@@ -106,7 +108,9 @@ fn column(text: &str) -> Result<ValueSource, ExpressionError> {
     if name.is_empty() {
         return Err(ExpressionError::NoColumn);
     }
-    let (mut path, mut as_json, mut is_text) = (Vec::new(), false, false);
+    let mut path = Vec::new();
+    let mut as_json = false;
+    let mut is_text = false;
     while !rest.is_empty() {
         if is_text {
             return Err(ExpressionError::MemberOfText);
@@ -138,7 +142,7 @@ fn column(text: &str) -> Result<ValueSource, ExpressionError> {
     Ok(ValueSource::Column { name, path, as_json })
 }
 
-/// A name, quoted or up to the next arrow or point, and what follows it.
+/// Parses a name that is quoted or that ends at the next arrow or dot, and returns it with the remaining text.
 fn word(text: &str) -> Result<(String, &str), ExpressionError> {
     let Some(quote) = text.chars().next().filter(|char| matches!(char, '\'' | '"')) else {
         let end = text.find("->").into_iter().chain(text.find('.')).min().unwrap_or(text.len());
@@ -158,7 +162,7 @@ fn word(text: &str) -> Result<(String, &str), ExpressionError> {
     Err(ExpressionError::Unclosed)
 }
 
-/// As Postgres writes a path, from the first arrow on.
+/// Displays a JSON path in SQL syntax, starting with the first arrow. The flag selects `->` for the last step.
 pub(super) struct PathSql<'a>(pub &'a [PathStep], pub bool);
 
 impl fmt::Display for PathSql<'_> {

@@ -1,10 +1,10 @@
-//! What a column can mean, and the names by which a column with that meaning is known.
+//! The fields of an outbox message, and the column names under which each is commonly found.
 
 use crate::config::{Columns, Preset};
 use crate::pgoutput::Column;
 use crate::pgoutput::oid::{INTEGERS, LARGE_OBJECT, TIMES};
 
-/// What a column means to walpost. Each is a setting `columns.<name>`.
+/// A field of an outbox message. Each has a setting `columns.<name>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Field {
     Id,
@@ -75,10 +75,10 @@ impl Field {
         }
     }
 
-    /// The names that a preset's table has for it.
+    /// Returns the column names of this field in a preset's table.
     pub(super) fn preset_names(self, preset: Preset) -> Vec<&'static str> {
         let names: &[&str] = match (preset, self) {
-            // Framed values are for those who ask for them.
+            // These fields are used only if a setting names them.
             (_, Field::SchemaId | Field::Partition) => &[],
             (Preset::Debezium | Preset::EventRouter, Field::Id) => &[],
             (Preset::Debezium | Preset::EventRouter, Field::MessageId) => &["id"],
@@ -93,7 +93,8 @@ impl Field {
         names.to_vec()
     }
 
-    /// Names that other tables have for it, as [`plain`] writes them. They count if the table lacks the preset's name.
+    /// Returns the column names of this field in other tables, normalized by [`plain`]. They apply if the table lacks
+    /// the preset's name.
     pub(super) fn other_names(self) -> &'static [&'static str] {
         match self {
             Field::Id => &["id"],
@@ -152,14 +153,14 @@ impl Field {
             ],
             Field::Headers => &["headers", "metadata", "meta", "eventheaders", "messageheaders", "eventmetadata"],
             Field::CreatedAt => &["createdat", "created", "createdon", "occurredat", "occurredon", "timestamp"],
-            // A name that stands in the table alone would lead rows away from the topic of the template.
+            // Inferring a topic column from its name would divert rows from the template's topic.
             Field::Topic => &[],
             Field::AvailableAt | Field::SchemaId => &[],
             Field::Partition => &["partition", "kafkapartition"],
         }
     }
 
-    /// Whether a column of this type can have it, where only its name speaks for it.
+    /// Returns whether the column's type is suitable for this field, if only its name suggests it.
     pub(super) fn fits(self, column: &Column) -> bool {
         match self {
             Field::Partition => INTEGERS.contains(&column.type_oid),
@@ -169,7 +170,7 @@ impl Field {
     }
 }
 
-/// Names of columns that hold a topic, as [`plain`] writes them. They count where nothing else names one.
+/// Common names of topic columns, normalized by [`plain`]. They apply only if nothing else determines the topic.
 pub(crate) const TOPIC_NAMES: [&str; 11] = [
     "topic",
     "topicname",
@@ -184,7 +185,7 @@ pub(crate) const TOPIC_NAMES: [&str; 11] = [
     "exchange",
 ];
 
-/// `aggregateId`, `Aggregate_ID` and `aggregate-id` are one name.
+/// Normalizes a name, so that `aggregateId`, `Aggregate_ID` and `aggregate-id` are equal.
 pub(crate) fn plain(name: &str) -> String {
     name.to_lowercase().replace(['_', '-', ' '], "")
 }

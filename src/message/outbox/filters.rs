@@ -1,16 +1,17 @@
-//! What filters make of a text: a topic or a type out of a class name, bytes out of base64.
+//! The filters `last` and `base64` of column expressions.
 
 use bytes::Bytes;
 
-/// The last part of a type's name, however its language writes it.
+/// Returns the last part of a qualified type name in any common programming language.
 pub(super) fn last_part(text: &str) -> &str {
-    // `Shop.Placed, Shop.Contracts`, `Shop.Event`1[[...]]`, `Event<Placed>`, `rabbitmq://host/placed?durable=true`
+    // Assembly names, type parameters and query strings follow the name, as in `Shop.Placed, Shop.Contracts`,
+    // `Event<Placed>` and `rabbitmq://host/placed?durable=true`.
     let end = text.find([',', '`', '<', '[', '?']).unwrap_or(text.len());
     let name = text.get(..end).unwrap_or_default().trim();
     name.rsplit(['.', ':', '\\', '/', '+', '$']).find(|part| !part.is_empty()).unwrap_or_default()
 }
 
-/// Standard and URL-safe, with or without padding and line breaks.
+/// Decodes standard or URL-safe base64, with or without padding and line breaks.
 pub(crate) fn base64(text: &[u8]) -> Option<Bytes> {
     let letters = text.iter().filter(|byte| !byte.is_ascii_whitespace() && **byte != b'=');
     let mut plain: String = letters

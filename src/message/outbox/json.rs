@@ -1,4 +1,4 @@
-//! Reads members of a JSON text without building a tree. A value is a slice of the text unless it has escapes.
+//! Reads fields of a JSON text without building a tree. A value is a slice of the text unless it has escapes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,17 +10,19 @@ use serde_json::value::RawValue;
 use super::expression::PathStep;
 use super::field::plain;
 
+/// The name of a JSON field, which is borrowed from the text unless it has escapes.
 #[derive(serde::Deserialize)]
 #[serde(transparent)]
 struct MemberName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// Calls `each` with the members of an object, in order, including repeated names.
+/// Calls `each` with the fields of an object, in order and including repeated names.
 pub fn for_each_member<'a>(json: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a RawValue)) -> serde_json::Result<()> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     deserializer.deserialize_map(MemberVisitor(each))?;
     deserializer.end()
 }
 
+/// A serde visitor that calls a function with each field of an object.
 struct MemberVisitor<F>(F);
 
 impl<'de, F: FnMut(Cow<'de, str>, &'de RawValue)> Visitor<'de> for MemberVisitor<F> {
@@ -38,7 +40,8 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de RawValue)> Visitor<'de> for MemberVisitor
     }
 }
 
-/// What Postgres' `->` and `->>` find. Of two members of one name the last counts, as there.
+/// Evaluates a path like the Postgres operators `->` and `->>`. As in Postgres, the last of two fields with the same
+/// name applies.
 pub fn member(json: &Bytes, path: &[PathStep], as_json: bool) -> Result<Option<Bytes>, serde_json::Error> {
     find(json, path)?.map_or(Ok(None), |found| value_bytes(json, found, as_json))
 }
@@ -47,13 +50,14 @@ fn find<'a>(json: &'a [u8], path: &[PathStep]) -> serde_json::Result<Option<&'a 
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let found = match (path, json.trim_ascii_start().first()) {
         ([_, ..], Some(b'{' | b'[')) => deserializer.deserialize_any(PathVisitor(path))?,
-        // A scalar has no members. It is validated but not converted, because a number may exceed any machine type.
+        // A scalar has no fields. It is validated but not converted, because a number may exceed any machine type.
         _ => Some(<&RawValue as serde::Deserialize>::deserialize(&mut deserializer)?).filter(|_| path.is_empty()),
     };
     deserializer.end().map(|()| found)
 }
 
-/// The text of `value`, which lies in `json`. Unless `as_json` is set, a string loses its quotes and null is None.
+/// Returns the text of `value`, which must be a slice of `json`. Unless `as_json` is set, a string loses its quotes and
+/// null becomes `None`.
 pub fn value_bytes(json: &Bytes, value: &RawValue, as_json: bool) -> serde_json::Result<Option<Bytes>> {
     let text = value.get();
     let quoted = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).filter(|_| !as_json);
@@ -65,6 +69,7 @@ pub fn value_bytes(json: &Bytes, value: &RawValue, as_json: bool) -> serde_json:
     }))
 }
 
+/// A serde visitor that follows a path and skips all other values.
 struct PathVisitor<'p>(&'p [PathStep]);
 
 impl<'de> DeserializeSeed<'de> for PathVisitor<'_> {

@@ -1,4 +1,5 @@
-//! Which column is which field. Resolved once per Relation message; then a row costs no look-up by name.
+//! Assigns columns to the fields of a message. The mapping is resolved once per Relation message, so reading a row
+//! needs no lookup by name.
 
 use std::sync::Arc;
 
@@ -15,16 +16,16 @@ use crate::pgoutput::{Column, Relation, Row};
 
 mod inference;
 
-use inference::{recognise, stored_column, stored_for, topic_column};
+use inference::{detect_preset, stored_column, stored_for, topic_column};
 
-/// Which column of one relation is which field.
+/// The assignment of one relation's columns to the fields of a message.
 #[derive(Clone, Debug)]
 pub struct Mapping {
     preset: Preset,
     found: [Option<FieldReader>; Field::ALL.len()],
-    /// Fields that were found by a usual name, not by a setting or preset.
+    /// Fields that were found by a common name rather than through a setting or a preset.
     by_name: Vec<Field>,
-    /// Settings that name a column which these rows lack.
+    /// Configured columns that these rows lack.
     lacking: Vec<String>,
     /// Fields that stay unmapped because several columns could hold them.
     ambiguous: Vec<(Field, Vec<String>)>,
@@ -33,25 +34,26 @@ pub struct Mapping {
     /// See [`Mapping::topic_column`].
     topic_column: Option<FieldReader>,
     mark: Option<PublishedMark>,
-    /// Each header value is base64, not the JSON as a whole.
+    /// Whether each header value is base64, rather than the JSON as a whole.
     headers_are_base64: bool,
     described: TableDescription,
 }
 
-/// Where a relation's description comes from.
+/// The origin of a relation's description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelationSource {
-    /// The table as it is: a setting that names no column of it is wrong.
+    /// The table's current definition, which must contain every configured column.
     Catalog,
-    /// The log may hold rows that are older than a column.
+    /// The WAL, which may contain rows that are older than a configured column.
     Wal,
 }
 
 impl Mapping {
-    /// Finds the columns of `relation`: by `columns` where it names some, else by the preset, else by the preset that
-    /// the columns themselves tell, else by other names of which only one exists.
+    /// Resolves the columns of `relation`. For each field, it tries the setting in `columns`, then the configured or
+    /// detected preset, and finally other common names, of which only one may exist.
     ///
-    /// Whether `aggregate_type` may be absent depends on the topic template: [`crate::message::router::Router::bind`] checks it.
+    /// Whether `aggregate_type` may be absent depends on the topic template, so
+    /// [`crate::message::router::Router::bind`] checks that.
     pub fn resolve(relation: &Relation, columns: &Columns, preset: Option<Preset>) -> Result<Mapping, MappingError> {
         Mapping::resolve_rows(relation, columns, preset, RelationSource::Catalog)
     }
@@ -64,7 +66,7 @@ impl Mapping {
     ) -> Result<Mapping, MappingError> {
         let stored = stored_for(columns, preset);
         let mut mapping = Mapping {
-            preset: preset.or(stored.map(|stored| stored.preset)).unwrap_or_else(|| recognise(relation)),
+            preset: preset.or(stored.map(|stored| stored.preset)).unwrap_or_else(|| detect_preset(relation)),
             topic_column: topic_column(relation, stored).filter(|_| preset.is_none()),
             found: [const { None }; Field::ALL.len()],
             by_name: Vec::new(),
@@ -108,7 +110,7 @@ impl Mapping {
         let mut unclear = if preset.is_none() { mapping.find_by_name(relation, columns) } else { Vec::new() };
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
         if payload.is_some_and(|column| column.type_oid == LARGE_OBJECT) {
-            // It cannot be relayed at all, which is reported first.
+            // A large object cannot be relayed at all, and that error takes precedence.
             unclear.clear();
         }
         let mut missing = Vec::new();
@@ -139,7 +141,7 @@ impl Mapping {
     }
 
     fn error(&self, relation: &Relation, columns: &Columns, missing: Vec<(Field, Vec<String>)>) -> MappingError {
-        // A column that already serves is no help for another field.
+        // A column that is already in use is not suggested for another field.
         let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
         let free = relation.columns.iter().enumerate().filter(|(at, _)| !used.contains(at)).map(|(_, column)| column);
         let free: Vec<&str> = free.map(|column| column.name.as_str()).collect();
@@ -152,7 +154,8 @@ impl Mapping {
             let nearest = looked_for.iter().find_map(|name| nearest_name(name, free.iter().copied()));
             MissingColumn { field, nearest: nearest.map(str::to_owned), looked_for, candidates }
         });
-        let (missing, payload) = (missing.collect(), self.found(Field::Payload).map(|found| found.name().to_string()));
+        let missing = missing.collect();
+        let payload = self.found(Field::Payload).map(|found| found.name().to_string());
         let of_type = |name: &str, types: &[u32]| {
             relation.columns.iter().any(|column| column.name == name && types.contains(&column.type_oid))
         };
@@ -161,7 +164,8 @@ impl Mapping {
         MappingError::Missing { table: table_name(relation), missing, existing: column_names(relation), free, payload }
     }
 
-    /// The same for rows of the log. Logical messages have members of their own names, whatever the table's columns are called.
+    /// Resolves the columns of a relation in the stream. Logical messages have fixed field names, regardless of the
+    /// table's columns.
     pub fn of_stream(relation: &Relation, config: &Config) -> Result<Mapping, MappingError> {
         match relation.oid {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
@@ -173,7 +177,7 @@ impl Mapping {
                     return Err(mapping.error(relation, &config.columns, vec![(Field::AggregateId, Vec::new())]));
                 }
                 if !config.postgres.others.is_empty() && mapping.found(Field::Payload).is_none() {
-                    // Among several tables this one is parked as a whole, in order.
+                    // With several tables, this error parks all rows of this table in order.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
                 }
                 for column in config.headers.columns.values() {
@@ -182,7 +186,7 @@ impl Mapping {
                     }
                 }
                 if !config.postgres.others.is_empty() && mapping.found(Field::MessageId).is_some() {
-                    // A NULL `message_id` is no reason to take a number that a row of another table may have, too.
+                    // A NULL `message_id` must not fall back on an id that a row of another table may also have.
                     mapping.found[Field::Id as usize] = None;
                 }
                 Ok(mapping)
@@ -190,23 +194,23 @@ impl Mapping {
         }
     }
 
-    /// The preset that was asked for, or the one that the columns told.
+    /// Returns the preset that was configured or detected.
     pub fn preset(&self) -> Preset {
         self.preset
     }
 
-    /// Columns that the settings name and these rows of the log lack, because they are older: there they count as NULL.
+    /// Returns the configured columns that these rows lack because they predate them. Such columns are read as NULL.
     pub fn lacking(&self) -> &[String] {
         &self.lacking
     }
 
-    /// The id of a row that cannot become a message. Clean-up recognises a parked row by it.
+    /// Returns the id of a row that cannot become a message. Cleanup recognizes a parked row by it.
     pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
         let mapping = Mapping::resolve_rows(&row.relation, columns, None, RelationSource::Wal).ok()?;
         mapping.message_id(row).ok()?
     }
 
-    /// What a text of the settings names: a field, a column, or a part of one.
+    /// Resolves text from the settings, which may name a field, a column or a part of a column.
     pub(crate) fn place(&self, relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
         let of_field = |name: &str| Field::by_name(name).and_then(|field| self.found(field));
         if let Some(found) = of_field(text) {
@@ -223,63 +227,64 @@ impl Mapping {
         FieldReader::named(relation, text)
     }
 
-    /// What the catalog says about a column. Returns None if the column had another type when these rows were written.
+    /// Returns the catalog's description of a column, or `None` if the column had another type when these rows were
+    /// written.
     pub(crate) fn description(&self, column: &Column) -> Option<&ColumnDescription> {
         let fits = |it: &&ColumnDescription| [it.type_oid, it.base_type_oid].contains(&column.type_oid);
         self.described.columns.iter().find(|it| it.name == column.name).filter(fits)
     }
 
-    /// The table's name according to the catalog. It is empty unless `connect.*` needs it.
+    /// Returns the table's name according to the catalog. It is empty unless `connect.*` needs it.
     pub(crate) fn described_table(&self) -> &str {
         &self.described.name
     }
 
-    /// Whether the rows may be older than the settings.
-    pub(crate) fn is_of_the_log(&self) -> bool {
+    /// Returns whether the rows come from the WAL, and may therefore be older than the settings.
+    pub(crate) fn is_from_wal(&self) -> bool {
         self.rows == RelationSource::Wal
     }
 
-    /// How a row says that a polling relay has published it; None: it does not.
+    /// Returns how a polling relay marks a row as published, if the table has such a mark.
     pub fn mark(&self) -> Option<&PublishedMark> {
         self.mark.as_ref()
     }
 
-    /// `columns.headers` ends in `|base64`.
+    /// Returns whether `columns.headers` ends in `|base64`.
     pub(crate) fn headers_are_base64(&self) -> bool {
         self.headers_are_base64
     }
 
-    /// The one column that is named like a topic, if nothing else says which topic a row goes to.
+    /// Returns the only column that is named like a topic, unless the topic field is mapped.
     pub(crate) fn topic_column(&self) -> Option<&FieldReader> {
         self.topic_column.as_ref().filter(|_| self.found(Field::Topic).is_none())
     }
 
-    /// Whether only a column's name says that it is this field.
+    /// Returns whether this field was inferred only from a column's name.
     pub(crate) fn is_by_name(&self, field: Field) -> bool {
         self.by_name.contains(&field)
     }
 
-    /// Where a field's column stands in the relation; None where the table has none, or the field is a part of one.
+    /// Returns the index of a field's column, or `None` if the field is unmapped or is only a part of a column.
     pub fn column(&self, field: Field) -> Option<usize> {
         self.found(field).and_then(FieldReader::plain)
     }
 
-    /// What a field's column is called; None as for [`Mapping::column`].
+    /// Returns the name of the column that [`Mapping::column`] finds.
     pub fn column_name(&self, field: Field) -> Option<&Arc<str>> {
         self.found(field).filter(|found| found.plain().is_some()).map(FieldReader::name)
     }
 
-    /// Where a field is read; None where the rows have no such thing.
+    /// Returns the reader of a field, or `None` if the field is unmapped.
     pub fn found(&self, field: Field) -> Option<&FieldReader> {
         self.found.get(field as usize)?.as_ref()
     }
 
-    /// A field in SQL, for queries on the table.
+    /// Returns the SQL expression of a field, for queries on the table.
     pub fn sql(&self, field: Field) -> Option<String> {
         self.found(field)?.sql()
     }
 
-    /// The message id as text, in SQL. None: it has a filter, which SQL lacks.
+    /// Returns the SQL expression of the message id as text, or `None` if it uses a filter, which SQL lacks.
     pub fn message_id_sql(&self) -> Option<String> {
         let ids = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
         let ids: Option<Vec<String>> =
@@ -287,7 +292,7 @@ impl Mapping {
         Some(format!("coalesce({})", ids?.join(", ")))
     }
 
-    /// The row by the meaning of its columns.
+    /// Reads the message from a row.
     pub fn message(&self, row: &Row) -> Result<OutboxMessage, Poison> {
         let Some(message_id) = self.message_id(row)? else {
             return Err(match row.relation.oid {
@@ -295,10 +300,11 @@ impl Mapping {
                 _ => self.no_message_id(),
             });
         };
-        // Not left to `on_null_payload`: a tombstone or a skip would lose an event whose payload is in another column.
+        // `on_null_payload` does not apply, because a tombstone or a skip would lose an event whose payload is in
+        // another column.
         if self.found(Field::Payload).is_none() {
-            let sentence = "the row was written without the column that columns.payload names; list its own payload column there too, \
-                            as in [\"new\", \"old\"]";
+            let sentence = "the row was written without the column that columns.payload names; also list its own \
+                            payload column there, as in [\"new\", \"old\"]";
             return Err(Poison::new(PoisonReason::NullPayload, sentence));
         }
         Ok(OutboxMessage {
@@ -316,7 +322,7 @@ impl Mapping {
         })
     }
 
-    /// What can be read of any row but its payload: enough to tell the topic and key of one that is no message.
+    /// Reads all readable fields except the payload. That is enough to determine the topic and key of an invalid row.
     pub fn readable(&self, row: &Row) -> OutboxMessage {
         let text = |field| self.text(row, field).ok().flatten();
         OutboxMessage {
@@ -341,14 +347,14 @@ impl Mapping {
         }
     }
 
-    // As calls, this and `bytes` return eleven large results through memory for each row.
+    // Without inlining, this function and `bytes` would return eleven large results through memory for each row.
     #[inline(always)]
     fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
         let Some(found) = self.found(field) else { return Ok(None) };
         found.text(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
     }
 
-    /// The bytes of a `bytea`, which the server prints as hex; anything else as it is printed.
+    /// Reads a field, and decodes it from hex if it is a `bytea`.
     #[inline(always)]
     fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
         let Some(found) = self.found(field) else { return Ok(None) };
@@ -365,14 +371,14 @@ impl Mapping {
         Poison::new(
             PoisonReason::NoMessageId,
             format!(
-                "{columns} {verb} NULL, so the message has no id by which a repeat could be recognised; give the \
+                "{columns} {verb} NULL, so the message has no id by which a duplicate could be recognized; give the \
                  column a default, such as gen_random_uuid(), then {REPLACE_ROW}"
             ),
         )
     }
 }
 
-/// The poison reason if this field cannot be read.
+/// Returns the poison reason that applies if this field cannot be read.
 fn poison_of(field: Field) -> PoisonReason {
     match field {
         Field::Id | Field::MessageId => PoisonReason::NoMessageId,
@@ -386,6 +392,7 @@ fn poison_of(field: Field) -> PoisonReason {
 fn not_an_event() -> Poison {
     Poison::new(
         PoisonReason::NoMessageId,
-        "a logical message must be a JSON object with message_id, aggregate_id, aggregate_type and payload in it, as walpost.emit() writes it",
+        "a logical message must be a JSON object with the fields message_id, aggregate_id, aggregate_type and \
+         payload, as walpost.emit() writes it",
     )
 }

@@ -1,78 +1,81 @@
-//! Why a table does not fit the settings: the text lists what exists, and ends with the section of the configuration file that fixes it.
+//! Explains why a table does not match the settings. The message lists the table's columns, and ends with a section of
+//! the configuration file that fixes the problem.
 
 use super::Field;
 use super::expression::ExpressionError;
 use crate::pgoutput::Relation;
 
-/// So many columns are offered for one field.
+/// The maximum number of columns that are suggested for one field.
 const OFFERED: usize = 6;
 
-/// The table does not fit the settings. The text lists what exists and names the setting that fixes it.
+/// The reasons why a table does not match the settings. Each message names the setting to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     #[error(
-        "table {table} {}. The columns that its publication sends are {}. Uncomment the right lines in a file, and pass it with \
-         -c walpost.toml (docs/tables.md):\n{}",
+        "table {table} {}. The columns that its publication sends are {}. Copy this section into a file, uncomment \
+         the lines that apply, and pass the file with -c walpost.toml (docs/tables.md):\n{}",
         problems(.missing), existing.join(", "), section(.missing, .free, .payload)
     )]
     Missing {
         table: String,
         missing: Vec<MissingColumn>,
         existing: Vec<String>,
-        /// Those that serve for nothing yet.
+        /// The columns that are not yet used for any field.
         free: Vec<String>,
         /// The column of the payload, if there is one.
         payload: Option<String>,
     },
-    #[error("columns.published_at does not fit table {table}: {problem}")]
+    #[error("columns.published_at does not match table {table}: {problem}")]
     Mark { table: String, problem: String },
-    #[error("{setting} is {text:?}, which names no column and no member of one: {error}")]
+    #[error("{setting} is {text:?}, which is not a valid column expression: {error}")]
     Expression { setting: String, text: String, error: ExpressionError },
     #[error(
         "the topic template {template} names \"{column}\", but table {table} has no such column{}. The columns that \
-         its publication sends are {}. Fix route.topic (--topic, WALPOST_TOPIC): a topic's name, or a column in braces",
+         its publication sends are {}. Set route.topic (--topic, WALPOST_TOPIC) to a topic name, or to a column in \
+         braces",
         hint(.nearest), existing.join(", ")
     )]
     Template { template: String, table: String, column: String, nearest: Option<String>, existing: Vec<String> },
     #[error(
-        "header \"{header}\" is to hold column \"{column}\", but table {table} has no such column{}. The columns that \
-         its publication sends are {}. Fix headers.columns (WALPOST_HEADERS_COLUMNS)",
+        "header \"{header}\" uses column \"{column}\", but table {table} has no such column{}. The columns that its \
+         publication sends are {}. Fix headers.columns (WALPOST_HEADERS_COLUMNS)",
         hint(.nearest), existing.join(", ")
     )]
     Header { header: String, table: String, column: String, nearest: Option<String>, existing: Vec<String> },
-    #[error("{setting} does not fit table {table}: {problem}")]
+    #[error("{setting} does not match table {table}: {problem}")]
     Conversion { setting: &'static str, table: String, problem: String },
 }
 
-/// A field for which the table has no column, or several.
+/// A field for which the table has either no column or several candidates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingColumn {
     pub field: Field,
     pub looked_for: Vec<String>,
     pub nearest: Option<String>,
-    /// Columns of which each could be it.
+    /// The columns that could hold the field.
     pub candidates: Vec<String>,
 }
 
 fn problems(missing: &[MissingColumn]) -> String {
     let problem = |missing: &MissingColumn| {
-        let (name, hint) = (missing.field.name(), hint(&missing.nearest));
+        let name = missing.field.name();
+        let hint = hint(&missing.nearest);
         let [looked_for, candidates] = [&missing.looked_for, &missing.candidates].map(|names| names.join("\" and \""));
         let setting = format!("columns.{name} (WALPOST_COLUMNS_{})", name.to_uppercase());
         if missing.candidates.is_empty() {
             format!("has no column for {name}: looked for \"{looked_for}\"{hint}; set {setting} to its name")
         } else {
-            format!("has several columns that could be {name}: \"{candidates}\"; set {setting} to the right one")
+            format!("has several columns that could be {name}: \"{candidates}\"; set {setting} to the correct one")
         }
     };
     missing.iter().map(problem).collect::<Vec<_>>().join(", and ")
 }
 
-/// `[columns]` with a commented line for each candidate.
+/// Builds a `[columns]` section with a commented line for each candidate.
 fn section(missing: &[MissingColumn], free: &[String], payload: &Option<String>) -> String {
     let mut text = String::new();
     if missing.iter().any(|missing| missing.field == Field::AggregateId) {
-        text += "\n# on_null_key = \"allow\"  # no key at all, and no order";
+        text += "\n# on_null_key = \"allow\"  # publish without a key, and therefore without ordering";
     }
     text += "\n[columns]";
     for MissingColumn { field, candidates, .. } in missing {
@@ -89,10 +92,10 @@ fn section(missing: &[MissingColumn], free: &[String], payload: &Option<String>)
 }
 
 fn hint(nearest: &Option<String>) -> String {
-    nearest.as_ref().map_or(String::new(), |name| format!(" (is it \"{name}\"?)"))
+    nearest.as_ref().map_or(String::new(), |name| format!(" (did you mean \"{name}\"?)"))
 }
 
-/// The name that somebody who wrote `wanted` may have meant; None where none is like it.
+/// Returns the name that is most similar to `wanted`, or `None` if no name is similar enough.
 pub(crate) fn nearest_name<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let wanted = super::field::plain(wanted);
     names

@@ -1,5 +1,5 @@
-//! How a row of the table says that a polling relay has published it: `columns.published_at`, a column or a condition such as
-//! `status = 'SENT'`. It is read and written by SQL alone.
+//! The mark by which a polling relay records that it has published a row. `columns.published_at` specifies it as a
+//! column or as a condition such as `status = 'SENT'`. It is read and written only in SQL.
 
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
@@ -8,19 +8,19 @@ use crate::pgoutput::{Column, Relation};
 /// The column in which polling relays mark a published row, unless `columns.published_at` names another.
 pub const MARK: &str = "published_at";
 
-/// The mark of one table.
+/// The SQL fragments that read and set a table's published mark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedMark {
     /// The column that is written.
     pub column: String,
-    /// In SQL: NULL where a row is not marked.
+    /// An expression that is NULL for an unmarked row.
     pub value: String,
-    /// In SQL, behind SET.
+    /// The assignment that marks a row in an UPDATE.
     pub assignment: String,
 }
 
 impl PublishedMark {
-    /// Where no setting says anything else: `published_at`, if the table has it.
+    /// Resolves the setting `texts`. If it is empty, the mark is the column `published_at`, provided that it exists.
     pub(super) fn find(relation: &Relation, texts: &[String]) -> Result<Option<PublishedMark>, String> {
         let column = |name: &str| {
             let same = |column: &&Column| column.name == name;
@@ -37,7 +37,8 @@ impl PublishedMark {
             if let Some((name, value)) = text.split_once('=')
                 && let Some(found) = column(name.trim().trim_matches('"'))
             {
-                let (name, value) = (quote_ident(&found.name), literal(value.trim())?);
+                let name = quote_ident(&found.name);
+                let value = literal(value.trim())?;
                 let condition = format!("{name} = {value}");
                 return Ok(Some(PublishedMark {
                     column: found.name.clone(),
@@ -46,7 +47,7 @@ impl PublishedMark {
                 }));
             }
         }
-        Err(format!("{:?} is no column of the table, and no condition such as status = 'SENT'", texts.join(", ")))
+        Err(format!("{:?} is neither a column of the table nor a condition such as status = 'SENT'", texts.join(", ")))
     }
 }
 
@@ -55,21 +56,22 @@ fn of_column(column: &Column) -> Result<PublishedMark, String> {
     let (value, assignment) = match column.type_oid {
         BOOL => (format!("(CASE WHEN {name} THEN true END)"), format!("{name} = true")),
         oid if TIMES.contains(&oid) || oid == DATE => (name.clone(), format!("{name} = now()")),
-        // `published_at` in milliseconds, or `published` as 0 and 1.
+        // An integer column is either a time in milliseconds, like `published_at`, or a flag, like `published`.
         oid if INTEGERS.contains(&oid) && column.name.to_lowercase().ends_with("at") => {
             (name.clone(), format!("{name} = (extract(epoch FROM now()) * 1000)::int8"))
         }
         oid if INTEGERS.contains(&oid) => (format!("nullif({name}, 0)"), format!("{name} = 1")),
         _ => {
             return Err(format!(
-                "{name} is no time, number or boolean: say which value marks a row, as in {name} = 'SENT'"
+                "{name} is not a timestamp, a number or a boolean: specify the value that marks a row, as in {name} = \
+                 'SENT'"
             ));
         }
     };
     Ok(PublishedMark { column: column.name.clone(), value, assignment })
 }
 
-/// A text in quotes, a number, true or false: nothing else reaches a statement.
+/// Accepts only a quoted string, an integer, true or false, so that no other SQL reaches a statement.
 fn literal(value: &str) -> Result<String, String> {
     if let Some(text) = value.strip_prefix('\'').and_then(|text| text.strip_suffix('\'')) {
         return Ok(quote_literal(&text.replace("''", "'")));
@@ -78,7 +80,7 @@ fn literal(value: &str) -> Result<String, String> {
     if is_plain {
         Ok(value.to_owned())
     } else {
-        Err(format!("{value} is no text in single quotes, no number, true or false"))
+        Err(format!("{value} must be a string in single quotes, an integer, true or false"))
     }
 }
 

@@ -1,12 +1,12 @@
-//! Why a message can never be sent as it is: a reason for the metric's label and a sentence for the user who must
-//! fix it. What happens then (`on_poison`) is decided by the relay.
+//! The errors of messages that can never be sent in their current form. The relay decides what happens to such a
+//! message according to `on_poison`.
 
 use std::fmt;
 
-/// The remedy for a wrong value. An UPDATE is none, because walpost keeps the row as it was inserted.
+/// The remedy for an invalid value. An UPDATE does not help, because walpost keeps the row as it was inserted.
 pub(crate) const REPLACE_ROW: &str = "insert a corrected row and discard this one";
 
-/// The message's own fault, found before or by the broker.
+/// An error that is caused by the message itself, whether walpost or the broker has detected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Poison {
     pub reason: PoisonReason,
@@ -28,31 +28,32 @@ impl fmt::Display for Poison {
 
 impl std::error::Error for Poison {}
 
+/// The category of a [`Poison`], which is stored with a parked message and used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PoisonReason {
     /// `aggregate_id` is NULL or empty.
     NullKey,
-    /// `aggregate_id` is a bytea that was not printed as hex.
+    /// The key or the partition cannot be read or converted.
     BadKey,
     /// `payload` is NULL.
     NullPayload,
-    /// `payload` is a bytea that was not printed as hex.
+    /// The payload or its schema id cannot be read or converted.
     BadPayload,
     /// Neither `message_id` nor `id` has a value.
     NoMessageId,
-    /// No topic can be named, or Kafka does not allow the name.
+    /// The topic cannot be determined, or Kafka does not allow its name.
     BadTopic,
-    /// `headers` is no JSON object, or cannot be written as Kafka headers.
+    /// `headers` is not a JSON object, or cannot be written as Kafka headers.
     BadHeaders,
     /// `headers` uses the name of a header that walpost writes.
     ReservedHeader,
-    /// Larger than the client or the broker takes.
+    /// The record exceeds the size limit of the client or the broker.
     TooLarge,
-    /// The broker refused the record for what it is.
+    /// The broker rejected the record as invalid.
     InvalidRecord,
-    /// A parked value was left in the outbox because of its size, and cannot be read from there any more.
+    /// A parked value was left in the outbox because of its size, and can no longer be read from there.
     ValueGone,
-    /// Its table's columns cannot be read as an outbox, among several tables.
+    /// The row belongs to one of several tables, whose columns cannot be read as an outbox.
     BadTable,
 }
 
@@ -72,7 +73,7 @@ impl PoisonReason {
         PoisonReason::BadTable,
     ];
 
-    /// The label of the metric.
+    /// Returns the value of the metric label.
     pub fn as_str(self) -> &'static str {
         match self {
             PoisonReason::NullKey => "null_key",

@@ -1,4 +1,4 @@
-//! Reads what a setting names from the rows of one relation: a column, a member of its JSON or the whole row, with filters.
+//! Evaluates a column expression on the rows of one relation.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::sql::fill;
 
-/// An `Expression` resolved against one relation.
+/// A column expression that was resolved against one relation, and that reads one value from each of its rows.
 #[derive(Clone, Debug, Default)]
 pub struct FieldReader {
-    /// None: the whole row.
+    /// The index of the column, or `None` for the whole row.
     index: Option<usize>,
     column: Arc<str>,
     is_bytea: bool,
@@ -26,19 +26,22 @@ pub struct FieldReader {
     as_json: bool,
     filters: Vec<Filter>,
     name: Arc<str>,
-    /// The next column that the setting lists. It is read if this one is NULL, as it is in rows from before the column was added.
+    /// The next column that the setting lists. It is read if this one is NULL, as it is in rows from before the column
+    /// was added.
     fallback: Option<Box<FieldReader>>,
 }
 
 impl FieldReader {
-    /// The column with exactly this name.
+    /// Returns a reader of the column with exactly this name.
     pub(crate) fn column(relation: &Relation, name: &str) -> Option<FieldReader> {
         let (index, column) = relation.columns.iter().enumerate().find(|(_, column)| column.name == name)?;
-        let (index, is_bytea) = (Some(index), column.type_oid == BYTEA_OID);
+        let index = Some(index);
+        let is_bytea = column.type_oid == BYTEA_OID;
         Some(FieldReader { index, column: name.into(), is_bytea, name: name.into(), ..FieldReader::default() })
     }
 
-    /// The column with this name, or else `text` as an `Expression`. None: the relation lacks the column.
+    /// Returns a reader of the column with this name, or else parses `text` as an expression. Returns `None` if the
+    /// relation lacks the column.
     pub(crate) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
         if let Some(column) = FieldReader::column(relation, text) {
             return Ok(Some(column));
@@ -68,42 +71,43 @@ impl FieldReader {
         self.fallback.iter_mut().for_each(|fallback| fallback.add_filters(filters));
     }
 
-    /// Removes a final `|base64` from each of them. Returns whether this one had it.
+    /// Removes a final `|base64` from this reader and its fallbacks. Returns whether this reader had it.
     pub(super) fn take_base64(&mut self) -> bool {
         let had_it = self.filters.pop_if(|filter| *filter == Filter::Base64).is_some();
         self.fallback.iter_mut().filter(|_| had_it).for_each(|fallback| _ = fallback.take_base64());
         had_it
     }
 
-    /// This reader and those that it falls back on.
+    /// Iterates over this reader and those that it falls back on.
     pub fn alternatives(&self) -> impl Iterator<Item = &FieldReader> {
         std::iter::successors(Some(self), |reader| reader.fallback.as_deref())
     }
 
-    /// The member of the same JSON object that has one of these names. None: this reads no member.
+    /// Returns a reader of the field with one of these names in the same JSON object, or `None` if this reader has no
+    /// path.
     pub(super) fn sibling(&self, names: &'static [&'static str]) -> Option<FieldReader> {
         let path = [self.path.split_last()?.1, &[PathStep::Like(names)]].concat();
         let name = format!("{}{}", self.column, PathSql(&path, false)).into();
         Some(FieldReader { path, as_json: false, filters: Vec::new(), name, fallback: None, ..self.clone() })
     }
 
-    /// As the settings or the table spell it.
+    /// Returns the name as the settings or the table spell it.
     pub fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// The column's index, if it is read unchanged.
+    /// Returns the column's index, if the column is read unchanged.
     #[inline]
     pub fn plain(&self) -> Option<usize> {
         self.index.filter(|_| self.path.is_empty() && self.filters.is_empty())
     }
 
-    /// The index of the column that is read. None: all of them.
+    /// Returns the index of the column that is read, or `None` for the whole row.
     pub fn index(&self) -> Option<usize> {
         self.index
     }
 
-    /// The same value in SQL. None for the whole row and for filters.
+    /// Returns the equivalent SQL expression. There is none for the whole row or for filters.
     pub fn sql(&self) -> Option<String> {
         self.index.filter(|_| self.filters.is_empty())?;
         let name = quote_ident(&self.column);
@@ -111,14 +115,16 @@ impl FieldReader {
         Some(match self.path.as_slice() {
             [] => name,
             [parent @ .., PathStep::Like(names)] => {
-                let (parent, names) = (format!("{json}{}", PathSql(parent, true)), format!("'{}'", names.join("', '")));
+                let parent = format!("{json}{}", PathSql(parent, true));
+                let names = format!("'{}'", names.join("', '"));
                 fill(statement!(cleanup, member_like), &[("parent", &parent), ("names", &names)])
             }
             path => format!("({json}{})", PathSql(path, self.as_json)),
         })
     }
 
-    /// The value; a plain column as Postgres prints it. None for NULL, a missing member and `->>` of JSON null. The error is for the user.
+    /// Reads the value, which for a plain column is the text that Postgres prints. Returns `None` for NULL, for a
+    /// missing field and for `->>` of JSON null. The error is a message for the user.
     #[inline(always)]
     pub(crate) fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         match self.plain() {
@@ -127,7 +133,7 @@ impl FieldReader {
         }
     }
 
-    /// The same, with a `bytea` decoded from hex.
+    /// Like [`FieldReader::text`], but decodes a `bytea` from hex.
     #[inline(always)]
     pub(super) fn bytes(&self, row: &Row) -> Result<Option<Bytes>, String> {
         if self.is_bytea || self.fallback.is_some() { self.first_value(row, true) } else { self.text(row) }

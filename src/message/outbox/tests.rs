@@ -43,7 +43,7 @@ pub fn relation(names: &[&str]) -> Relation {
     Relation { oid: 16385, schema: "public".to_owned(), name: "outbox_messages".to_owned(), columns }
 }
 
-/// A row with these values and NULL in every other column.
+/// Builds a row with these values, and NULL in every other column.
 pub fn row(relation: &Relation, values: &[(&str, &[u8])]) -> Row {
     let mut frame = Vec::new();
     let values = relation.columns.iter().map(|column| match values.iter().find(|(name, _)| *name == column.name) {
@@ -134,16 +134,17 @@ fn a_preset_that_does_not_fit_says_what_it_looked_for() {
         error.to_string().split_once("\n\n").map(|(one, other)| (one.to_owned(), other.to_owned())).unwrap();
     assert_eq!(
         sentence,
-        "table public.outbox_messages has no column for aggregate_id: looked for \"aggregateid\" (is it \
+        "table public.outbox_messages has no column for aggregate_id: looked for \"aggregateid\" (did you mean \
          \"aggregate_id\"?); set columns.aggregate_id (WALPOST_COLUMNS_AGGREGATE_ID) to its name. The columns that its \
          publication sends are id, message_id, aggregate_type, aggregate_id, event_type, topic, payload, headers, \
-         created_at. Uncomment the right lines in a file, and pass it with -c walpost.toml (docs/tables.md):"
+         created_at. Copy this section into a file, uncomment the lines that apply, and pass the file with -c \
+         walpost.toml (docs/tables.md):"
     );
     assert_eq!(
         section,
-        "# on_null_key = \"allow\"  # no key at all, and no order\n[columns]\n# aggregate_id = \"message_id\"\n\
-         # aggregate_id = \"aggregate_type\"\n# aggregate_id = \"aggregate_id\"\n# aggregate_id = \"event_type\"\n\
-         # aggregate_id = \"payload->>'member'\""
+        "# on_null_key = \"allow\"  # publish without a key, and therefore without ordering\n[columns]\n# aggregate_id \
+         = \"message_id\"\n# aggregate_id = \"aggregate_type\"\n# aggregate_id = \"aggregate_id\"\n# aggregate_id = \
+         \"event_type\"\n# aggregate_id = \"payload->>'member'\""
     );
 }
 
@@ -159,11 +160,11 @@ fn of_several_configured_names_the_first_that_exists_is_taken() {
 fn a_configured_column_that_does_not_exist_is_an_error_and_no_other_takes_its_place() {
     let columns = Columns { aggregate_id: vec!["agregate_id".into()], ..Columns::default() };
     let error = Mapping::resolve(&relation(&["id", "aggregate_id", "payload"]), &columns, None).unwrap_err();
-    let wanted = "table public.outbox_messages has no column for aggregate_id: looked for \"agregate_id\" (is it \
-                  \"aggregate_id\"?); set columns.aggregate_id (WALPOST_COLUMNS_AGGREGATE_ID) to its name. The columns that its \
-                  publication sends are id, aggregate_id, payload.";
+    let wanted = "table public.outbox_messages has no column for aggregate_id: looked for \"agregate_id\" (did you \
+                  mean \"aggregate_id\"?); set columns.aggregate_id (WALPOST_COLUMNS_AGGREGATE_ID) to its name. The \
+                  columns that its publication sends are id, aggregate_id, payload.";
     assert!(error.to_string().starts_with(wanted), "{error}");
-    // Also of a field that the table need not have.
+    // The same applies to an optional field.
     let columns = Columns { headers: vec!["meta".into()], ..Columns::default() };
     assert!(Mapping::resolve(&relation(&WALPOST), &columns, None).is_err());
 }
@@ -197,7 +198,7 @@ fn usual_names_are_found_by_themselves() {
             &["event_id", "partition_key", "message_type", "content", "metadata"],
             ["event_id", "partition_key", "message_type", "content", "metadata"].map(Some),
         ),
-        // What was read before is read as before: the row's own id, and no type where two could be it.
+        // A table that an older release could read keeps its own id, and gets no type if there are two candidates.
         (
             &["id", "event_id", "aggregate_id", "payload", "data", "type", "event_name"],
             [None, Some("aggregate_id"), None, Some("payload"), None],
@@ -209,7 +210,7 @@ fn usual_names_are_found_by_themselves() {
     }
 }
 
-/// Else its keys would move at an upgrade.
+/// Otherwise, an upgrade would move its keys to other partitions.
 #[test]
 fn a_table_that_was_read_before_gets_its_partitions_from_the_settings_alone() {
     let found = |names: &[&str], columns: &Columns| {
@@ -410,7 +411,7 @@ fn a_large_value_is_cut_and_its_size_said() {
     let cut = written(&vec![b'x'; limit + 1]);
     assert_eq!((cut["cut"].as_bool(), cut["size_bytes"].as_u64()), (Some(true), Some(limit as u64 + 1)));
     assert_eq!(cut["text"].as_str().unwrap().len(), limit);
-    // A cut through a character leaves the character out.
+    // A character that the truncation splits is omitted.
     let cut = written("a€€".repeat(limit).as_bytes());
     assert!(cut["text"].as_str().unwrap().ends_with(['a', '€']));
     assert!(cut["text"].as_str().unwrap().len() > limit - 3);
@@ -425,7 +426,7 @@ fn every_reason_has_a_label_of_its_own() {
     assert!(labels.iter().all(|label| label.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')));
 }
 
-/// Any table out of names that matter and names that do not.
+/// Generates tables from a mix of meaningful and meaningless column names.
 pub fn any_relation() -> impl Strategy<Value = Relation> {
     let names = [&WALPOST[..], &LARAVEL_TOPIC, &DEBEZIUM, &["body", "ключ", ""]].concat();
     let column = (prop::sample::select(names), prop::sample::select(vec![TEXT, BYTEA]))
@@ -438,7 +439,7 @@ pub fn any_relation() -> impl Strategy<Value = Relation> {
     })
 }
 
-/// Any row of a table, with values that are almost right.
+/// Generates rows of a table with nearly valid values.
 pub fn any_row(relation: Relation) -> impl Strategy<Value = Row> {
     let value = prop_oneof![
         Just(None),

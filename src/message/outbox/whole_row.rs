@@ -1,4 +1,4 @@
-//! The whole row as a JSON object, for tables whose columns are the event: as Postgres' `to_json` prints a row.
+//! Formats a whole row as a JSON object, like the Postgres function `to_json`, for tables whose columns are the event.
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
@@ -7,7 +7,7 @@ use super::column_bytes;
 use crate::pgoutput::Row;
 use crate::pgoutput::oid::{BOOL, JSON, JSONB, NUMBERS, TIMES};
 
-/// Columns in the order of the table. Arrays and other types are the text that Postgres prints.
+/// Formats the columns in the table's order. Arrays and other types become strings with the text that Postgres prints.
 pub(super) fn whole_row(row: &Row) -> Bytes {
     let mut json = Vec::with_capacity(row.frame.len() * 2);
     json.push(b'{');
@@ -30,7 +30,7 @@ fn push_value(json: &mut Vec<u8>, type_oid: u32, value: &[u8]) {
     let text = String::from_utf8_lossy(value);
     match type_oid {
         BOOL => json.extend_from_slice(if value == b"t" { b"true" } else { b"false" }),
-        // NaN and Infinity are no numbers in JSON.
+        // JSON has no numbers for NaN and Infinity.
         _ if NUMBERS.contains(&type_oid) && value.last().is_some_and(u8::is_ascii_digit) => {
             json.extend_from_slice(value)
         }
@@ -40,7 +40,7 @@ fn push_value(json: &mut Vec<u8>, type_oid: u32, value: &[u8]) {
     }
 }
 
-/// `2026-12-24 10:00:00+00` becomes `2026-12-24T10:00:00+00:00`.
+/// Converts `2026-12-24 10:00:00+00` to `2026-12-24T10:00:00+00:00`.
 fn time(printed: &str) -> String {
     let mut text = printed.replacen(' ', "T", 1);
     if text.get(text.len().saturating_sub(3)..).is_some_and(|zone| zone.starts_with(['+', '-'])) && text.contains('T') {

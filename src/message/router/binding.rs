@@ -1,4 +1,4 @@
-//! What the settings mean for the rows of one relation, and the topic of a row.
+//! Resolves the routing settings for one relation, and determines the topic of a row.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,34 +12,34 @@ use crate::message::outbox::{
 };
 use crate::pgoutput::Row;
 
-/// What the settings mean for one relation.
+/// The routing settings, resolved against the columns of one relation.
 #[derive(Debug)]
 pub(super) struct RelationRouting {
     pub(super) topic: Vec<TopicPart>,
-    /// False if the row's topic is only guessed from a member's name, which must not override a usable template.
+    /// False if the row's topic is only guessed from a JSON field's name, which must not override a usable template.
     pub(super) uses_row_topic: bool,
-    /// One for each of [`super::own_headers::OwnHeaders::columns`]; None: these rows are older than the column.
+    /// A reader for each of [`super::own_headers::OwnHeaders::columns`], or `None` if these rows predate the column.
     pub(super) columns: Vec<Option<FieldReader>>,
     pub(super) key_column: Arc<str>,
     pub(super) payload_column: Arc<str>,
     pub(super) headers_column: Arc<str>,
-    /// Only the name of the column says that it holds headers: what cannot be one is left out.
+    /// Whether the headers column was inferred from its name. Values that cannot be headers are then omitted.
     pub(super) headers_are_by_name: bool,
-    /// Their values are texts in base64.
+    /// Whether the header values are encoded in base64.
     pub(super) headers_are_base64: bool,
-    /// `json` or `jsonb`.
+    /// Whether the payload column is of type `json` or `jsonb`.
     pub(super) payload_is_json: bool,
-    /// None unless the settings convert a part of the record.
+    /// `None` unless the settings convert a part of the record.
     pub(super) connect: Option<Box<ConnectBinding>>,
 }
 
-/// Where a part of the topic's name comes from.
+/// The source of one part of a topic name.
 #[derive(Debug)]
 pub(super) enum TopicPart {
     Literal(String),
     Field(FieldReader),
-    /// Something for which the table has no column. Only where a topic column may name the topic instead, or where the rows are older than
-    /// the column.
+    /// A name for which the relation has no column. This is allowed only if a topic column may supply the topic
+    /// instead, or if the rows predate the column.
     Absent(String),
 }
 
@@ -84,7 +84,7 @@ pub(super) fn topic_name(
             scratch
         }
     };
-    // What is known was checked when it came first.
+    // A known name was validated when it first occurred.
     let text = std::str::from_utf8(name).ok();
     if let Some(known) = text.and_then(|text| topics.known(text)) {
         return Ok(known);
@@ -95,7 +95,7 @@ pub(super) fn topic_name(
             let setting =
                 if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
             let sentence =
-                format!("Kafka allows no topic {}: {why}; {REPLACE_ROW}, or change {setting}", QuotedBytes(name));
+                format!("{} is not a valid topic name: {why}; {REPLACE_ROW}, or change {setting}", QuotedBytes(name));
             Err(Poison::new(PoisonReason::BadTopic, sentence))
         }
     }
@@ -116,8 +116,8 @@ fn absent_topic_part(template: &Template, field: &str) -> Poison {
     Poison::new(
         PoisonReason::BadTopic,
         format!(
-            "the row names no topic, and the topic template {template} needs {field}, for which it has no column; {REPLACE_ROW}, or \
-             change route.topic"
+            "the row names no topic, and the topic template {template} needs {field}, for which it has no column; \
+             {REPLACE_ROW}, or change route.topic"
         ),
     )
 }

@@ -1,5 +1,5 @@
-//! Converts a record to the bytes that Debezium's event router and Kafka Connect's converters write for the same row. The router
-//! enters this module only if a setting `connect.*` asks for it. It does no I/O, and no input makes it panic.
+//! Converts a record to the bytes that Debezium's event router and Kafka Connect's converters write for the same row.
+//! The router uses this module only if a `connect.*` setting is set. It does no I/O, and no input makes it panic.
 //!
 //! ```text
 //!  column   a column's text becomes a value with a schema, as in Debezium's Postgres connector
@@ -47,6 +47,7 @@ pub(super) struct ConnectBinding {
     timestamp: Option<FieldReader>,
 }
 
+/// The settings and columns from which a record's value is converted.
 #[derive(Debug)]
 struct ValueConversion {
     converter: Converter,
@@ -56,7 +57,7 @@ struct ValueConversion {
     envelope: Vec<(String, TypedColumn)>,
     /// The name of the envelope's schema, up to the row's aggregate type.
     schema_name: String,
-    /// A payload that is NULL or blank gives a record without a value.
+    /// Whether a NULL or blank payload produces a record without a value.
     tombstones: bool,
 }
 
@@ -109,7 +110,7 @@ impl ConnectBinding {
         if let Some(column) = &format.timestamp {
             binding.timestamp = columns.named("connect.timestamp", column)?;
             if let Some(reader) = &binding.timestamp
-                && !mapping.is_of_the_log()
+                && !mapping.is_from_wal()
                 && !columns.type_of(reader).is_some_and(|it| it.is_point_in_time())
             {
                 let problem = format!("column \"{column}\" is not of type timestamp or timestamptz");
@@ -119,7 +120,7 @@ impl ConnectBinding {
         Ok(binding)
     }
 
-    /// Everything that the conversions read from a row.
+    /// Returns the readers of all additional columns that the conversions use.
     pub(super) fn readers(&self) -> impl Iterator<Item = &FieldReader> {
         let envelope = self.value.iter().flat_map(|value| &value.envelope).map(|(_, column)| column);
         let headers = self.headers.iter().map(|(_, _, column)| column);
@@ -173,7 +174,8 @@ impl ValueConversion {
             match expand::expand(self.payload.name(), json, self.keep_json_nulls) {
                 Expansion::Structure(schema, structure) => (expanded_schema, value) = (Some(schema), structure),
                 Expansion::Unchanged => {}
-                // Debezium's task fails here, so there are no bytes to match. The JSON is passed on if no schema is needed.
+                // Debezium's task fails here, so there are no bytes to match. The JSON is passed on if no schema is
+                // needed.
                 Expansion::Impossible(json, why) => match self.converter {
                     Converter::Json => value = Value::Json(json),
                     Converter::JsonWithSchema => {
@@ -188,7 +190,8 @@ impl ValueConversion {
             return Ok(write::write(self.converter, schema, &value));
         }
         let texts: Vec<_> = self.envelope.iter().map(|(_, column)| column.text(row)).collect::<Result<_, _>>()?;
-        let (mut fields, mut members) = (vec![(PAYLOAD.to_owned(), schema.clone())], vec![(PAYLOAD.into(), value)]);
+        let mut fields = vec![(PAYLOAD.to_owned(), schema.clone())];
+        let mut members = vec![(PAYLOAD.into(), value)];
         for ((name, column), text) in self.envelope.iter().zip(&texts) {
             fields.push((name.clone(), column.schema.clone()));
             members.push((name.into(), column.value(text.as_deref())?));
@@ -217,22 +220,22 @@ struct ColumnResolver<'a> {
 }
 
 impl ColumnResolver<'_> {
-    /// A column's name wins over a field's name, because a connector's configuration knows only columns. Returns None for
-    /// logical messages and for rows that are older than the column.
+    /// Resolves a name from the settings. A column's name takes precedence over a field's name, because a connector's
+    /// configuration knows only columns. Returns `None` for logical messages and for rows that predate the column.
     fn named(&self, setting: &'static str, text: &str) -> Result<Option<FieldReader>, MappingError> {
         let expression = |error| MappingError::Expression { setting: setting.to_owned(), text: text.to_owned(), error };
         let reader = match FieldReader::column(self.relation, text) {
             None => self.mapping.place(self.relation, text).map_err(expression)?,
             column => column,
         };
-        if reader.is_none() && self.relation.oid != MESSAGES_OID && !self.mapping.is_of_the_log() {
+        if reader.is_none() && self.relation.oid != MESSAGES_OID && !self.mapping.is_from_wal() {
             let existing = column_names(self.relation).join(", ");
             return Err(self.error(setting, format!("it has no column \"{text}\". Its columns are {existing}")));
         }
         Ok(reader)
     }
 
-    /// A member of a JSON column and the result of a filter are texts.
+    /// Returns the type of a reader's values. A JSON field and the result of a filter are strings.
     fn type_of(&self, reader: &FieldReader) -> Option<ColumnType> {
         let Some(column) = reader.plain().and_then(|index| self.relation.columns.get(index)) else {
             return ColumnType::of(oid::TEXT, None, self.format);
@@ -265,13 +268,14 @@ impl ColumnResolver<'_> {
         Ok(TypedColumn::new(Some(reader), column_type, description))
     }
 
-    /// The id must be recoverable from its header, by which parking and clean-up recognise a record.
+    /// Resolves the message id. It must be recoverable from its header, by which parking and cleanup recognize a
+    /// record.
     fn message_id(&self, converter: Converter) -> Result<TypedColumn, MappingError> {
         let [message_id, id] = [Field::MessageId, Field::Id].map(|field| self.mapping.found(field).cloned());
         let column = self.typed("connect.headers", converter, FieldReader::or(message_id, id))?;
         if !column.column_type.keeps_text() {
             let problem =
-                format!("the message id in column \"{}\" must be a text, a UUID or an integer", column.name());
+                format!("the message id in column \"{}\" must be a string, a UUID or an integer", column.name());
             return Err(self.error("connect.headers", problem));
         }
         Ok(column)
@@ -288,8 +292,8 @@ pub(super) fn plain_id(converter: Option<Converter>, header: &Bytes) -> Bytes {
     is_json.then(|| write::json_text(header)).flatten().map_or_else(|| header.clone(), |(_, text)| text.into())
 }
 
-/// Returns the JSON converter that may have written `key`, and the text that it was given. A number is not recognised, because
-/// `JsonConverter` without schemas writes it as every other producer does.
+/// Returns the JSON converter that may have written `key`, and the text that it was given. A number is not recognized,
+/// because `JsonConverter` without schemas writes it as every other producer does.
 pub fn plain_key(key: &[u8]) -> Option<(Converter, String)> {
     write::json_text(key)
 }

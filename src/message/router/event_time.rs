@@ -1,12 +1,14 @@
-//! A time as Postgres prints it in the session of a relay (ISO, UTC), in the form that CloudEvents requires: RFC 3339.
+//! Converts a timestamp from the ISO style and UTC of the relay's session to RFC 3339, which CloudEvents requires. This
+//! runs for every record, so it rearranges the text instead of parsing it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// `2026-12-17 13:18:20.5+00` becomes `2026-12-17T13:18:20.5Z`, and so does a time without a zone. None for what that form cannot
-/// say: infinity, years before 1 or after 9999.
+/// Converts `2026-12-17 13:18:20.5+00`, with or without the zone, to `2026-12-17T13:18:20.5Z`. Returns `None` for
+/// infinity and for years outside 1 to 9999, which RFC 3339 cannot represent.
 pub fn rfc3339(printed: &[u8]) -> Option<Bytes> {
     let time = printed.strip_suffix(b"+00").unwrap_or(printed);
-    let (date, clock) = (time.get(..10)?, time.get(11..)?);
+    let date = time.get(..10)?;
+    let clock = time.get(11..)?;
     let is_date = date
         .iter()
         .enumerate()

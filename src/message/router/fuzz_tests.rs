@@ -1,4 +1,4 @@
-//! Texts that users write: whatever they are, they are read or refused with a sentence, and nothing panics.
+//! Property tests that any user-supplied text is either accepted or rejected with a message, and never causes a panic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::message::outbox::Poison;
 use crate::pgoutput::Row;
 use crate::store::parking;
 
-/// JSON, nearly JSON, and what is none.
+/// Generates valid JSON, nearly valid JSON and arbitrary text.
 fn nearly_json() -> impl Strategy<Value = String> {
     let scalar = prop_oneof![
         Just("null".to_owned()),
@@ -41,23 +41,24 @@ fn nearly_json() -> impl Strategy<Value = String> {
 }
 
 fn append(json: &str) -> Result<Vec<Header>, Poison> {
-    let (mut names, mut written) = (InternedNames::default(), Vec::new());
+    let mut names = InternedNames::default();
+    let mut written = Vec::new();
     let reserved: [Arc<str>; 2] = ["id".into(), "token".into()];
     let column = headers::HeadersColumn { name: "headers", is_base64: false, is_guessed: false };
     headers::append(&json.to_owned().into(), column, &reserved, &mut names, &mut written).map(|()| written)
 }
 
 proptest! {
-    /// What is taken is a JSON object to every other parser, too, with as many members.
+    /// Accepted headers are also a JSON object for another parser, with no more fields than there are headers.
     #[test]
     fn any_text_is_headers_or_refused(json in nearly_json(), cut in 0usize..80) {
         let whole = append(&json);
-        // A number beyond every float, half a surrogate pair: inside a value they pass through as they stand.
+        // Huge numbers and unpaired surrogates pass through unchanged inside a value.
         match (serde_json::from_str::<BTreeMap<String, IgnoredAny>>(&json), &whole) {
             (Ok(members), Ok(written)) => prop_assert!(written.len() >= members.len()),
             (Ok(_), Err(refused)) => prop_assert!(!refused.sentence.is_empty()),
             (Err(_), outcome) if json.trim_ascii() == "null" => prop_assert!(outcome.as_ref().is_ok_and(Vec::is_empty)),
-            // An array may hold them, too.
+            // An array may also contain headers.
             (Err(_), outcome) => {
                 let may_be = json.contains("\\u") || json.trim_start().starts_with('[');
                 prop_assert!(outcome.is_err() || may_be, "{outcome:?}");

@@ -1,6 +1,6 @@
-//! The row's `headers` column: a JSON object whose top-level members become Kafka headers, in their order, repeated
-//! names too, or an array of names and values. Values are never reformatted: strings lose their quotes, `null` is a
-//! null value, and everything else (numbers above all) keeps its exact text.
+//! Converts a row's `headers` column to Kafka headers. The column contains a JSON object, whose top-level fields become
+//! headers in their order and including repeated names, or an array of names and values. Values are never reformatted:
+//! strings lose their quotes, `null` becomes a null value, and everything else keeps its exact text.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,16 +13,18 @@ use super::intern::InternedNames;
 use crate::message::outbox::json::{for_each_member, value_bytes};
 use crate::message::outbox::{Poison, PoisonReason, QuotedBytes, REPLACE_ROW, base64};
 
+/// The name of the headers column, and how its contents are interpreted.
 #[derive(Clone, Copy)]
 pub(super) struct HeadersColumn<'a> {
     pub name: &'a str,
-    /// Each value is base64.
+    /// Whether each value is encoded in base64.
     pub is_base64: bool,
-    /// No setting names the column, so it may hold other data. A member that cannot be a header is omitted.
+    /// Whether the column was inferred, so that it may contain other data. A field that cannot be a header is then
+    /// omitted.
     pub is_guessed: bool,
 }
 
-/// Adds a header for each member of `json`, the text of the headers column.
+/// Adds a header for each field of `json`, which is the text of the headers column.
 pub(super) fn append(
     json: &Bytes,
     column: HeadersColumn<'_>,
@@ -30,7 +32,7 @@ pub(super) fn append(
     names: &mut InternedNames,
     headers: &mut Vec<Header>,
 ) -> Result<(), Poison> {
-    // What most rows have, without a parser. An empty PHP array is written [].
+    // These common cases need no parser. PHP encodes an empty array as [].
     if matches!(json.as_ref(), b"{}" | b"[]") || json.trim_ascii() == b"null" {
         return Ok(());
     }
@@ -40,7 +42,7 @@ pub(super) fn append(
         Some(b'"') => Some("a string"),
         Some(b't' | b'f') => Some("a boolean"),
         Some(b'-' | b'0'..=b'9') => Some("a number"),
-        Some(_) => Some("no JSON"),
+        Some(_) => Some("not JSON"),
         None => Some("empty"),
     };
     let poison = |problem: String| {
@@ -51,7 +53,7 @@ pub(super) fn append(
             "must be a JSON object of headers, or an array of names and values, but is {kind}"
         )));
     }
-    // Parsing continues after a refused member, because invalid JSON is reported first.
+    // Parsing continues after a rejected field, because invalid JSON is reported first.
     let mut refused = None;
     let mut push = |name: &str, value: &RawValue| match header_value(json, column, reserved, name, value) {
         Ok(value) => headers.push(Header { name: names.intern(name), value }),
@@ -65,7 +67,7 @@ pub(super) fn append(
     refused.filter(|_| !column.is_guessed).map_or(Ok(()), Err)
 }
 
-/// `[{"key": "a", "value": "b"}]`, `[["a", "b"]]` or `[{"a": "b"}]`.
+/// Reads an array of the form `[{"key": "a", "value": "b"}]`, `[["a", "b"]]` or `[{"a": "b"}]`.
 fn for_each_pair(json: &Bytes, mut each: impl FnMut(&str, &RawValue)) -> serde_json::Result<()> {
     for element in serde_json::from_slice::<Vec<&RawValue>>(json)? {
         let mut pairs: Vec<(Cow<'_, str>, &RawValue)> = Vec::new();
@@ -91,8 +93,9 @@ fn header_value(
     value: &RawValue,
 ) -> Result<Option<Bytes>, Poison> {
     let poison = |reason, problem: &str| {
-        let (column, name) = (column.name, QuotedBytes(name.as_bytes()));
-        Poison::new(reason, format!("column \"{column}\" has a member {name}, {problem}"))
+        let column = column.name;
+        let name = QuotedBytes(name.as_bytes());
+        Poison::new(reason, format!("column \"{column}\" has a field {name}, {problem}"))
     };
     let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
     if reserved.iter().any(|reserved| **reserved == *name) {
@@ -100,7 +103,7 @@ fn header_value(
             "which is the name of a header that walpost writes itself; rename walpost's header with headers.*";
         return Err(poison(PoisonReason::ReservedHeader, problem));
     }
-    // The client takes names as C strings.
+    // librdkafka takes header names as C strings.
     if name.contains('\0') {
         return Err(bad("but a header name cannot contain U+0000"));
     }

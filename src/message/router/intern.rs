@@ -1,24 +1,24 @@
-//! One shared copy of each topic and header name, so that a record costs no allocation for them.
+//! Keeps one shared copy of each topic and header name, so that a record needs no allocation for them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// Names kept at most. A table that makes up a name for each row then costs an allocation each, never memory.
+/// The maximum number of cached names. A table with a new name in each row costs allocations, but not unbounded memory.
 const KEPT: usize = 1024;
 
-/// A longer name is not kept: it is hardly one of few.
+/// A longer name is not cached, because it is unlikely to recur.
 const KEPT_BYTES: usize = 256;
 
-/// Names that came before.
+/// A bounded cache of shared names.
 #[derive(Debug, Default)]
 pub struct InternedNames {
     kept: HashSet<Arc<str>>,
-    /// The last one: rows of one kind come in runs.
+    /// The most recently used name, because rows of the same kind tend to arrive together.
     last: Option<Arc<str>>,
 }
 
 impl InternedNames {
-    /// The shared copy, if this name came before.
+    /// Returns the shared copy if the name is cached.
     pub fn known(&mut self, name: &str) -> Option<Arc<str>> {
         match &self.last {
             Some(last) if **last == *name => Some(Arc::clone(last)),
@@ -30,7 +30,7 @@ impl InternedNames {
         }
     }
 
-    /// The shared copy, made now if it is the first.
+    /// Returns the shared copy, and creates it if necessary.
     pub fn intern(&mut self, name: &str) -> Arc<str> {
         if let Some(known) = self.known(name) {
             return known;

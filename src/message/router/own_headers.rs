@@ -1,4 +1,4 @@
-//! The headers that walpost writes itself, before those of the row.
+//! The headers that walpost itself writes, which precede those of the row.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::pgoutput::Row;
 
 const CONTENT_TYPE: &str = "content-type";
 
-/// The headers that walpost writes; None: switched off.
+/// The names and values of the headers that walpost writes. A name is `None` if that header is disabled.
 #[derive(Debug)]
 pub(super) struct OwnHeaders {
     pub(super) id: Option<Arc<str>>,
@@ -20,14 +20,14 @@ pub(super) struct OwnHeaders {
     pub(super) token: Option<Arc<str>>,
     created_at: Option<Arc<str>>,
     pub(super) origin: Option<Arc<str>>,
-    /// The same on every record.
+    /// The headers that are the same on every record.
     fixed: Vec<Header>,
-    /// Only on a payload that is JSON.
+    /// This header is added only if the payload is JSON.
     content_type: Option<Header>,
     cloudevents: bool,
-    /// Header name, column name.
+    /// Pairs of a header name and a column name.
     pub(super) columns: Vec<(Arc<str>, String)>,
-    /// All of the above: no row may use them.
+    /// All of the above names, which a row's own headers must not use.
     reserved: Vec<Arc<str>>,
 }
 
@@ -67,7 +67,7 @@ impl OwnHeaders {
         row: &Row,
         read: RecordProvenance,
     ) -> Result<Vec<Header>, Poison> {
-        // One more than walpost's own usual three: `traceparent`.
+        // The capacity covers walpost's usual three headers and `traceparent`.
         let mut headers = Vec::with_capacity(4 + self.columns.len() + self.fixed.len());
         let mut push = |name: &Option<Arc<str>>, value: Option<Bytes>| {
             if let (Some(name), Some(value)) = (name, value) {
@@ -79,7 +79,7 @@ impl OwnHeaders {
         let untyped = || message.aggregate_type.clone().filter(|_| self.cloudevents);
         push(&self.event_type, message.event_type.clone().or_else(untyped));
         match read {
-            RecordProvenance::Log(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
+            RecordProvenance::Wal(token) => push(&self.token, self.token.is_some().then(|| token.to_bytes())),
             RecordProvenance::Table(origin) => push(&self.origin, Some(Bytes::from_static(origin.as_str().as_bytes()))),
         }
         match &message.created_at {
@@ -95,7 +95,8 @@ impl OwnHeaders {
         }
         if let Some(json) = &message.headers {
             let own = headers.len();
-            let (name, is_base64) = (&*binding.headers_column, binding.headers_are_base64);
+            let name = &*binding.headers_column;
+            let is_base64 = binding.headers_are_base64;
             let column = headers::HeadersColumn { name, is_base64, is_guessed: binding.headers_are_by_name };
             match headers::append(json, column, &self.reserved, names, &mut headers) {
                 Err(_) if binding.headers_are_by_name => headers.truncate(own),

@@ -1,9 +1,9 @@
-//! The hash of a key that chooses its partition, as the earlier producer made it: the same key must go on to the same
-//! partition, or its order breaks at the seam.
+//! The hash functions that choose a key's partition. They match those of other producers, because a key that moved to
+//! another partition during a migration would lose its order.
 
 use crate::config::Partitioner;
 
-/// The hash by which `key` is placed: its partition is this, modulo the topic's number of partitions.
+/// Hashes a key. Its partition is the result modulo the topic's number of partitions.
 pub fn hash(partitioner: Partitioner, key: &[u8]) -> u32 {
     match partitioner {
         Partitioner::Murmur2 => murmur2(key),
@@ -12,7 +12,7 @@ pub fn hash(partitioner: Partitioner, key: &[u8]) -> u32 {
     }
 }
 
-/// MurmurHash2 as Java's producer uses it, without the sign bit: Java makes the hash positive by cutting it off.
+/// Computes MurmurHash2 and clears the sign bit, as Java's producer does.
 pub fn murmur2(key: &[u8]) -> u32 {
     const MULTIPLIER: u32 = 0x5bd1_e995;
     const SEED: u32 = 0x9747_b28c;
@@ -36,7 +36,7 @@ pub fn murmur2(key: &[u8]) -> u32 {
     hash & 0x7fff_ffff
 }
 
-/// CRC-32 as zlib's, by which librdkafka's `consistent` and `consistent_random` (its default) place keys.
+/// Computes zlib's CRC-32, which librdkafka's partitioners `consistent` and `consistent_random` (its default) use.
 pub fn crc32(key: &[u8]) -> u32 {
     const TABLE: [u32; 256] = crc32_table();
     let step = |crc: u32, byte: &u8| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8;
@@ -60,8 +60,7 @@ const fn crc32_table() -> [u32; 256] {
     table
 }
 
-/// FNV-1a, 32 bits, as Sarama's default and librdkafka's `fnv1a` use it: taken as a signed number, then without its
-/// sign.
+/// Computes the absolute value of the signed 32-bit FNV-1a hash, as Sarama's default and librdkafka's `fnv1a` do.
 pub fn fnv1a(key: &[u8]) -> u32 {
     let step = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     (key.iter().fold(0x811c_9dc5, step) as i32).unsigned_abs()

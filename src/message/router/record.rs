@@ -7,22 +7,22 @@ use bytes::Bytes;
 
 use crate::message::outbox::{Printable, QuotedBytes};
 
-/// What goes to Kafka.
+/// A Kafka record that is ready to be produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub topic: Arc<str>,
     pub key: Option<Bytes>,
     pub value: Option<Bytes>,
-    /// In the order in which they are written; a name may repeat.
+    /// The headers in the order in which they are written. A name may repeat.
     pub headers: Vec<Header>,
     /// The partition is `partition_hash % partitions`, once the topic's count is known.
     pub partition_hash: u32,
-    /// Milliseconds since 1970. If it is None, the record gets the time at which it is sent.
+    /// Milliseconds since 1970. If it is `None`, the record gets the time at which it is sent.
     pub timestamp: Option<NonZeroI64>,
 }
 
 impl Record {
-    /// For log lines about a record: topic, key and the headers that walpost or the row gave it, shortened.
+    /// Identifies the record for a log line by its key, its topic and its first headers.
     pub fn describe(&self) -> String {
         let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
@@ -32,12 +32,12 @@ impl Record {
         format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
     }
 
-    /// The first header of this name that has a value.
+    /// Returns the value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().find(|header| &*header.name == name)?.value.as_ref()
     }
 
-    /// The whole record as a JSON object on one line, as [`crate::message::outbox::row_json`].
+    /// Formats the whole record as a JSON object on one line, like [`crate::message::outbox::row_json`].
     pub fn to_json(&self) -> String {
         let headers = self.headers.iter().map(|header| (&*header.name, header.value.as_deref()));
         let fixed =
@@ -46,6 +46,7 @@ impl Record {
     }
 }
 
+/// A header of a Kafka record, whose value may be null.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     pub name: Arc<str>,

@@ -1,11 +1,11 @@
-//! Rows that real servers sent (`tests/fixtures/pgoutput`), all the way to their records.
+//! Tests that turn rows recorded from real servers (`tests/fixtures/pgoutput`) into records.
 
 use super::tests::{TOKEN, config};
 use super::*;
 use crate::pgoutput::SourceEvent;
 use crate::pgoutput::decoder::{Decoder, recorded_tests as recorded};
 
-/// The records of a recorded scenario, in a line each.
+/// Returns the records of a recorded scenario, one per line.
 fn recorded_records(server: &str, scenario: &str, config: &Config) -> Vec<String> {
     let mut decoder = Decoder::new();
     let mut router = Router::new(config).unwrap();

@@ -1,28 +1,29 @@
-//! `route.topic`: text in which `{name}` stands for a column's value. `{{` and `}}` are read as the characters
-//! themselves, and refused at once, as every character that no topic's name can have.
+//! Parses `route.topic`, in which `{name}` stands for a column's value. `{{` and `}}` stand for literal braces, which
+//! are rejected like any other character that a topic name cannot contain.
 
 use std::fmt;
 
 use super::topic;
 
-/// A template that was read. Which columns exist is only known when a relation is bound.
+/// A parsed topic template. Its columns are checked later, when a relation is bound.
 #[derive(Clone, Debug)]
 pub struct Template {
     text: String,
     parts: Vec<TemplatePart>,
 }
 
+/// A literal or a placeholder in a topic template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TemplatePart {
     Literal(String),
-    /// A field's or a column's name.
+    /// The name of a field or a column.
     Column(String),
 }
 
-/// The template is not well written. `position` counts characters from 1.
+/// A syntax error in the topic template. `position` counts characters from 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the topic template {template:?} is wrong at character {position}: {problem}. Fix route.topic (--topic, \
+    "the topic template {template:?} is invalid at character {position}: {problem}. Fix route.topic (--topic, \
      WALPOST_TOPIC)"
 )]
 pub struct TemplateError {
@@ -31,15 +32,16 @@ pub struct TemplateError {
     pub problem: TemplateProblem,
 }
 
+/// What is wrong at the position of a [`TemplateError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateProblem {
     #[error("it is empty")]
     Empty,
     #[error("this brace is never closed")]
     Unclosed,
-    #[error("a closing brace without an opening one")]
+    #[error("this closing brace has no opening brace")]
     Unopened,
-    #[error("a brace within a column's name")]
+    #[error("a column name cannot contain a brace")]
     Nested,
     #[error("no column is named between the braces")]
     NoName,
@@ -57,7 +59,7 @@ impl Template {
         let mut chars = text.chars().zip(1..).peekable();
         while let Some((char, position)) = chars.next() {
             match char {
-                // A doubled brace is the character itself, which no topic's name can have.
+                // A doubled brace is a literal brace, which a topic name cannot contain.
                 '{' | '}' if chars.next_if(|(next, _)| *next == char).is_some() => {
                     return Err(wrong(position, TemplateProblem::IllegalCharacter(char)));
                 }
@@ -89,7 +91,7 @@ impl Template {
         }
         match parts.as_slice() {
             [] => return Err(wrong(1, TemplateProblem::Empty)),
-            // The same for all rows: then it can be told at once that it is no name.
+            // A constant topic can be validated right away.
             [TemplatePart::Literal(name)] => {
                 topic::check(name.as_bytes()).map_err(|why| wrong(1, TemplateProblem::IllegalName(why)))?;
             }

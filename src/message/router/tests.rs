@@ -15,7 +15,7 @@ pub fn config() -> Config {
     Config::default()
 }
 
-/// What usually stands in a row of walpost's own table.
+/// Returns the typical values of a row in walpost's own table, with `others` replacing or adding to them.
 fn usual<'a>(others: &[(&'a str, &'a [u8])]) -> Vec<(&'a str, &'a [u8])> {
     let usual: [(&str, &[u8]); 6] = [
         ("id", b"7"),
@@ -62,7 +62,7 @@ fn headers(record: &Record) -> Vec<(String, Option<String>)> {
     record.headers.iter().map(|header| (header.name.to_string(), header.value.as_ref().map(text))).collect()
 }
 
-/// The headers that come of a row's `headers` column alone.
+/// Returns only the headers that come from a row's `headers` column.
 fn row_headers(json: &str) -> Vec<(String, Option<String>)> {
     headers(&record(&usual(&[("headers", json.as_bytes())]))).split_off(3)
 }
@@ -111,7 +111,8 @@ fn names_of_headers_are_settable_and_an_empty_name_switches_one_off() {
 
 #[test]
 fn a_row_of_the_table_has_the_record_of_the_stream_with_its_origin_for_a_token() {
-    let (config, values) = (config(), usual(&[("headers", br#"{"traceparent": "00-ab"}"#)]));
+    let config = config();
+    let values = usual(&[("headers", br#"{"traceparent": "00-ab"}"#)]);
     let streamed = record_in(&config, &WALPOST, &values);
     let relation = relation(&WALPOST);
     let mapping = Mapping::resolve(&relation, &config.columns, None).unwrap();
@@ -185,16 +186,16 @@ fn a_template_that_is_badly_written_is_an_error_with_its_place() {
     for (template, position, problem) in [
         ("", 1, "it is empty"),
         ("a.{b", 3, "this brace is never closed"),
-        ("a.b}", 4, "a closing brace without an opening one"),
+        ("a.b}", 4, "this closing brace has no opening brace"),
         ("a.{}", 3, "no column is named between the braces"),
-        ("a.{b{c}}", 5, "a brace within a column's name"),
+        ("a.{b{c}}", 5, "a column name cannot contain a brace"),
         ("a{{b}}", 2, "'{' is not allowed in a topic name"),
         ("a}}", 2, "'}' is not allowed in a topic name"),
         ("a b.{c}", 2, "' ' is not allowed in a topic name"),
         ("\u{e9}{c}", 1, "'é' is not allowed in a topic name"),
         ("..", 1, "the names . and .. are not allowed"),
-        ("__x", 1, "names that begin with __ are Kafka's own"),
-        ("__{x}", 1, "names that begin with __ are Kafka's own"),
+        ("__x", 1, "names that begin with __ are reserved for Kafka"),
+        ("__{x}", 1, "names that begin with __ are reserved for Kafka"),
     ] {
         let mut config = config();
         config.route.topic = template.to_owned();
@@ -220,9 +221,9 @@ fn a_template_over_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
     assert_eq!(
         bind_error(&config, &["id", "aggregate_type", "aggregate_id", "payload", "topic"]).to_string(),
         "the topic template x.{agregate_type} names \"agregate_type\", but table public.outbox_messages has no such \
-         column (is it \"aggregate_type\"?). The columns that its publication sends are id, aggregate_type, \
-         aggregate_id, payload, topic. Fix route.topic (--topic, WALPOST_TOPIC): a \
-         topic's name, or a column in braces"
+         column (did you mean \"aggregate_type\"?). The columns that its publication sends are id, aggregate_type, \
+         aggregate_id, payload, topic. Set route.topic (--topic, WALPOST_TOPIC) to a topic name, or to a column in \
+         braces"
     );
 }
 
@@ -247,8 +248,8 @@ fn a_header_of_a_column_that_does_not_exist_is_refused_when_it_is_bound() {
     let mut config = config();
     config.headers.columns = BTreeMap::from([("tenant".to_owned(), "tennant_id".to_owned())]);
     let error = bind_error(&config, &[WALPOST.as_slice(), &["tenant_id"]].concat()).to_string();
-    assert!(error.starts_with("header \"tenant\" is to hold column \"tennant_id\""), "{error}");
-    assert!(error.contains("(is it \"tenant_id\"?)") && error.contains("headers.columns"), "{error}");
+    assert!(error.starts_with("header \"tenant\" uses column \"tennant_id\""), "{error}");
+    assert!(error.contains("(did you mean \"tenant_id\"?)") && error.contains("headers.columns"), "{error}");
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn a_name_that_kafka_does_not_allow_is_poison_and_quoted() {
     }
     assert_eq!(
         poison(&usual(&[("aggregate_type", b"my order")])).to_string(),
-        "Kafka allows no topic \"outbox.event.my order\": only letters, digits, '.', '_' and '-' are allowed, not \
+        "\"outbox.event.my order\" is not a valid topic name: only letters, digits, '.', '_' and '-' are allowed, not \
          ' ' (byte 16); insert a corrected row and discard this one, or change route.topic"
     );
     let long = poison(&usual(&[("topic", &[b'x'; 300])])).to_string();
@@ -378,7 +379,7 @@ fn headers_that_are_no_object_are_poison() {
         ("true", "a boolean"),
         ("", "empty"),
         ("  ", "empty"),
-        ("#", "no JSON"),
+        ("#", "not JSON"),
     ] {
         let poison = poison(&usual(&[("headers", json.as_bytes())]));
         assert_eq!(poison.reason, PoisonReason::BadHeaders, "{json:?}");
@@ -412,7 +413,7 @@ fn names_of_walposts_own_headers_are_reserved() {
         let poison = poison(&usual(&[("headers", json.as_bytes())]));
         assert_eq!(poison.reason, PoisonReason::ReservedHeader, "{json}");
     }
-    // Also where the row has no event type, so that what a name means does not change from row to row.
+    // The name is reserved even if the row has no event type, so that its meaning is the same in every row.
     let mut values = without("event_type");
     values.push(("headers", br#"{"eventType":"x"}"#));
     assert_eq!(poison(&values).reason, PoisonReason::ReservedHeader);
@@ -469,7 +470,8 @@ fn topics_and_header_names_are_shared_between_records() {
             other => panic!("{other:?}"),
         }
     };
-    let (one, other) = (record(), record());
+    let one = record();
+    let other = record();
     assert!(Arc::ptr_eq(&one.topic, &other.topic));
     assert!(one.headers.iter().zip(&other.headers).all(|(one, other)| Arc::ptr_eq(&one.name, &other.name)));
 }

@@ -1,4 +1,5 @@
-//! Where a record stands in the stream. A consumer drops what is not newer than what it has seen of a key.
+//! The token, which gives a record's position in the stream. A consumer can drop a record whose token is not greater
+//! than the last one that it has seen for the key.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,29 +8,31 @@ use bytes::Bytes;
 
 use crate::units::Lsn;
 
-/// Where a record stands in the stream: `{epoch:010}-{commit_lsn:016X}-{ordinal:08X}`. Sorts as text in stream order.
+/// A record's position in the stream. Its text form, `{epoch:010}-{commit_lsn:016X}-{ordinal:08X}`, sorts in stream
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token {
     pub epoch: u64,
-    /// Begin's final LSN.
+    /// The final LSN from the transaction's Begin message.
     pub commit_lsn: Lsn,
-    /// Counts all our rows of the transaction from 0, skipped ones too.
+    /// The index of the row among the transaction's outbox rows, including skipped ones.
     pub ordinal: u32,
 }
 
-/// Digits of the epoch at least: seconds since 1970, until the year 2286.
+/// The minimum number of digits of the epoch, which is enough for Unix seconds until the year 2286.
 const EPOCH_DIGITS: usize = 10;
 const LSN_DIGITS: usize = 16;
 const ORDINAL_DIGITS: usize = 8;
-/// Digits of the largest epoch.
+/// The number of digits of the largest epoch.
 const EPOCH_DIGITS_MAX: usize = 20;
 
 impl Token {
-    /// The text as a header's value. Written by hand: it is made for every record, and formatting costs a
-    /// quarter of a microsecond.
+    /// Formats the token as a header value. This avoids `format!`, which would cost a quarter of a microsecond for
+    /// every record.
     pub fn to_bytes(&self) -> Bytes {
         let mut text = *b"00000000000000000000-0000000000000000-00000000";
-        let (mut start, mut rest) = (EPOCH_DIGITS_MAX, self.epoch);
+        let mut start = EPOCH_DIGITS_MAX;
+        let mut rest = self.epoch;
         while rest > 0 {
             start -= 1;
             text[start] += (rest % 10) as u8;
@@ -43,7 +46,8 @@ impl Token {
     }
 }
 
-/// All eight at once: each half byte moves into a byte of its own, and those above 9 skip the gap between '9' and 'A'.
+/// Computes all eight hex digits at once. Each nibble moves into its own byte, and those above 9 skip the gap between
+/// '9' and 'A'.
 fn hex_digits(value: u32) -> [u8; 8] {
     const EACH: u64 = 0x0101_0101_0101_0101;
     let mut digits = u64::from(value);
@@ -60,19 +64,21 @@ impl fmt::Display for Token {
     }
 }
 
-/// The text is no token that walpost wrote.
+/// The error for text that is not a token in walpost's format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no token such as 1750000000-00000016B374D848-00000000")]
+#[error("{0:?} is not a valid token, such as 1750000000-00000016B374D848-00000000")]
 pub struct ParseTokenError(String);
 
 impl FromStr for Token {
     type Err = ParseTokenError;
 
-    /// Reads only what is written exactly as it would be written again.
+    /// Accepts only the canonical form, which formats back to the same text.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
             let mut parts = text.split('-');
-            let (epoch, lsn, ordinal) = (parts.next()?, parts.next()?, parts.next()?);
+            let epoch = parts.next()?;
+            let lsn = parts.next()?;
+            let ordinal = parts.next()?;
             let canonical = parts.next().is_none()
                 && epoch.bytes().all(|byte| byte.is_ascii_digit())
                 && (epoch.len() == EPOCH_DIGITS || epoch.len() > EPOCH_DIGITS && !epoch.starts_with('0'))
@@ -128,33 +134,34 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn every_token_reads_back_as_it_was_written(epoch: u64, lsn: u64, ordinal: u32) {
-            let token = token(epoch, lsn, ordinal);
-            prop_assert_eq!(token.to_string().parse(), Ok(token));
-            prop_assert_eq!(token.to_bytes(), token.to_string().into_bytes());
-        }
+            #[test]
+            fn every_token_reads_back_as_it_was_written(epoch: u64, lsn: u64, ordinal: u32) {
+                let token = token(epoch, lsn, ordinal);
+                prop_assert_eq!(token.to_string().parse(), Ok(token));
+                prop_assert_eq!(token.to_bytes(), token.to_string().into_bytes());
+            }
 
-        #[test]
-        fn small_epochs_are_padded_alike(epoch in 0..20_000_000_000u64) {
-            let token = token(epoch, 0, 0);
-            prop_assert_eq!(token.to_bytes(), token.to_string().into_bytes());
-        }
+            #[test]
+            fn small_epochs_are_padded_alike(epoch in 0..20_000_000_000u64) {
+                let token = token(epoch, 0, 0);
+                prop_assert_eq!(token.to_bytes(), token.to_string().into_bytes());
+            }
 
-        #[test]
-        fn tokens_sort_as_text_as_they_sort(
-            one in (0..10_000_000_000u64, any::<u64>(), any::<u32>()),
-            other in (0..10_000_000_000u64, any::<u64>(), any::<u32>()),
-        ) {
-            let (one, other) = (token(one.0, one.1, one.2), token(other.0, other.1, other.2));
-            prop_assert_eq!(one.cmp(&other), one.to_string().cmp(&other.to_string()));
-        }
+            #[test]
+            fn tokens_sort_as_text_as_they_sort(
+                one in (0..10_000_000_000u64, any::<u64>(), any::<u32>()),
+                other in (0..10_000_000_000u64, any::<u64>(), any::<u32>()),
+            ) {
+    let one = token(one.0, one.1, one.2);
+    let other = token(other.0, other.1, other.2);
+                prop_assert_eq!(one.cmp(&other), one.to_string().cmp(&other.to_string()));
+            }
 
-        #[test]
-        fn any_text_is_read_or_refused(text in "\\PC*") {
-            if let Ok(token) = text.parse::<Token>() {
-                prop_assert_eq!(token.to_string(), text);
+            #[test]
+            fn any_text_is_read_or_refused(text in "\\PC*") {
+                if let Ok(token) = text.parse::<Token>() {
+                    prop_assert_eq!(token.to_string(), text);
+                }
             }
         }
-    }
 }

@@ -1,25 +1,25 @@
-//! Which names a topic may have. An illegal one would be refused by the broker only after a round trip, and as an
-//! error of the topic, not of the row.
+//! Validates topic names. The broker would reject an invalid name only after a round trip, and as an error of the topic
+//! rather than of the row.
 
-/// Kafka's limit.
+/// Kafka's limit on the length of a topic name.
 const MAX_BYTES: usize = 249;
 
-/// Why a name is invalid. Reads after "Kafka allows no topic x: ".
+/// The reasons why a topic name is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadTopicName {
     #[error("the name is empty")]
     Empty,
-    #[error("the name has {bytes} bytes, and {MAX_BYTES} is the most")]
+    #[error("the name has {bytes} bytes, but the limit is {MAX_BYTES}")]
     TooLong { bytes: usize },
     #[error("only letters, digits, '.', '_' and '-' are allowed, not '{}' (byte {at})", .byte.escape_ascii())]
     BadByte { byte: u8, at: usize },
     #[error("the names . and .. are not allowed")]
     Dots,
-    #[error("names that begin with __ are Kafka's own")]
+    #[error("names that begin with __ are reserved for Kafka")]
     Internal,
 }
 
-/// The name as text, if Kafka allows it.
+/// Returns the name as text, if Kafka allows it.
 pub fn check(name: &[u8]) -> Result<&str, BadTopicName> {
     if name.is_empty() {
         return Err(BadTopicName::Empty);
@@ -39,7 +39,7 @@ pub fn check(name: &[u8]) -> Result<&str, BadTopicName> {
     str::from_utf8(name).map_err(|error| BadTopicName::BadByte { byte: 0, at: error.valid_up_to() })
 }
 
-/// The first byte that stands in no topic's name, and its place from 0.
+/// Returns the index and the value of the first byte that a topic name cannot contain.
 pub fn first_bad_byte(name: &[u8]) -> Option<(usize, u8)> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     name.iter().copied().enumerate().find(|(_, byte)| !allowed(*byte))

@@ -12,7 +12,7 @@ fn parse(text: &str, variables: &[(&str, &str)]) -> Result<Address, AddressError
     Address::parse(text, &environment)
 }
 
-/// What the tables compare: servers, database, user, password.
+/// Formats the servers, database, user and password for comparison.
 fn summary(address: &Address) -> String {
     let password = address.password.as_ref().map_or("-", Secret::expose);
     format!("{} {password}", address.describe())
@@ -219,7 +219,7 @@ fn a_password_may_have_marks_that_belong_into_percent_signs_where_it_can_only_en
     }
 }
 
-/// What could mean two things, or nothing, names the cause and what to write.
+/// The error for an ambiguous or invalid string names the cause and the remedy.
 #[test]
 fn what_is_not_clear_is_refused_with_its_cause() {
     let table = [
@@ -231,22 +231,22 @@ fn what_is_not_clear_is_refused_with_its_cause() {
         ("postgres://u:p@h/d,postgres://u:p@i/d", "the name of the database"),
         ("<postgres://u:p@h/d>", "neither a postgres:// URL"),
         ("mysql://h/d", "mysql://, which is not Postgres"),
-        ("s3cret://h/d", "a scheme that is not Postgres'"),
+        ("s3cret://h/d", "a scheme that does not belong to Postgres"),
         ("file:///run/secrets/url", "WALPOST_DATABASE_URL_FILE"),
-        ("postgres://u:${PASSWORD}@h/d", "nothing has filled in"),
-        ("postgres://{{ user }}@h/d", "nothing has filled in"),
+        ("postgres://u:${PASSWORD}@h/d", "an unexpanded variable"),
+        ("postgres://{{ user }}@h/d", "an unexpanded variable"),
         ("cG9zdGdyZXM6Ly91OnBAaC9k", "base64 --decode"),
         ("postgres://u:p@h\u{200b}/d", "the character U+200B as character 17 of 19"),
         ("host\u{2013}h", "a typographic dash as character 5 of 6"),
         ("-h h -U u d", "host=... user=... dbname=..."),
         ("host=h user='o''", "without `=`"),
-        ("host=h user='o", "quote that does not end"),
+        ("host=h user='o", "unclosed quote"),
         ("host=h password=two words", "single quotes"),
         ("host=h =x", "without `=`"),
         ("host=h dbname=app;x", "without `=`"),
-        ("host=a,b port=1,2,3", "port names 3 values for 2 hosts"),
-        ("host=h hostaddr=10.0.0.1,10.0.0.2", "hostaddr names 2 values"),
-        ("host=h port=0", "port in the Postgres address has another value than 1 to 65535"),
+        ("host=a,b port=1,2,3", "port lists 3 values for 2 hosts"),
+        ("host=h hostaddr=10.0.0.1,10.0.0.2", "hostaddr lists 2 values"),
+        ("host=h port=0", "port in the Postgres connection string must be a number from 1 to 65535"),
         ("host=h:6000 port=5432", "port in"),
         ("host=h sslmode=verify", "sslmode in"),
         ("host=h hostaddr=h", "hostaddr in"),
@@ -264,10 +264,10 @@ fn what_is_not_clear_is_refused_with_its_cause() {
         ("postgres://h/d?conect_timeout=5", "did you mean connect_timeout?"),
         ("postgres://h/d?sslmod=require", "\"sslmod\" (did you mean sslmode?)"),
         ("postgres://h/d?frobnicate=5", "a name (10 characters, not shown), after dbname"),
-        ("host=h service=x", "service's settings into the address"),
+        ("host=h service=x", "service's settings into the connection string"),
         ("host=h require_auth=scram-sha-256", "channel_binding=require"),
         ("host=h gssencmode=require", "use sslmode"),
-        ("host=h sslrootcert=system sslmode=require", "must be verify-full"),
+        ("host=h sslrootcert=system sslmode=require", "requires sslmode=verify-full"),
         ("host=h sslnegotiation=direct", "needs sslmode=require"),
     ];
     for (text, expected) in table {

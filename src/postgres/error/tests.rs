@@ -28,7 +28,7 @@ fn every_sqlstate_that_matters_has_its_kind() {
     }
 }
 
-/// Anyone who runs a command again for its exit code must not do it for ever.
+/// A script that reruns a command according to its exit code must not loop forever.
 #[test]
 fn a_statement_is_worth_repeating_only_where_nobody_has_to_change_anything() {
     for code in ["40001", "40P01", "53100", "53300", "55006", "55P03", "57014", "57P01", "08006", "25006"] {

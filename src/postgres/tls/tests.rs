@@ -93,7 +93,7 @@ fn authorities_are_found_or_missed_as_the_mode_says() {
     }
     std::fs::write(folder.join("root.crt"), "no certificate").unwrap();
     let error = build("sslmode=require").err().unwrap();
-    assert!(error.to_string().contains("holds no PEM certificate"), "{error}");
+    assert!(error.to_string().contains("contains no PEM certificate"), "{error}");
 }
 
 #[test]

@@ -1,14 +1,15 @@
-//! A line over the last minutes as SVG: the newest value at the right edge, holes where nothing was known.
+//! Draws a line chart as SVG, with the newest value at the right edge and gaps for unknown values.
 
-/// Units of the drawing, which is stretched to its place.
+/// The height in SVG units. The browser stretches the chart to fit.
 const HEIGHT: f64 = 40.0;
 
-/// `width`: how many values there are once there is history enough. The top is the largest value, or `least` where all are smaller,
-/// so that small values look small. `label` is for screen readers.
+/// Draws `values` in a chart that has room for `width` values. The scale ends at the largest value, but at no less than
+/// `least`, so that small values look small. `label` is for screen readers.
 pub(super) fn svg(values: &[Option<f64>], width: usize, least: f64, label: &str) -> String {
     let most = values.iter().flatten().copied().fold(least, f64::max);
     let mut begin = width.saturating_sub(values.len());
-    let (mut line, mut area) = (String::new(), String::new());
+    let mut line = String::new();
+    let mut area = String::new();
     // The margin keeps the stroke inside.
     let point = |(x, value): (usize, &f64)| format!("{x} {:.1}", HEIGHT - 1.0 - value / most * (HEIGHT - 2.0));
     for run in values.split(Option::is_none) {

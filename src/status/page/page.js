@@ -1,6 +1,6 @@
 "use strict";
-// Texts are changed where they stand, not the whole page: so a selection, the focus and an opened part outlive it, and a screen
-// reader is told of the state only when that is another one.
+// Updates nodes in place instead of replacing the page. This preserves the selection, the focus and expanded sections,
+// and a screen reader announces the state only when it changes.
 function renew(old, fresh) {
   if (old.nodeName !== fresh.nodeName) {
     old.replaceWith(fresh.cloneNode(true));
@@ -38,8 +38,8 @@ async function look() {
     heard = new Date();
     say("");
   } catch {
-    document.title = "no answer · walpost";
-    say(`The relay has not answered since ${heard.toLocaleTimeString()}. This is what it said last.`);
+    document.title = "no response · walpost";
+    say(`The relay has not responded since ${heard.toLocaleTimeString()}. This page shows its last status.`);
   }
 }
 

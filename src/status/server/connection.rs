@@ -1,4 +1,4 @@
-//! Connections to the admin server, bounded in number and in time.
+//! Limits the number and the duration of connections to the admin server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,13 +14,13 @@ use tokio::time::{Instant, Sleep};
 
 use super::tls::Tls;
 
-/// Connections at a time. Probes, Prometheus and a few people need a handful.
+/// The maximum number of concurrent connections. Probes, Prometheus and a few users need far fewer.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 
-/// A listener that waits with the next connection until there is a place for it.
+/// A listener that stops accepting connections while [`CONNECTIONS_MAX`] are open.
 pub(super) struct BoundedListener {
     listener: TcpListener,
-    /// None: plain HTTP.
+    /// `None` for plain HTTP.
     tls: Option<Tls>,
     /// How long a connection may last.
     within: Duration,
@@ -46,7 +46,7 @@ impl axum::serve::Listener for BoundedListener {
                 Some(tls) => match tls.accept(stream) {
                     Ok(stream) => Box::new(stream),
                     Err(error) => {
-                        tracing::warn!(%error, "a connection to the admin server could not be begun");
+                        tracing::warn!(%error, "the admin server could not set up TLS for a connection");
                         continue;
                     }
                 },
@@ -66,7 +66,7 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// A connection that fails at its deadline, whatever it waits for.
+/// A connection whose pending reads and writes fail at its deadline.
 pub(super) struct Connection {
     stream: Box<dyn Duplex>,
     deadline: Pin<Box<Sleep>>,
@@ -74,7 +74,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// The stream's own answer, or an error once the time is up.
+    /// Polls the stream, and returns an error if it is still pending at the deadline.
     fn within<T>(
         &mut self,
         context: &mut Context<'_>,

@@ -1,7 +1,7 @@
-//! Which requests the admin server answers: those with one of its host names, and with the token if one is set.
+//! Access control for the admin server. A request must use an allowed host name, and present the token if one is set.
 //!
-//! The name matters in a browser: a stranger's page can have its own name point to this machine (DNS rebinding) and then read
-//! what is served here. Such a request carries that name. It never carries an address, which is why those are taken.
+//! The host name check prevents DNS rebinding, in which a hostile web page points its own name at this host in order to
+//! read the responses. Such a request carries that name and never an IP address, so IP addresses can be accepted.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,13 +12,13 @@ use openssl::{base64, memcmp, sha::sha256};
 use crate::config::{Http, SecretFileError, SecretSource};
 use crate::diagnosis::ErrorText as _;
 
-/// What a request must bring.
+/// The host names and the token that the admin server accepts.
 pub(super) struct AccessGuard {
-    /// Whether the server can be reached from this machine alone.
+    /// Whether the server is reachable only from this host.
     is_loopback: bool,
     names: Vec<String>,
     token: Option<SecretSource>,
-    /// Whether it was logged that the token cannot be read.
+    /// Whether a warning about an unreadable token has been logged.
     warned: AtomicBool,
 }
 
@@ -33,7 +33,7 @@ impl AccessGuard {
         }
     }
 
-    /// Whether the request names this server. One that names nobody comes from no browser.
+    /// Returns whether the request's host name is allowed. A request without one cannot come from a browser.
     pub(super) fn accepts_host(&self, uri: &Uri, headers: &HeaderMap) -> bool {
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or_default());
         hosts.chain(uri.authority().map(|authority| authority.as_str())).all(|host| self.is_ours(host))
@@ -50,14 +50,15 @@ impl AccessGuard {
         }
     }
 
-    /// Whether the request brings the token, if one is set. It is read again each time: a file may be changed.
+    /// Returns whether the request presents the token, if one is set. The token is read for each request, because its
+    /// file may change.
     pub(super) fn accepts_token(&self, headers: &HeaderMap) -> Result<bool, SecretFileError> {
         let Some(token) = &self.token else { return Ok(true) };
         let token = token.read();
         match &token {
             Ok(_) => self.warned.store(false, Ordering::Relaxed),
             Err(error) if !self.warned.swap(true, Ordering::Relaxed) => tracing::warn!(
-                "the admin server answers probes alone, because its token (http.token) cannot be read: {}",
+                "the admin server serves only probes, because its token (http.token) cannot be read: {}",
                 error.text()
             ),
             Err(_) => {}
@@ -67,7 +68,7 @@ impl AccessGuard {
     }
 }
 
-/// `localhost:9464`, `[::1]:9464`, `[::1]` and `::1` without the rest.
+/// Removes the port and the brackets from a host such as `localhost:9464`, `[::1]:9464` or `[::1]`.
 fn without_port(host: &str) -> &str {
     if let Some((address, _)) = host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         return address;
@@ -78,7 +79,7 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-/// The token as it came: as such, or as the password that a browser asks for, whatever the name of the user.
+/// Extracts the token from a bearer header, or from the password of basic authentication with any user name.
 fn presented(headers: &HeaderMap) -> Option<Vec<u8>> {
     let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let rest = rest.trim();
@@ -93,7 +94,7 @@ fn presented(headers: &HeaderMap) -> Option<Vec<u8>> {
     Some(pair[colon + 1..].to_owned())
 }
 
-/// Takes as long whatever is different, the length too.
+/// Compares in constant time, even if the lengths differ.
 fn is_same(one: &[u8], other: &[u8]) -> bool {
     memcmp::eq(&sha256(one), &sha256(other))
 }
@@ -129,7 +130,7 @@ mod tests {
             assert!(listed.is_ours(right), "{right}");
         }
         assert!(!listed.is_ours("evil.example") && !listed.is_ours("localhost"));
-        // Behind a proxy on the same machine.
+        // This server runs behind a proxy on the same host.
         let proxied = guard("127.0.0.1:9464", &["walpost.example", "10.0.0.7"]);
         assert!(proxied.is_ours("walpost.example") && proxied.is_ours("10.0.0.7:9464") && !proxied.is_ours("10.0.0.8"));
     }

@@ -1,4 +1,4 @@
-//! The server as a client meets it that hangs, has the wrong name or no token, or wants TLS.
+//! Tests of the admin server with hung clients, wrong host names, missing tokens and TLS.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ async fn served(http: &Http) -> Server {
     serve(http, process()).await.unwrap().unwrap()
 }
 
-/// The whole answer to a GET with these further lines in its head.
+/// Sends a GET request with additional header lines, and returns the whole response.
 async fn get(address: SocketAddr, path: &str, lines: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n{lines}\r\n").as_bytes()).await.unwrap();
@@ -98,7 +98,8 @@ fn renew(path: &Path) {
 #[tokio::test]
 async fn a_renewed_certificate_needs_no_restart_and_status_asks_as_it_must() {
     let folder = tempfile::tempdir().unwrap();
-    let (certificate, token) = (folder.path().join("tls.pem"), folder.path().join("token"));
+    let certificate = folder.path().join("tls.pem");
+    let token = folder.path().join("token");
     renew(&certificate);
     std::fs::write(&token, "hunter2\n").unwrap();
     let http =
@@ -108,7 +109,7 @@ async fn a_renewed_certificate_needs_no_restart_and_status_asks_as_it_must() {
     let within = Duration::from_secs(10);
     assert!(request_status(&http, within).await.unwrap().from.starts_with("https://"));
 
-    // What it had goes on while the new one cannot be used.
+    // The previous certificate stays in use while the new one is invalid.
     let before = std::fs::read(&certificate).unwrap();
     std::fs::write(&certificate, "half a file").unwrap();
     let old = folder.path().join("old.pem");
@@ -130,7 +131,8 @@ async fn a_renewed_certificate_needs_no_restart_and_status_asks_as_it_must() {
 #[tokio::test]
 async fn files_that_cannot_be_used_are_named() {
     let folder = tempfile::tempdir().unwrap();
-    let (one, other) = (folder.path().join("one.pem"), folder.path().join("other.pem"));
+    let one = folder.path().join("one.pem");
+    let other = folder.path().join("other.pem");
     renew(&one);
     renew(&other);
     let gone = folder.path().join("gone.pem");

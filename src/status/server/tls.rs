@@ -1,5 +1,5 @@
-//! TLS of the admin server. Certificate and key are read again when their files change, so that a renewed certificate needs no
-//! restart; while they cannot be used, the previous ones stay.
+//! TLS for the admin server. The certificate and the key are reloaded when their files change, so a renewal needs no
+//! restart. While the new files are invalid, the previous certificate stays in use.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -15,27 +15,27 @@ use tokio_openssl::SslStream;
 use crate::config::Http;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
-/// The files of `http.tls_certificate` and `http.tls_key` cannot be used.
+/// The reasons why `http.tls_certificate` and `http.tls_key` cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsFileError {
-    #[error("http.tls_key is set, and http.tls_certificate is not: name the file of the certificate, too")]
+    #[error("http.tls_key is set, but http.tls_certificate is not: set it to the certificate file")]
     NoCertificate,
-    #[error("{what} {} cannot be used ({why}): it has to be PEM, readable for this user{more}", path.display())]
+    #[error("{what} {} cannot be used ({why}): it must be a PEM file that this user can read{more}", path.display())]
     Unusable { what: &'static str, path: PathBuf, why: String, more: &'static str },
-    #[error("TLS cannot be set up ({0})")]
+    #[error("cannot set up TLS ({0})")]
     Setup(#[from] ErrorStack),
 }
 
-/// The server's certificate and key.
+/// The admin server's TLS context, and the files from which it is loaded.
 pub(super) struct Tls {
     certificate: PathBuf,
     key: PathBuf,
     context: SslContext,
-    /// The files as they were when they were last loaded.
+    /// The versions of the files at the last attempt to load them.
     tried: [FileVersion; 2],
 }
 
-/// Changes whenever a file is replaced or written.
+/// The inode, size and modification time of a file, which change whenever it is replaced or written.
 type FileVersion = Option<(u64, u64, i64, i64)>;
 
 fn file_version(path: &Path) -> FileVersion {
@@ -44,7 +44,7 @@ fn file_version(path: &Path) -> FileVersion {
 }
 
 impl Tls {
-    /// None: the settings ask for plain HTTP.
+    /// Loads the certificate and the key. Returns `None` if the settings specify plain HTTP.
     pub(super) fn of(http: &Http) -> Result<Option<Tls>, TlsFileError> {
         let certificate = match (&http.tls_certificate, &http.tls_key) {
             (Some(certificate), _) => certificate.clone(),
@@ -56,7 +56,8 @@ impl Tls {
         Ok(Some(Tls { context: context(&certificate, &key)?, certificate, key, tried }))
     }
 
-    /// The handshake is made by the first read, so that a client that hangs in it delays no other.
+    /// Wraps a socket in TLS. The first read performs the handshake, so a client that hangs in it delays no other
+    /// client.
     pub(super) fn accept(&mut self, stream: TcpStream) -> io::Result<SslStream<TcpStream>> {
         self.reload_if_changed();
         let mut ssl = Ssl::new(&self.context)?;
@@ -67,14 +68,14 @@ impl Tls {
     fn reload_if_changed(&mut self) {
         let now = [file_version(&self.certificate), file_version(&self.key)];
         if now != self.tried {
-            // One file may change before the other: then it is tried again with the next change.
+            // If one file changes before the other, loading fails now and is retried after the second change.
             self.tried = now;
             match context(&self.certificate, &self.key) {
                 Ok(context) => {
                     tracing::info!("the admin server has reloaded its certificate");
                     self.context = context;
                 }
-                Err(error) => tracing::warn!("the admin server keeps the certificate that it had: {error}"),
+                Err(error) => tracing::warn!("the admin server keeps its previous certificate: {error}"),
             }
         }
     }
@@ -83,13 +84,14 @@ impl Tls {
 fn context(certificate: &Path, key: &Path) -> Result<SslContext, TlsFileError> {
     let unusable = |what, path: &Path, why: String, more| TlsFileError::Unusable { what, path: path.into(), why, more };
     let of_certificate = |why| unusable("http.tls_certificate", certificate, why, "");
-    let of_key = |why| unusable("http.tls_key", key, why, ", without a password, and belong to the certificate");
+    let of_key =
+        |why| unusable("http.tls_key", key, why, ", and its key must be unencrypted and match the certificate");
     let chain = read_limited(certificate, TLS_BYTES_MAX).map_err(|error| of_certificate(error.to_string()))?;
     let chain = X509::stack_from_pem(&chain).map_err(|error| of_certificate(first_reason(&error)))?;
     let mut chain = chain.into_iter();
-    let own = chain.next().ok_or_else(|| of_certificate("it holds no certificate".to_owned()))?;
+    let own = chain.next().ok_or_else(|| of_certificate("it contains no certificate".to_owned()))?;
     let pem = read_limited(key, TLS_BYTES_MAX).map_err(|error| of_key(error.to_string()))?;
-    // With a passphrase, even an empty one, OpenSSL never asks on the terminal.
+    // Given a passphrase, even an empty one, OpenSSL never prompts on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(|error| of_key(first_reason(&error)))?;
     let mut acceptor = SslAcceptor::mozilla_intermediate_v5(SslMethod::tls_server())?;
     acceptor.set_certificate(&own).map_err(|error| of_certificate(first_reason(&error)))?;
@@ -101,7 +103,7 @@ fn context(certificate: &Path, key: &Path) -> Result<SslContext, TlsFileError> {
     Ok(acceptor.build().into_context())
 }
 
-/// OpenSSL stacks a reason for every layer; the first is the cause.
+/// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
 fn first_reason(error: &ErrorStack) -> String {
     let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
     reason.unwrap_or_else(|| error.to_string())

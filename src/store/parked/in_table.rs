@@ -1,4 +1,4 @@
-//! Values that stayed in the outbox when their messages were parked (`parking::reference`), read when their turn comes.
+//! Reads the large values that stayed in the outbox when their messages were parked by reference.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::postgres::{QueryError, query};
 use crate::sql::fill;
 use crate::store::parking::reference::{self, ValueReference};
 
-/// Below the time that a statement of the control connection may take: a value that does not come is the message's fault.
+/// This is below the control connection's statement timeout, so that a slow value fails only its own message.
 const READ_WITHIN: Duration = Duration::from_secs(8);
 
-/// Keeps of `messages` what comes before the second message with a value in the outbox: at most one such value is in memory.
+/// Truncates `messages` before the second one with a value in the outbox, so that at most one such value is in memory.
 pub(super) fn shorten(messages: &mut Vec<ResolvedMessage>) {
     let mut of_table = messages.iter().enumerate().filter(|(_, message)| is_in_table(message));
     if let Some((second, _)) = of_table.nth(1) {
@@ -28,7 +28,7 @@ fn is_in_table(message: &ResolvedMessage) -> bool {
     message.value.is_none() && message.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
 }
 
-/// Reads what a message has left in the outbox, or says in it why that is unavailable.
+/// Reads the values that a message has left in the outbox, or records in the message why they are unavailable.
 pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> Result<(), QueryError> {
     let Some(json) = message.row.as_deref().filter(|_| is_in_table(message)) else { return Ok(()) };
     let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };
@@ -41,8 +41,9 @@ pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> 
     }
     let columns = columns_of(&mut json);
     if columns.is_none() {
-        message.missing =
-            Some("where its value is kept cannot be read: it was parked by another version of walpost".to_owned());
+        message.missing = Some(
+            "the reference to its value cannot be read, because it was parked by another version of walpost".to_owned(),
+        );
     }
     for (index, column) in columns.into_iter().flatten().enumerate() {
         let Some(text) = column.get_mut(2) else { continue };
@@ -64,7 +65,7 @@ pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> 
     Ok(())
 }
 
-/// A `bytea` as the stream carries it.
+/// Formats a `bytea` as it appears in the stream.
 fn bytea_text(value: &[u8]) -> Bytes {
     let mut text = hex::encode_prefixed(value).into_bytes();
     // `0x` becomes `\x`.
@@ -72,7 +73,7 @@ fn bytea_text(value: &[u8]) -> Bytes {
     text.into()
 }
 
-/// Null stands in place of what a row has left in the outbox.
+/// Replaces each reference in a parked row with null.
 pub(super) fn without_values(row: String) -> String {
     if !row.contains("\"in_table\"") {
         return row;
@@ -85,7 +86,8 @@ pub(super) fn without_values(row: String) -> String {
     json.to_string()
 }
 
-/// `[[name, type oid, text], ...]` of a parked row, which may stand beside its table's name.
+/// Returns the array `[[name, type oid, text], ...]` of a parked row, which may be wrapped in an object with its
+/// table's name.
 fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>> {
     match row.get("columns") {
         Some(_) => row.get_mut("columns").and_then(serde_json::Value::as_array_mut),
@@ -93,34 +95,37 @@ fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>
     }
 }
 
-/// The outer error is one of the connection, or of the server as a whole; the inner one of this value alone.
+/// Reads one value. The outer error concerns the connection or the server, and the inner error concerns only this
+/// value.
 async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Bytes, String>, QueryError> {
     let ValueReference { schema, table, column, type_oid, id_column, id_type_oid, id, bytes } = reference;
     let named = format!("{schema}.{table} with {id_column} = {id}");
     let oid = i64::from(*id_type_oid);
     let outbox = query::read(client, "the value of a parked message");
     let Some(id_type) = outbox.first::<Option<String>>(statement!(parked, type_name), &[&oid]).await?.flatten() else {
-        return Ok(Err(format!("the type of the id of the row of {named} no longer exists")));
+        return Ok(Err(format!("the type of the id column no longer exists, so the row in {named} cannot be read")));
     };
     let column = quote_ident(column);
     let value = match *type_oid {
         BYTEA_OID => column,
         _ => fill(statement!(parked, text), &[("payload", &column)]),
     };
-    let (table, id_column) = (format!("{}.{}", quote_ident(schema), quote_ident(table)), quote_ident(id_column));
+    let table = format!("{}.{}", quote_ident(schema), quote_ident(table));
+    let id_column = quote_ident(id_column);
     let words =
         [("value", value.as_str()), ("outbox_messages", &table), ("message_id", &id_column), ("id_type", &id_type)];
     let select = fill(statement!(parked, value), &words);
     Ok(match timeout(READ_WITHIN, outbox.first::<Option<Vec<u8>>>(&select, &[id])).await {
         Ok(Ok(value)) => value.flatten().map(Bytes::from).ok_or_else(|| {
-            format!("its value was left in the outbox because it is large, and there is no row in {named} any more")
+            format!("its value was left in the outbox because it is large, and the row in {named} no longer exists")
         }),
-        // The table or the column is gone, or may not be read.
+        // The table or the column was dropped, or the role may not read it.
         Ok(Err(QueryError::Failed { source, .. }))
             if source.code().is_some_and(|code| !code.code().starts_with("57")) =>
         {
             let error = source.as_db_error().map_or("", |server| server.message());
-            let remedy = "is the table unchanged, and may the relay's role read it (walpost setup --grants)?";
+            let remedy =
+                "check that the table is unchanged and that the relay's role may read it (walpost setup --grants)";
             Err(format!("its value in {named} cannot be read ({error}): {remedy}"))
         }
         Ok(Err(error)) => return Err(error),

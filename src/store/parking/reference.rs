@@ -1,5 +1,5 @@
-//! A value that is too large to be kept twice stays where it is, in the outbox, and is parked by *reference*: which column
-//! of which row. It is read from there when the message is published again. Pure; `store::parked` reads.
+//! Parks a very large value by reference. The value stays in the outbox, and the parked message names its column and
+//! row. `store::parked` reads it from there when the message is retried. This module does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,27 +8,27 @@ use crate::message::outbox::{Field, Mapping};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 
-/// A value larger than this is parked by reference, where its row has an id: a second copy of it in the database would
-/// cost more than it is worth, and memory several times its size to write.
+/// A larger value is parked by reference if its row has an id. A copy would waste space in the database, and writing it
+/// would need several times its size in memory.
 pub const KEPT_BYTES_MAX: usize = 32 << 20;
 
-/// Where a value is found again.
+/// The table, column and row in which a parked value can be found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueReference {
     pub schema: String,
     pub table: String,
     pub column: String,
-    /// The type of the column, by its oid.
+    /// The OID of the column's type.
     pub type_oid: u32,
     pub id_column: String,
     pub id_type_oid: u32,
     /// The row's id, as text.
     pub id: String,
-    /// How large it is.
+    /// The size of the value.
     pub bytes: usize,
 }
 
-/// The column and the value by which a row is found again.
+/// The id column and its value, which together identify a row.
 #[derive(Clone, Debug)]
 pub struct ValueLocator {
     id_column: usize,
@@ -36,7 +36,7 @@ pub struct ValueLocator {
 }
 
 impl ValueLocator {
-    /// Uses the message id, or else the row's id. Returns None if neither is a column with a value.
+    /// Uses the message id, or else the row's id. Returns `None` if neither is a column with a value.
     pub fn of(row: &Row, mapping: &Mapping) -> Option<ValueLocator> {
         let mut columns = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.column(field));
         let locator =
@@ -45,7 +45,8 @@ impl ValueLocator {
     }
 
     fn column(&self, relation: &Relation, index: usize, bytes: usize) -> Option<ValueReference> {
-        let (column, of_id) = (relation.columns.get(index)?, relation.columns.get(self.id_column)?);
+        let column = relation.columns.get(index)?;
+        let of_id = relation.columns.get(self.id_column)?;
         Some(ValueReference {
             schema: relation.schema.clone(),
             table: relation.name.clone(),
@@ -59,24 +60,24 @@ impl ValueLocator {
     }
 }
 
-/// What is needed to park a row by reference if Kafka refuses its record.
+/// The information that is needed to park a row by reference if Kafka rejects its record.
 #[derive(Debug)]
 pub enum LargeRow {
     /// The record's value is this column, unchanged.
     Payload(ValueReference),
-    /// The value is a member of JSON, the whole row, or otherwise computed from the row.
+    /// The value is a JSON field or the whole row, or is otherwise computed from the row.
     Computed(Row, ValueLocator),
 }
 
 impl LargeRow {
-    /// Returns None if the row is small enough to be copied, or cannot be found again.
+    /// Returns `None` if the row is small enough to be copied, or cannot be found again.
     #[inline]
     pub fn of(row: &Row, mapping: &Mapping, config: &Config) -> Option<LargeRow> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
         let locator = ValueLocator::of(row, mapping)?;
-        // A framed or converted value is not what stands in the column.
+        // A framed or converted value differs from the contents of the column.
         let converter = config.of_table(&row.relation.schema, &row.relation.name).connect.value;
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
@@ -87,14 +88,14 @@ impl LargeRow {
     }
 }
 
-/// A row as it is parked where several tables are relayed: with its table's name.
+/// Serializes a row together with its table's name, as a relay with several tables parks it.
 pub fn row_of_table_to_json(row: &Row, locator: Option<&ValueLocator>) -> String {
     let [schema, table] = [&row.relation.schema, &row.relation.name].map(|name| serde_json::json!(name));
     let oid = row.relation.oid;
     format!(r#"{{"oid":{oid},"schema":{schema},"table":{table},"columns":{}}}"#, row_to_json(row, locator))
 }
 
-/// A row as it is parked: its columns, the large ones by reference if there is a `locator`.
+/// Serializes the columns of a row. Given a `locator`, large columns are replaced with references.
 pub fn row_to_json(row: &Row, locator: Option<&ValueLocator>) -> String {
     row.to_json_replacing(|index, text| {
         let reference = locator.filter(|_| text.len() > KEPT_BYTES_MAX)?.column(&row.relation, index, text.len())?;
@@ -102,12 +103,12 @@ pub fn row_to_json(row: &Row, locator: Option<&ValueLocator>) -> String {
     })
 }
 
-/// `{"in_table": {...}}`.
+/// Serializes a reference as `{"in_table": {...}}`.
 pub fn to_json(reference: &ValueReference) -> serde_json::Value {
     serde_json::json!({ "in_table": reference })
 }
 
-/// The reverse of [`to_json`]; None for anything else.
+/// Parses the output of [`to_json`]. Returns `None` for any other JSON.
 pub fn from_json(json: &serde_json::Value) -> Option<ValueReference> {
     serde_json::from_value(json.get("in_table")?.clone()).ok()
 }
@@ -118,7 +119,7 @@ mod tests {
     use crate::config::Columns;
     use crate::message::outbox::tests::{relation, row};
 
-    /// A row with a payload of this size, and its mapping with this setting for the payload.
+    /// Returns a row with a payload of this size, and its mapping with this setting for the payload.
     fn outbox_row(bytes: usize, message_id: Option<&str>, payload: &str) -> (Row, Mapping) {
         let relation = relation(&["id", "message_id", "aggregate_id", "payload"]);
         let columns = Columns { payload: vec![payload.to_owned()], ..Columns::default() };
@@ -138,9 +139,8 @@ mod tests {
         let reference = from_json(&columns[3][2]).unwrap();
         assert_eq!((&*reference.column, &*reference.id_column, &*reference.id), ("payload", "message_id", "m"));
         assert_eq!(reference.bytes, KEPT_BYTES_MAX + 1);
-        assert!(
-            matches!(LargeRow::of(&row, &mapping, &Config::default()), Some(LargeRow::Payload(payload)) if payload == reference)
-        );
+        let large = LargeRow::of(&row, &mapping, &Config::default());
+        assert!(matches!(large, Some(LargeRow::Payload(payload)) if payload == reference));
         assert!(Row::from_json(&json).is_none(), "it cannot be made again before the value is read");
     }
 

@@ -1,4 +1,5 @@
-//! A row that was parked as it is, because no record could be made of it, is read with the settings as they are now. Pure.
+//! Applies the current settings to a row that was parked as columns because no record could be built from it. This
+//! module does no I/O.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::{Relation, Row};
 
-/// The row and what its columns mean; the router is bound to them. `called` tells what the row's table is called now.
+/// Parses a parked row, resolves its mapping, and binds the router to it. `called` returns the current name of the
+/// row's table.
 pub fn read(
     columns: &str,
     config: &Config,
@@ -17,19 +19,21 @@ pub fn read(
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), Poison> {
     let unreadable = |why: String| Poison::new(PoisonReason::BadHeaders, why);
-    let row = Row::from_json(columns).ok_or_else(|| unreadable("the parked row is no JSON object of texts".into()))?;
+    let row = Row::from_json(columns)
+        .ok_or_else(|| unreadable("the parked row is not valid JSON in the format that walpost writes".into()))?;
     let mut relation = Relation::clone(&row.relation);
     if !relation.name.is_empty() {
         let Some(now) = called(&relation) else {
             let Relation { schema, name, .. } = &relation;
             let why = format!(
-                "it is a row of {schema}.{name}, which is none of the relay's tables now: name it in the settings, or discard it"
+                "it is a row of {schema}.{name}, which is no longer a configured table: add the table to the settings, \
+                 or discard the message"
             );
             return Err(Poison::new(PoisonReason::BadTable, why));
         };
         (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
     }
-    // What is bound to the table's own oid is for rows of the stream, which may have other columns.
+    // The binding for the table's own OID serves the rows of the stream, which may have other columns.
     relation.oid = 0;
     let row = Row { relation: Arc::new(relation), ..row };
     let mapping = Mapping::of_stream(&row.relation, config)
@@ -39,7 +43,7 @@ pub fn read(
     Ok((row, mapping))
 }
 
-/// The topic and key that the row has now, as far as both can be told.
+/// Returns the row's topic and key under the current settings, if both can be determined.
 pub fn unit(
     columns: &str,
     config: &Config,

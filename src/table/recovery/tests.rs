@@ -41,7 +41,7 @@ fn the_rows_at_risk_are_those_at_or_after_the_horizon() {
     assert_eq!(judged(|_| (), 900, false), Ok(RowsAtRisk::Since(757)));
     // Nothing has been written since.
     assert_eq!(judged(|_| (), 757, false), Ok(RowsAtRisk::Since(757)));
-    // A failover changes the timeline, and the checkpoint came along.
+    // A failover changes the timeline, but the checkpoint was replicated with the table.
     assert_eq!(judged(|r| r.timeline = 9, 900, false), Ok(RowsAtRisk::Since(757)));
 }
 
@@ -60,7 +60,8 @@ fn another_cluster_database_or_table_makes_the_horizon_mean_nothing() {
     assert!(matches!(judged(cluster, 900, false), Err(RiskUnknown::Cluster { .. })));
     assert!(matches!(judged(|r| r.table_oid = 1, 900, false), Err(RiskUnknown::Table { recorded: 1, now: 16_385 })));
     assert!(matches!(judged(|r| r.database_oid = 6, 900, false), Err(RiskUnknown::Database { recorded: 6, now: 5 })));
-    // pg_upgrade makes a new cluster that goes on with the ids, if somebody says that it was that. It says nothing else.
+    // pg_upgrade creates a new cluster that continues the transaction ids. The flag waives only the check of the
+    // cluster.
     assert_eq!(judged(cluster, 900, true), Ok(RowsAtRisk::Since(757)));
     assert!(judged(|r| r.table_oid = 1, 900, true).is_err());
     assert!(judged(|r| r.database_oid = 6, 900, true).is_err());

@@ -1,4 +1,4 @@
-//! Which rows a pass over the table takes.
+//! Tests of which rows a scan marks or deletes.
 
 use super::*;
 

@@ -1,6 +1,6 @@
-//! The AWS credential chain: variables, profile, web identity, container and instance, in that order.
+//! The AWS credential chain: environment variables, profile, web identity, container and instance, in that order.
 //!
-//! The first source that is configured decides. If it fails, the next one is not tried, because that would log in as another
+//! The first configured source is used. If it fails, the next one is not tried, because that would log in as another
 //! principal.
 
 use aws_credential_types::Credentials;
@@ -13,10 +13,10 @@ use reqsign_core::ProvideCredentialDyn;
 use super::{io, variable};
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 
-const SOURCES: &str = "give walpost an IAM role (by web identity, or of its container or instance), or set \
+const SOURCES: &str = "give walpost an IAM role (through a web identity, its container or its instance), or set \
                        AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
-/// Blocks.
+/// Loads the credentials from the first configured source. This blocks.
 pub fn load(region: &str) -> Result<Credentials, Diagnosis> {
     // MSK refuses a new login on an open connection if the session name has changed.
     let session_name = variable("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "walpost".to_owned());

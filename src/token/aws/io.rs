@@ -1,4 +1,4 @@
-//! HTTP, files, commands and hashes for the credential chain, each with walpost's limits. Every call blocks.
+//! Provides HTTP, files, commands and hashes to the credential chain, each with walpost's limits. Every call blocks.
 
 use std::io::ErrorKind;
 use std::process::Command;
@@ -21,23 +21,24 @@ use crate::subprocess::output_limited;
 use crate::token::external::without_secrets;
 use crate::units::human_bytes;
 
-/// Outside of EC2, nothing answers at the address of the instance metadata service.
+/// The timeout is short, because the instance metadata service does not respond outside of EC2.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The I/O of the credential chain. It remembers a failure that the chain might discard.
 #[derive(Clone, Debug, Default)]
-struct System {
+struct CredentialIo {
     failure: Arc<OnceLock<String>>,
 }
 
-/// A context, and the place where it notes that a command has failed or a file is too large.
+/// Returns a context, and the cell in which it records that a command has failed or a file is too large.
 pub fn context() -> (Context, Arc<OnceLock<String>>) {
-    let system = System::default();
-    let context = Context::new().with_env(OsEnv).with_file_read(system.clone()).with_http_send(system.clone());
-    (context.with_command_execute(system.clone()).with_crypto(system.clone()), system.failure)
+    let io = CredentialIo::default();
+    let context = Context::new().with_env(OsEnv).with_file_read(io.clone()).with_http_send(io.clone());
+    (context.with_command_execute(io.clone()).with_crypto(io.clone()), io.failure)
 }
 
-impl FileRead for System {
+impl FileRead for CredentialIo {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
         read_limited(path.as_ref(), SETTINGS_BYTES_MAX).map_err(|error| {
             let why = format!("{}: {error}", redact::path(path.as_ref()));
@@ -49,7 +50,7 @@ impl FileRead for System {
     }
 }
 
-impl CommandExecute for System {
+impl CommandExecute for CredentialIo {
     async fn command_execute(&self, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
         let why = match output_limited(Command::new(program).args(arguments)) {
             Ok(output) if output.status.success() => {
@@ -62,7 +63,7 @@ impl CommandExecute for System {
     }
 }
 
-impl HttpSend for System {
+impl HttpSend for CredentialIo {
     async fn http_send(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
         let host = request.uri().host().unwrap_or_default();
         let (status, body) = send(&request).map_err(|error| match error.is_write_error() {
@@ -75,12 +76,14 @@ impl HttpSend for System {
 }
 
 fn send(request: &Request<Bytes>) -> std::result::Result<(u32, Vec<u8>), curl::Error> {
-    let (mut curl, mut headers, mut body) = (Easy::new(), List::new(), Vec::new());
+    let mut curl = Easy::new();
+    let mut headers = List::new();
+    let mut body = Vec::new();
     curl.url(&request.uri().to_string())?;
     curl.connect_timeout(CONNECT_TIMEOUT)?;
     curl.timeout(REQUEST_TIMEOUT)?;
     if request.uri().scheme_str() == Some("http") {
-        // These endpoints are local to the machine, and their responses must not pass through a proxy.
+        // These endpoints are local to the host, and their responses must not pass through a proxy.
         curl.noproxy("*")?;
     }
     if let Some(bundle) = variable("AWS_CA_BUNDLE").or_else(|| variable("SSL_CERT_FILE")) {
@@ -106,8 +109,8 @@ fn send(request: &Request<Bytes>) -> std::result::Result<(u32, Vec<u8>), curl::E
     Ok((curl.response_code()?, body))
 }
 
-/// For profiles that assume a role or use single sign-on.
-impl CryptoProvider for System {
+/// Profiles that assume a role or use single sign-on need these functions.
+impl CryptoProvider for CredentialIo {
     fn sha1(&self, input: &[u8]) -> Result<[u8; 20]> {
         Ok(openssl::sha::sha1(input))
     }

@@ -212,7 +212,7 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
     sql.execute("alter publication walpost set table outbox_messages");
     let untold = would();
     assert_eq!(untold.code, 75, "{}", untold.stderr);
-    assert!(untold.stderr.contains("not as the relay last saw it"), "{}", untold.stderr);
+    assert!(untold.stderr.contains("has changed since the relay last saw it"), "{}", untold.stderr);
     // By a role that was given its rights when everything was there already.
     let address = postgres.url_as("relay", &fixture.name);
     fixture.walpost("recover --yes").env("WALPOST_DATABASE_URL", address).succeeds(seconds(60));

@@ -45,11 +45,11 @@ fn the_page_and_the_terminal_show_state_remedy_and_numbers() {
     workload.run();
     relay.wait_published(1_234, seconds(30));
     let page = open(&relay, "");
-    shows(&page, &["Streaming", "ready", &fixture.name, "1,234 since the start", "streaming: rows are published"]);
+    shows(&page, &["Streaming", "ready", &fixture.name, "1,234 since startup", "streaming: rows are published"]);
     assert!(!page.contains("What to do"), "nothing is wrong: {page}");
 
     let screen = top(relay.port, "Streaming");
-    shows(&screen, &["Streaming (ready)", "1,234 since the start"]);
+    shows(&screen, &["Streaming (ready)", "1,234 since startup"]);
     relay.stop();
     shows(&top(relay.port, "No relay answers"), &["Connection refused"]);
 

@@ -36,7 +36,7 @@ fn the_steps_work_as_written() {
         let line = line.trim().replace("db.example:5432", &format!("127.0.0.1:{}", postgres.port));
         if let Some(arguments) = line.strip_prefix("walpost ") {
             let output = walpost(arguments).kafka(Kafka::shared()).succeeds(seconds(60));
-            assert!(!output.stdout.contains("must also be allowed to replicate"), "{}", output.stdout);
+            assert!(!output.stdout.contains("also needs the replication privilege"), "{}", output.stdout);
         } else {
             let (url, statement) = line.strip_prefix("psql ").and_then(|rest| rest.split_once(" -c ")).expect("psql");
             Sql::connect(url).execute(statement.trim_matches('"'));

@@ -49,7 +49,7 @@ fn a_pooler_is_refused_before_anything_is_set_on_its_connections() {
     let (doctor, setup) = (walpost("doctor"), walpost("setup"));
     assert_eq!((doctor.code, setup.code), (1, 78), "{}{}", doctor.stdout, setup.stderr);
     for said in [doctor.stdout, setup.stderr] {
-        assert!(said.contains("a pooler stands between") && said.contains("direct connection"), "{said}");
+        assert!(said.contains("a pooler in front of Postgres") && said.contains("direct connection"), "{said}");
     }
     assert_eq!(application.value("show transaction_timeout"), "1min", "walpost's own setting stayed in the pool");
 }

@@ -144,10 +144,18 @@ fn an_unusable_table_is_refused_before_anything_is_created() {
         "alter table outbox_messages drop column aggregate_id, add aggregate_id text generated always as (payload ->> 'id') stored",
     );
     let setup = fixture.walpost("setup").output(seconds(30));
-    assert!(setup.code == 78 && setup.stderr.contains("map a plain column"), "{}: {}", setup.code, setup.stderr);
+    assert!(
+        setup.code == 78 && setup.stderr.contains("map a column that is not generated"),
+        "{}: {}",
+        setup.code,
+        setup.stderr
+    );
     assert_eq!(fixture.sql().number("select count(*) from pg_namespace where nspname = 'walpost'"), 0);
     let doctor = fixture.walpost("doctor").output(seconds(60)).stdout;
-    assert!(doctor.contains("map a plain column") && !doctor.contains("CREATE PUBLICATION"), "{doctor}");
+    assert!(
+        doctor.contains("map a column that is not generated") && !doctor.contains("CREATE PUBLICATION"),
+        "{doctor}"
+    );
 }
 
 #[test]

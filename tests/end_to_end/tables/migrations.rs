@@ -92,7 +92,7 @@ fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
     outbox.sql.execute("create publication walpost for table outbox_messages (id, aggregate_id, payload, created_at) with (publish = 'insert')");
     outbox.set("COLUMNS_PAYLOAD", "*").run("run --setup --until-caught-up");
     outbox.sql.execute("alter table outbox_messages add discount int");
-    assert!(outbox.catch_up().stderr.contains("leaves out discount"));
+    assert!(outbox.catch_up().stderr.contains("omits discount"));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn the_key_changes_only_if_no_record_can_be_overtaken() {
     sharded.run("setup --shards 2");
     sharded.set("COLUMNS_AGGREGATE_ID", "customer");
     for command in ["setup", "setup --shards 3", "run --until-caught-up"] {
-        assert!(sharded.refuses(command, 78).contains("divided by aggregate_id"), "{command}");
+        assert!(sharded.refuses(command, 78).contains("sharded by aggregate_id"), "{command}");
     }
     sharded.refuses("doctor", 1);
 

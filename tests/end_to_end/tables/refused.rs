@@ -43,8 +43,8 @@ fn large_objects_and_filtered_updates_are_refused_before_the_first_row() {
             "create domain lo as oid; alter table outbox_messages drop column payload, add column payload {large_object}"
         ));
         insert(&fixture, "payload", "lo_from_bytea(0, 'one')");
-        let said = refuses(&fixture, "holds the number of a large object");
-        sql.execute(statement(&said, "ALTER TABLE", ", and have"));
+        let said = refuses(&fixture, "the identifier of a large object");
+        sql.execute(statement(&said, "ALTER TABLE", ", and change"));
         fixture.walpost("setup").succeeds(seconds(30));
         assert_eq!(sql.value("select payload from outbox_messages"), "one");
         insert(&fixture, "payload", "'two'");
@@ -68,7 +68,7 @@ fn large_objects_and_filtered_updates_are_refused_before_the_first_row() {
     );
     insert(&fixture, "payload, state", "'1', 'draft'");
     sql.execute("update outbox_messages set state = 'ready'");
-    let said = refuses(&fixture, "publishes updates and passes only rows");
+    let said = refuses(&fixture, "publishes updates and has the row filter");
     sql.execute(statement(&said, "ALTER PUBLICATION", ", then"));
     fixture.walpost("recover --yes").succeeds(seconds(60));
     insert(&fixture, "payload, state", "'2', 'ready'");

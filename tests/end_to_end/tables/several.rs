@@ -368,7 +368,7 @@ fn a_renamed_or_removed_table_loses_and_misroutes_no_row() {
     relay.wait_streaming();
     walpost("parked retry --all").succeeds(seconds(30));
     wait_for(seconds(40), "the row to be refused", || {
-        walpost("parked list").succeeds(seconds(30)).stdout.contains("none of the relay's tables")
+        walpost("parked list").succeeds(seconds(30)).stdout.contains("no longer a configured table")
     });
     shared.wait_arrived([&[1, 2, 3]; 3]);
     relay.stop();

@@ -135,7 +135,7 @@ fn what_run_would_refuse_fails_here_with_the_same_remedy() {
     only(with_slot(|slot| slot.wal_status = Some(WalStatus::Lost)), "slot.position", Fail, "max_slot_wal_keep_size");
     only(with_slot(|slot| slot.confirmed_flush_lsn = Some(Lsn(0x1001))), "slot.position", Fail, "--accept-gap");
     only(with_slot(|slot| slot.plugin = Some("wal2json".into())), "slot.position", Fail, "wal2json");
-    only(odd(|case| case.fingerprint = "g"), "slot.position", Fail, "what is published was changed");
+    only(odd(|case| case.fingerprint = "g"), "slot.position", Fail, "the publication or its table has changed");
     only(odd(|case| case.record.as_mut().unwrap().relay_name = "b".into()), "slot.position", Fail, "--adopt");
     only(odd(|case| case.record.as_mut().unwrap().timeline = 9), "slot.position", Warn, "timeline");
 }

@@ -1,4 +1,5 @@
-//! Chooses columns for the fields that no setting names. A choice that was stored earlier takes precedence over column names.
+//! Chooses columns for the fields that no setting names. A choice that was stored earlier takes precedence over column
+//! names.
 
 use super::Mapping;
 use crate::config::{Columns, Config, InferredColumn, InferredMapping, Preset};
@@ -8,9 +9,9 @@ use crate::message::outbox::{Field, FieldReader, table_name};
 use crate::pgoutput::Relation;
 use crate::pgoutput::oid::TEXT_ARRAYS;
 
-/// The preset whose table this is, by its columns alone. `walpost` reads every name that the Laravel ones have, so
-/// that a table which has grown away from them is still read whole.
-pub(super) fn recognise(relation: &Relation) -> Preset {
+/// Detects the preset from a table's columns. The preset `walpost` reads every column that the Laravel presets have, so
+/// a Laravel table with additional columns is still read completely.
+pub(super) fn detect_preset(relation: &Relation) -> Preset {
     let has = |name: &str| relation.columns.iter().any(|column| column.name == name);
     if has("aggregateid") || has("aggregatetype") {
         Preset::Debezium
@@ -28,8 +29,8 @@ pub(super) fn stored_for(columns: &Columns, preset: Option<Preset>) -> Option<&I
     columns.inferred.as_ref().filter(|stored| stored.preset_is_set.then_some(stored.preset) == preset)
 }
 
-/// Returns the stored choice for a field, which may be that it has no column. The outer None means that a new choice is
-/// needed, which is also the case if the relation lacks the stored column.
+/// Returns the stored choice for a field, which may be that it has no column. The outer `None` means that a new choice
+/// is needed, which is also the case if the relation lacks the stored column.
 pub(super) fn stored_column<'a>(
     stored: Option<&'a InferredMapping>,
     field: Field,
@@ -51,7 +52,7 @@ pub(super) fn topic_column(relation: &Relation, stored: Option<&InferredMapping>
 }
 
 impl Mapping {
-    /// Where the payload is a member of a larger JSON, the message's id, topic and headers may stand beside it.
+    /// If the payload is a field of a larger JSON object, looks for the message's id, topic and headers next to it.
     pub(super) fn look_into_envelope(&mut self, columns: &Columns) {
         let Some(payload) = self.found(Field::Payload).cloned() else { return };
         for (field, names) in [
@@ -69,7 +70,7 @@ impl Mapping {
         }
     }
 
-    /// Finds what no setting and no preset names by other names that are usual for it. Returns the fields for which there are several.
+    /// Looks for the remaining fields under their other common names. Returns the fields that have several candidates.
     pub(super) fn find_by_name(&mut self, relation: &Relation, columns: &Columns) -> Vec<(Field, Vec<String>)> {
         let is_mapped = |mapping: &Mapping, field| mapping.found(field).is_some();
         // An older release could read such a table, and must be upgradable without new settings.
@@ -78,10 +79,10 @@ impl Mapping {
         let mut unclear = Vec::new();
         for field in Field::ALL {
             let is_skipped = match field {
-                // The row's own id is unique, whatever else is called an id.
+                // The row's own id is unique, which another column named like an id may not be.
                 Field::MessageId => is_mapped(self, Field::Id),
-                // Without a topic the number may be that of one of Postgres' partitions. And where a relay has read the table so far, its
-                // keys would move: there a setting has to say so.
+                // Without a topic column, the number may refer to a Postgres partition. If an older release could read
+                // the table, inferring the partition would move its keys, so a setting is required.
                 Field::Partition => !has_topic || was_readable,
                 _ => false,
             };
@@ -138,16 +139,17 @@ impl Mapping {
         };
         let unused = |field: Field| {
             let column = new.column_name(field).filter(|column| mapping.column_name(field) != Some(column))?;
-            let (table, field) = (table_name(table), field.name());
+            let table = table_name(table);
+            let field = field.name();
             Some(format!(
-                "column {column:?} of {table} is not used as {field}, because the stored mapping is older; to use it, set \
-                 columns.{field} = {column:?}"
+                "column {column:?} of {table} is not used as {field}, because the stored mapping is older; to use it, \
+                 set columns.{field} = {column:?}"
             ))
         };
         Field::ALL.into_iter().filter_map(unused).collect()
     }
 
-    /// What the mapping of `table` leaves out or can only guess. These are no errors, because an
+    /// Returns warnings about what the mapping of `table` omits or can only guess. They are not errors, because an
     /// upgrade must not stop a relay that already reads the table.
     pub fn warnings(table: &Relation, config: &Config) -> Vec<Diagnosis> {
         let Ok(mapping) = Mapping::resolve(table, &config.columns, config.preset) else { return Vec::new() };
@@ -156,21 +158,25 @@ impl Mapping {
         let mut ambiguous = Mapping::resolve(table, &unstored, config.preset).map_or(Vec::new(), |new| new.ambiguous);
         ambiguous.retain(|(field, _)| mapping.found(*field).is_none());
         let warning = |(field, columns): &(Field, Vec<String>)| {
-            let (table, field, columns) = (table_name(table), field.name(), columns.join("\" and \""));
+            let table = table_name(table);
+            let field = field.name();
+            let columns = columns.join("\" and \"");
             Diagnosis::new(
                 format!(
-                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no {field}"
+                    "table {table} has several columns that could be {field}, \"{columns}\", so its records get no \
+                     {field}"
                 ),
-                format!("set columns.{field} to the right one and run `walpost setup`"),
+                format!("set columns.{field} to the correct column and run `walpost setup`"),
             )
         };
-        let (name, mut warnings) = (table_name(table), ambiguous.iter().map(warning).collect::<Vec<_>>());
+        let name = table_name(table);
+        let mut warnings = ambiguous.iter().map(warning).collect::<Vec<_>>();
         if mapping.is_by_name(Field::Topic)
             && mapping.found(Field::AggregateType).is_none()
             && config.route.topic == Config::default().route.topic
         {
-            let reason = format!("a row of {name} cannot be sent unless its JSON has a topic beside the payload");
-            warnings.push(Diagnosis::new(reason, "set route.topic, or name that member with columns.topic"));
+            let reason = format!("a row of {name} cannot be sent unless its JSON has a topic next to the payload");
+            warnings.push(Diagnosis::new(reason, "set route.topic, or set columns.topic to that field"));
         }
         if mapping.column(Field::Headers).is_some_and(|index| TEXT_ARRAYS.contains(&table.columns[index].type_oid)) {
             let reason = format!("the headers of {name} are a Postgres array, and walpost reads only JSON");

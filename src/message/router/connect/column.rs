@@ -1,4 +1,4 @@
-//! Gives a column's text the value and the schema that Debezium's Postgres connector gives it.
+//! Converts a column's text to the value and the schema that Debezium's Postgres connector produces.
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -16,7 +16,7 @@ use crate::pgoutput::{Row, oid};
 /// `name`, `text`, `cidr`, `macaddr8`, `macaddr`, `inet`, `char(n)` and `varchar`.
 const TEXTS: [u32; 8] = [19, oid::TEXT, 650, 774, 829, 869, 1042, 1043];
 const XML: u32 = 142;
-/// A type modifier of `numeric` counts from here.
+/// The offset that Postgres adds to the type modifier of `numeric`.
 const NUMERIC_MODIFIER_BASE: i32 = 4;
 
 /// How a column's values are converted.
@@ -27,23 +27,23 @@ pub(super) enum ColumnType {
     Float,
     Double,
     Text,
-    /// A text with the name of a logical type.
+    /// A string with the name of a logical type.
     Logical(&'static str),
     Enum(String),
     Bytes,
-    /// A `bytea` that becomes a text.
+    /// A `bytea` that is encoded as a string.
     Encoded(BinaryMode),
     /// A `numeric` with its precision and scale, if the column has them.
     Decimal(Option<(i32, i32)>),
     Date(TimeMode),
-    /// The mode is `Adaptive` only for milliseconds.
+    /// A `timestamp`. The mode is `Adaptive` only for millisecond precision.
     Timestamp(TimeMode),
-    /// With the number of fractional digits.
+    /// A `timestamptz` with its number of fractional digits.
     ZonedTimestamp(usize),
 }
 
 impl ColumnType {
-    /// Returns None for a type that walpost does not convert.
+    /// Returns `None` for a type that walpost does not convert.
     pub fn of(type_oid: u32, description: Option<&ColumnDescription>, format: &ConnectFormat) -> Option<ColumnType> {
         if let Some(labels) = description.and_then(|it| it.labels.as_ref()) {
             return Some(ColumnType::Enum(labels.join(",")));
@@ -58,7 +58,7 @@ impl ColumnType {
             701 => ColumnType::Double,
             1700 => match format.decimals {
                 DecimalMode::Precise => match description.and_then(precision_and_scale) {
-                    // A negative scale.
+                    // This range represents a negative scale.
                     Some((_, 1024..)) => return None,
                     size => ColumnType::Decimal(size),
                 },
@@ -87,7 +87,7 @@ impl ColumnType {
         matches!(self, ColumnType::Timestamp(_) | ColumnType::ZonedTimestamp(_))
     }
 
-    /// Whether the value is the text that Postgres prints.
+    /// Returns whether the value is the text that Postgres prints.
     pub fn keeps_text(&self) -> bool {
         matches!(self, ColumnType::Integer(_) | ColumnType::Text | ColumnType::Logical(_) | ColumnType::Enum(_))
     }
@@ -143,7 +143,7 @@ impl ColumnType {
         }
     }
 
-    /// Returns None if the type has no such value, as for an infinite date.
+    /// Converts a column's text. Returns `None` if the type has no such value, as for an infinite date.
     fn value<'a>(&self, text: &'a str) -> Option<Value<'a>> {
         let formatted = |time: Timestamp, format: &str| Value::Text(time.strftime(format).to_string().into());
         let bytes = || hex::decode(text.strip_prefix("\\x")?).ok();
@@ -194,7 +194,8 @@ impl ColumnType {
         })
     }
 
-    /// Debezium does not evaluate a default that calls a function, and puts the zero of the type into the schema instead.
+    /// Debezium does not evaluate a default that calls a function, and puts the zero of the type into the schema
+    /// instead.
     fn default_text(&self, base_type: &str, expression: &str) -> Option<String> {
         let name = expression.trim_start_matches('(').split('(').next().unwrap_or_default();
         let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.'));
@@ -221,7 +222,7 @@ impl ColumnType {
 /// A column with its type and schema.
 #[derive(Debug)]
 pub(super) struct TypedColumn {
-    /// None if the rows lack the column, which then counts as NULL.
+    /// `None` if the rows lack the column, which is then read as NULL.
     pub reader: Option<FieldReader>,
     pub column_type: ColumnType,
     pub schema: Schema,
@@ -245,7 +246,7 @@ impl TypedColumn {
         self.reader.as_ref().map_or("", |reader| reader.name())
     }
 
-    /// The column's text in `row`, or its default.
+    /// Returns the column's text in `row`, or its default.
     pub fn text(&self, row: &Row) -> Result<Option<Bytes>, String> {
         let text = self.reader.as_ref().map_or(Ok(None), |reader| reader.text(row))?;
         Ok(text.or_else(|| self.default.clone().map(Bytes::from)))
@@ -258,26 +259,26 @@ impl TypedColumn {
     }
 }
 
-/// Returns None unless the column is a `numeric` that declares them.
+/// Returns the precision and scale of a `numeric` column that declares them.
 fn precision_and_scale(column: &ColumnDescription) -> Option<(i32, i32)> {
     let modifier = column.type_modifier - NUMERIC_MODIFIER_BASE;
     (column.base_type == "numeric" && modifier >= 0).then_some((modifier >> 16, modifier & 0x7ff))
 }
 
-/// A default may have fewer fractional digits than its column.
+/// Pads a default that has fewer fractional digits than its column.
 fn with_scale(number: String, size: Option<(i32, i32)>) -> String {
     let Some(scale @ 1..) = size.map(|(_, scale)| scale.unsigned_abs() as usize) else { return number };
     let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
     format!("{whole}.{fraction:0<scale$}")
 }
 
-/// Reads a date or a time as Postgres prints it. One without a time zone counts as UTC.
+/// Parses a date or a timestamp as Postgres prints it. One without a time zone is interpreted as UTC.
 pub(super) fn point_in_time(text: &str) -> Option<Timestamp> {
     let civil = || TimeZone::UTC.to_timestamp(text.parse().ok()?).ok();
     text.parse().ok().or_else(civil)
 }
 
-/// The shortest two's complement of a decimal integer, with the most significant byte first.
+/// Returns the shortest big-endian two's complement of a decimal integer.
 fn twos_complement(digits: &str) -> Option<Vec<u8>> {
     let magnitude = digits.strip_prefix('-').unwrap_or(digits);
     let mut number =

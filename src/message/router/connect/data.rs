@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-/// A value, which may borrow from the row.
+/// A value in Kafka Connect's data model, which may borrow from the row.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value<'a> {
     Null,
@@ -14,7 +14,7 @@ pub(super) enum Value<'a> {
     Bytes(Vec<u8>),
     /// A decimal number as Postgres prints it, and its unscaled value in two's complement.
     Decimal(Cow<'a, str>, Vec<u8>),
-    /// Connect's own date or timestamp: the number that JSON has for it, and the point in time.
+    /// Connect's own date or timestamp, as its number in JSON and as a point in time.
     Time(i64, jiff::Timestamp),
     Array(Vec<Value<'a>>),
     Struct(Vec<(Cow<'a, str>, Value<'a>)>),
@@ -41,6 +41,7 @@ pub(super) struct Schema {
     pub default: Option<Vec<u8>>,
 }
 
+/// The type that a [`Schema`] describes.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum SchemaType {
     Boolean,
@@ -56,7 +57,7 @@ pub(super) enum SchemaType {
 }
 
 impl Schema {
-    /// An optional schema without a name.
+    /// Creates an optional schema without a name.
     pub fn of(schema_type: SchemaType) -> Schema {
         Schema {
             schema_type,
@@ -69,14 +70,14 @@ impl Schema {
         }
     }
 
-    /// The schema of one of Debezium's or Connect's logical types.
+    /// Creates the schema of one of Debezium's or Connect's logical types.
     pub fn logical(schema_type: SchemaType, name: &str) -> Schema {
         Schema { name: Some(name.to_owned()), version: Some(1), ..Schema::of(schema_type) }
     }
 }
 
 impl SchemaType {
-    /// The name that `JsonConverter` writes.
+    /// Returns the name that `JsonConverter` writes.
     pub fn name(&self) -> &'static str {
         match self {
             SchemaType::Boolean => "boolean",

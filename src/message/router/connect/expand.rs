@@ -1,7 +1,7 @@
-//! Turns a JSON payload into a structure, as the event router does with `table.expand.json.payload`.
+//! Expands a JSON payload into a structure, as the event router does with `table.expand.json.payload`.
 //!
-//! The router derives a schema from the payload and then reads the payload through it. Members that are `null` or `[]` have no
-//! type and disappear, and the objects of one array all get the same members.
+//! The router derives a schema from the payload and then reads the payload through it. Fields that are `null` or `[]`
+//! have no type and disappear, and the objects of one array all get the same fields.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -18,16 +18,16 @@ const DEPTH_MAX: usize = 64;
 /// Bounds the nulls that are added to the objects of arrays, whose number is the product of two lengths.
 const ADDED_NULLS_MAX: usize = 1_000_000;
 
-/// The result of an expansion.
+/// The result of expanding a JSON payload.
 pub(super) enum Expansion<'a> {
     Structure(Schema, Value<'a>),
     /// The payload stays a string, because it is not JSON or has an array of mixed types.
     Unchanged,
-    /// The payload is this valid JSON, and Debezium's task would fail at it for the given reason.
+    /// The payload is this valid JSON, on which Debezium's task would fail for the given reason.
     Impossible(&'a str, &'static str),
 }
 
-/// `name` is that of the payload's column.
+/// Expands a payload. `name` is the name of its column.
 pub(super) fn expand<'a>(name: &str, text: &'a str, keep_nulls: bool) -> Expansion<'a> {
     // Jackson ignores what follows the first value.
     let first = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text));
@@ -51,10 +51,12 @@ pub(super) fn expand<'a>(name: &str, text: &'a str, keep_nulls: bool) -> Expansi
 fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
     Some(match json.bytes().next()? {
         b'{' => {
-            let (depth, mut raw) = (depth.checked_sub(1)?, Vec::new());
+            let depth = depth.checked_sub(1)?;
+            let mut raw = Vec::new();
             for_each_member(json.as_bytes(), |name, value| raw.push((name, value))).ok()?;
-            // Of two members with one name, the first gives the position and the last gives the value.
-            let (mut members, mut positions) = (Vec::<(Cow<'_, str>, Value<'_>)>::new(), HashMap::<_, usize>::new());
+            // If two fields have the same name, the first determines the position and the last determines the value.
+            let mut members = Vec::<(Cow<'_, str>, Value<'_>)>::new();
+            let mut positions = HashMap::<_, usize>::new();
             for (name, value) in raw {
                 let value = parse(value.get(), depth)?;
                 match positions.entry(name.clone()) {
@@ -68,7 +70,8 @@ fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
             Value::Struct(members)
         }
         b'[' => {
-            let (depth, elements) = (depth.checked_sub(1)?, serde_json::from_str::<Vec<&RawValue>>(json).ok()?);
+            let depth = depth.checked_sub(1)?;
+            let elements = serde_json::from_str::<Vec<&RawValue>>(json).ok()?;
             Value::Array(elements.into_iter().map(|element| parse(element.get(), depth)).collect::<Option<_>>()?)
         }
         b'"' if json.contains('\\') => Value::Text(serde_json::from_str::<String>(json).ok()?.into()),
@@ -80,10 +83,10 @@ fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
     })
 }
 
-/// The elements of an array have no common type.
+/// The error for an array whose elements have no common type.
 struct MixedArray;
 
-/// Returns None for a value without a type. `name` becomes the name of an object's schema.
+/// Derives a schema, or returns `None` for a value without a type. `name` becomes the name of an object's schema.
 fn schema_of(name: Option<&str>, value: &Value<'_>, keep_nulls: bool) -> Result<Option<Schema>, MixedArray> {
     Ok(Some(Schema::of(match value {
         Value::Null if keep_nulls => SchemaType::Bytes,
@@ -122,20 +125,21 @@ fn element_schema(name: Option<&str>, elements: &[Value<'_>], keep_nulls: bool) 
     if !matches!(first, Value::Struct(_)) {
         return schema_of(None, first, keep_nulls)?.ok_or(MixedArray);
     }
-    // Debezium merges the schemas in the order of a hash set, which differs between its runs. Every order is one of its own.
+    // Debezium merges the schemas in the order of a hash set, which differs between runs, so any order is compatible.
     let schemas = present().rev().filter_map(|element| schema_of(name, element, keep_nulls).transpose());
     let schemas: Vec<Schema> = schemas.collect::<Result<_, _>>()?;
     let are_equal = schemas.windows(2).all(|pair| pair[0] == pair[1]);
     merge(schemas).map(|schema| Schema { optional: are_equal, ..schema }).ok_or(MixedArray)
 }
 
-/// The first schema that has a type, with the fields of all that have this type. Debezium does not merge nested objects, and
-/// drops the members that only some of them have. walpost keeps them.
+/// Returns the first schema that has a type, with the fields of all schemas of that type. Debezium does not merge
+/// nested objects, and drops the fields that only some of them have. walpost keeps them.
 fn merge(schemas: Vec<Schema>) -> Option<Schema> {
     let first = schemas.iter().find(|schema| schema.schema_type != SchemaType::Bytes).or(schemas.first())?.clone();
     let schema_type = match first.schema_type {
         SchemaType::Struct(_) => {
-            let (mut fields, mut positions) = (Vec::<(String, Vec<Schema>)>::new(), HashMap::new());
+            let mut fields = Vec::<(String, Vec<Schema>)>::new();
+            let mut positions = HashMap::new();
             for schema in schemas {
                 let SchemaType::Struct(own) = schema.schema_type else { continue };
                 for (name, field) in own {
@@ -158,7 +162,7 @@ fn merge(schemas: Vec<Schema>) -> Option<Schema> {
     Some(Schema { schema_type, ..first })
 }
 
-/// Reads a value through its schema. Returns None if it does not fit.
+/// Reads a value through its schema. Returns `None` if it does not match.
 fn conform<'a>(value: Value<'a>, schema: &Schema, added_nulls: &mut usize) -> Option<Value<'a>> {
     match (value, &schema.schema_type) {
         (Value::Null, _) => schema.optional.then_some(Value::Null),

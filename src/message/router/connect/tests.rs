@@ -6,7 +6,8 @@ use crate::message::outbox::tests::{DEBEZIUM, relation, row};
 use crate::message::router::{Origin, RouteResult, Router};
 
 fn record(format: ConnectFormat, payload_type: u32, payload: &[u8]) -> Result<Record, String> {
-    let (on_null_key, on_null_payload) = (OnNullKey::Allow, OnNullPayload::Convert);
+    let on_null_key = OnNullKey::Allow;
+    let on_null_payload = OnNullPayload::Convert;
     let config = Config { connect: format, on_null_key, on_null_payload, ..Config::default() };
     let mut relation = relation(&DEBEZIUM);
     relation.columns[4].type_oid = payload_type;
@@ -58,7 +59,8 @@ fn a_column_that_a_converter_cannot_write_is_refused_before_any_row() {
     let refusal = |value, keep_bytea, payload_type| {
         record(ConnectFormat { value: Some(value), keep_bytea, ..ConnectFormat::default() }, payload_type, b"\\x00ff")
     };
-    let (bytea, interval) = (17, 1186);
+    let bytea = 17;
+    let interval = 1186;
     assert!(
         refusal(Converter::Bytes, false, oid::TEXT)
             .unwrap_err()
@@ -93,7 +95,7 @@ fn any_json() -> impl Strategy<Value = serde_json::Value> {
     })
 }
 
-/// The path and the value of every number and string.
+/// Returns the path and the value of every number and string.
 fn scalars(json: &serde_json::Value, path: &str) -> Vec<String> {
     let mut found: Vec<String> = match json {
         serde_json::Value::Null => Vec::new(),
@@ -113,7 +115,8 @@ proptest! {
     #[test]
     fn any_expansion_keeps_every_number_and_string(json in any_json()) {
         let payload = serde_json::json!({ "root": json });
-        let mut value: serde_json::Value = serde_json::from_str(&expanded(Converter::Json, &payload.to_string()).unwrap()).unwrap();
+        let text = expanded(Converter::Json, &payload.to_string()).unwrap();
+        let mut value: serde_json::Value = serde_json::from_str(&text).unwrap();
         if let Some(unexpanded) = value.as_str() {
             value = serde_json::from_str(unexpanded).unwrap();
         }

@@ -10,14 +10,15 @@ use crate::config::Converter;
 
 const MILLISECONDS_PER_DAY: i64 = 86_400_000;
 
-/// Returns the bytes of a key, value or header. None is Kafka's null.
+/// Returns the bytes of a key, value or header. `None` is Kafka's null.
 pub(super) fn write(converter: Converter, schema: &Schema, value: &Value<'_>) -> Option<Bytes> {
     let mut out = String::new();
     match (converter, value) {
         (Converter::Json, _) => json(value, &mut out),
         (Converter::JsonWithSchema, _) => {
             out.push_str("{\"schema\":");
-            // A consumer refuses a NULL that the schema does not allow. The column may have lost its NOT NULL since it was read.
+            // A consumer rejects a NULL that the schema does not allow. The column may have lost its NOT NULL since it
+            // was read.
             json_schema(schema, schema.optional || *value == Value::Null, None, &mut out);
             out.push_str(",\"payload\":");
             json(value, &mut out);
@@ -31,7 +32,7 @@ pub(super) fn write(converter: Converter, schema: &Schema, value: &Value<'_>) ->
     Some(out.into())
 }
 
-/// The reverse of the JSON converters for a text, and for an integer with its schema.
+/// Reverses the JSON converters for a string, and for an integer with its schema.
 pub(super) fn json_text(bytes: &[u8]) -> Option<(Converter, String)> {
     use serde_json::Value::{Number, Object, String};
     match serde_json::from_slice(bytes).ok()? {
@@ -124,7 +125,7 @@ fn json_schema(schema: &Schema, optional: bool, field: Option<&str>, out: &mut S
     out.push('}');
 }
 
-/// `SimpleHeaderConverter`, for the value of a column.
+/// Writes the value of a column as `SimpleHeaderConverter` does.
 fn simple_header(value: &Value<'_>, out: &mut String) {
     match value {
         Value::Bytes(bytes) => out.push_str(&base64(bytes)),
@@ -143,7 +144,7 @@ fn simple_header(value: &Value<'_>, out: &mut String) {
     }
 }
 
-/// Java's `toString`.
+/// Writes a value as Java's `toString` does.
 fn java_string(value: &Value<'_>, out: &mut String) {
     match value {
         Value::Null => out.push_str("null"),
@@ -180,7 +181,8 @@ fn joined<T>(
     out.push_str(close);
 }
 
-/// Java writes the shortest digits that identify the number, with an exponent outside the range from 0.001 to 10,000,000.
+/// Java writes the shortest digits that identify the number, with an exponent outside the range from 0.001 to
+/// 10,000,000.
 fn java_float(number: impl LowerExp + std::fmt::Display) -> String {
     let scientific = format!("{number:e}");
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific.replace("inf", "Infinity") };
