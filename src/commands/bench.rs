@@ -40,31 +40,31 @@ const WARM_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct BenchArgs {
-    /// Rows of the backlog; 0 leaves it out
+    /// Number of rows in the backlog; 0 skips the backlog measurement
     #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(..=1_000_000_000))]
     pub rows: u32,
-    /// Rows of the backlog in one transaction
+    /// Number of backlog rows in each transaction
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rows_per_commit: u32,
-    /// Bytes of a payload, about
+    /// Approximate size of each payload
     #[arg(long, value_name = "BYTES", default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub payload_bytes: u32,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub keys: u32,
-    /// Commits a second of the steady load, one row each; 0 leaves it out
+    /// Single-row commits per second in the steady load; 0 skips the steady load
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
     pub rate: u32,
-    /// Seconds of the steady load, after three that do not count
+    /// Duration of the steady load in seconds, after a warm-up of three seconds
     #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub seconds: u32,
-    /// Connections that write the steady load
+    /// Number of connections that write the steady load
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub writers: u32,
-    /// Partitions of the scratch topic; topics.create wins where it has a number
+    /// Number of partitions of the temporary topic, unless topics.create specifies a number
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
     pub partitions: u16,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

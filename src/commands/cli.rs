@@ -1,5 +1,4 @@
-//! The command line: which command, with which flags, and [`load`], which joins the flags with the other layers of the
-//! configuration.
+//! Defines the command line, and combines its flags with the other sources of the configuration ([`load`]).
 
 use std::ffi::OsString;
 
@@ -14,6 +13,7 @@ use crate::config::settings::{self, Kind};
 use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
 
 mod flags;
+mod help;
 mod spelling;
 
 pub use super::exit;
@@ -26,43 +26,14 @@ pub struct Cli {
     pub command: Command,
 }
 
-const AFTER_HELP: &str = "\
-Examples:
-  walpost demo
-  walpost run --setup --database-url postgres://walpost@localhost/app --brokers localhost:9092
-  walpost setup --print > migration.sql
-  walpost doctor --config /etc/walpost.toml
-  WALPOST_DATABASE_URL_FILE=/run/secrets/url walpost run -X security.protocol=ssl -X linger.ms=5
-
-Settings come from flags, then the environment, then the file, then variables of other programs (DATABASE_URL, PG*, \
-KAFKA_BOOTSTRAP_SERVERS, KAFKA_BROKERS, RUST_LOG), then the defaults. Every setting has a variable, WALPOST_ and its key \
-with underscores for dots (window.bytes is WALPOST_WINDOW_BYTES), and every secret can be given as a file \
-(WALPOST_DATABASE_URL_FILE). `walpost config template` lists them all. NO_COLOR switches colours off.
-
-Exit codes:
-    0  done, or drained
-    1  a check found problems
-    2  wrong usage
-   69  a dependency is unreachable
-   70  a bug of walpost
-   75  a temporary failure
-   77  not permitted
-   78  wrong configuration
-  100  manual decision required: the slot is lost, there is a gap, a message cannot be sent";
-
-const SETTINGS_ELSEWHERE: &str =
-    "The flags of settings, the files and variables that give them, and the exit codes are on the page walpost(1).";
-
-const AFTER_SHORT_HELP: &str = "`--help` adds examples and the exit codes.";
-
-/// The command line without the flags of settings, which [`Cli::command`] adds at every level.
+/// The command line without the global settings, which [`Cli::command`] adds at every level.
 #[derive(Parser)]
 #[command(
     name = "walpost",
     version,
     about = "Relays a transactional outbox from Postgres to Kafka by reading the write-ahead log",
-    after_help = AFTER_SHORT_HELP,
-    after_long_help = AFTER_HELP,
+    after_help = help::AFTER_SHORT_HELP,
+    after_long_help = help::AFTER_LONG_HELP,
     subcommand_required = true,
     arg_required_else_help = true
 )]
@@ -73,121 +44,144 @@ struct CommandLine {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Relay until told to stop
-    Run(run::RunArgs),
-    /// Create what is missing in the database: publication, slot, walpost's own schema
+    /// Create the publication, the slot and the schema walpost
+    ///
+    /// The command creates only the objects that are missing, so it is safe to run repeatedly.
     Setup(setup::SetupArgs),
-    /// Check every precondition: what was seen, why it matters, the remedy
+    /// Check Postgres and Kafka, and print a remedy for each problem
+    ///
+    /// The command changes nothing. It exits with code 1 if a check fails.
     Doctor(doctor::DoctorArgs),
-    /// Show the relay's state, with or without a running one
-    Status(status::StatusArgs),
-    /// Watch the running relay in this terminal; q ends it
-    ///
-    /// The page at the admin server without a browser: state and remedy, lag, rates, topics and what happened
-    /// recently, refreshed each second.
-    Top,
-    /// Recover from a lost slot: publish again from the table what may be missing, and resume without a gap
-    ///
-    /// For when the slot was dropped, lost, moved or recreated, or the publication was changed. The rows that may not have
-    /// been published are those that were written by the oldest transaction in doubt (the checkpoint's horizon) or later: too
-    /// many of them rather than too few. They are published from the table in the order of their id, with their message
-    /// ids, marked by the header `origin`, and without a token. A new slot takes over at exactly the point up to which the
-    /// table was read. If interrupted, it starts over when it is run again. Rows that were deleted from the table
-    /// before cannot be recovered.
-    Recover(recover::RecoverArgs),
-    /// Messages that could not be sent: list them, show one, publish or discard them
-    ///
-    /// What cannot be sent as it is (too large, refused by the topic, a row that makes no record) is stored in
-    /// walpost.parked_messages, and later messages of the same topic and key wait behind it. `retry` and `discard` leave a
-    /// request there, which the running relay applies within a second or two: it alone publishes, in order.
-    #[command(subcommand)]
-    Parked(parked::ParkedCommand),
-    /// Show what would be published, live, and publish nothing
-    ///
-    /// Reads through a slot of its own, which the server drops when this ends, whatever happens. Needs the publication that
-    /// `walpost setup` makes, and no broker. `--compare` compares the rows with the marks (`published_at`) of the polling relay
-    /// that is still running, and `--compare --records` with the records that the old relay writes. The exit code is 1 if they differ.
-    Tail(tail::TailArgs),
-    /// Publish what a polling relay has left unpublished, then let walpost take over without a gap
-    ///
-    /// For the day on which the polling relay is stopped for good. The rows that it has not marked (`published_at` is null) are
-    /// published from the table in the order of their id, with the header `origin`, and the slot is recreated at exactly the point up to
-    /// which the table was read: what commits later streams. Best before the first `walpost run`. After it, only rows from before the slot
-    /// are published, behind newer messages of their keys, and the slot stays as it is. If interrupted, it starts over when it
-    /// is run again.
-    Backfill(recover::BackfillArgs),
-    /// Take over from a Debezium connector at the position of its replication slot
-    ///
-    /// Creates the publication and walpost's slot, waits until the running connector has passed them, tells you when to stop the
-    /// connector, and copies its position. No event is lost or reordered. The connector's slot is not changed. If this is
-    /// interrupted, run it again.
-    TakeOver(take_over::TakeOverArgs),
-    /// Drop slot and publication; refuses while a relay uses the slot
-    Teardown(teardown::TeardownArgs),
-    /// Publish rows again that are already in Kafka
-    ///
-    /// From the table, in the order of their ids, with their message ids and the header `origin: replay`. To their own topics only while
-    /// no relay runs, and with all that came later for the same keys: so old records are never mixed with new ones, and the last
-    /// one of a key is its latest. With `--to` a relay may run, and only what was asked for is published. Consumers that
-    /// remember message ids drop these records, unless they look at `origin`.
-    Replay(replay::ReplayArgs),
-    /// Delete rows of the outbox that are old and in Kafka
-    ///
-    /// A few thousand at a time, with a pause. Which rows are in Kafka follows from the relay's checkpoint: those of transactions that
-    /// are still open, parked ones, and rows that existed before walpost stay. `prune.older_than` has a running relay do the same
-    /// once a minute.
-    Prune(prune::PruneArgs),
-    /// Give the outbox back to a polling relay, at one point of the log
-    ///
-    /// For a table with published_at. Stop `walpost run` first; the application keeps writing. What committed before that point is published
-    /// and marked, so that the polling relay continues exactly after it. Then the slot, its checkpoint and the publication are dropped,
-    /// as by `teardown`. Start the polling relay when this has ended.
-    HandBack(hand_back::HandBackArgs),
-    /// Check, show, print or import the settings
+    /// Check, show, generate or import the configuration
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Watch rows arrive in Kafka, on servers of its own that it stops again
+    /// Drop the slot, the checkpoint and the publication
     ///
-    /// Starts a Postgres and a Kafka on free ports of 127.0.0.1 with their data in a temporary folder, runs the relay on
-    /// them, writes orders with their events in one transaction each, and shows the messages as they arrive; kills the
-    /// relay in the middle. All of it is stopped and deleted at the end. Takes about 25 seconds, uses none of the
-    /// settings below, and touches no other server.
+    /// The command fails if a relay is reading the slot. It keeps the outbox table and the schema walpost.
+    Teardown(teardown::TeardownArgs),
+    /// Publish outbox rows to Kafka until stopped by a signal
     ///
-    /// `make demo` in walpost's repository finds or fetches the programs. Without it: PG_BINDIR is the folder with
-    /// `postgres` and `initdb` (else the PATH and a distribution's folders are searched), KAFKA_CLASSPATH the jars of a
-    /// Kafka (such as /opt/kafka/libs/*), which needs Java 17. Without a Kafka the records go to a stand-in that is not
-    /// a Kafka, and the demo says so.
+    /// The relay streams inserted rows from the replication slot, publishes them, and confirms its position to Postgres
+    /// after Kafka has acknowledged them. If Postgres or Kafka is unavailable, it waits and retries. If another relay
+    /// is reading the slot, it waits as a standby.
+    Run(run::RunArgs),
+    /// Show the state of the relay
     ///
-    /// Exit code 0: everything that was committed arrived, in order, and nothing else did.
-    Demo,
-    /// Measure how fast these servers and walpost are together, with a load of its own
+    /// The command queries the relay's admin server. If no relay responds, it shows the state of the slot in Postgres.
+    Status(status::StatusArgs),
+    /// Show the state of the relay continuously
     ///
-    /// Makes a scratch table with a slot, a publication and a topic of its own, writes a backlog and drains it, then writes
-    /// at a steady rate; prints rates and percentiles, says which of Postgres, walpost and Kafka was the limit, and deletes
-    /// all that it made. It uses the settings that `walpost run` would use, and needs the rights of `walpost setup`. It puts
-    /// load on both servers: about 600 bytes of write-ahead log a row.
+    /// The command shows the state, the lag, the rates, the topics and recent events, and refreshes them every second.
+    /// Press q to quit.
+    Top,
+    /// Print the records of new rows without publishing them
+    ///
+    /// The command reads from a temporary slot, which Postgres drops when the command ends. It needs the publication
+    /// that `walpost setup` creates, but no Kafka broker.
+    ///
+    /// With --compare, it compares new rows with those that a running polling relay marks as published. With --compare
+    /// --records, it compares them with the old relay's records in Kafka. It exits with code 1 if they differ.
+    Tail(tail::TailArgs),
+    /// Measure throughput and latency on your servers
+    ///
+    /// The command creates a temporary table, publication, slot and topic. It writes a backlog and drains it, and then
+    /// writes rows at a steady rate. It prints the rates and latencies, reports whether Postgres, walpost or Kafka was
+    /// the bottleneck, and deletes the objects that it created.
+    ///
+    /// It uses the same settings as `walpost run`, and needs the same privileges as `walpost setup`. It puts load on
+    /// both servers, and writes about 600 bytes of WAL per row.
     Bench(bench::BenchArgs),
-    /// Print the script with which a shell completes walpost's commands and flags
+    /// Publish the rows that may be missing after a lost slot
+    ///
+    /// Use this command if the slot was dropped, invalidated, advanced or recreated, or if the publication was changed.
+    /// It reads every row that may not have been published from the table, and publishes these rows in the order of
+    /// their ids. Some of them may be duplicates. The records have their original message ids and the header `origin`,
+    /// but no token. A new slot then continues from exactly the point at which the table was read.
+    ///
+    /// If the command is interrupted, run it again, and it starts over. It cannot recover rows that have been deleted
+    /// from the table.
+    Recover(recover::RecoverArgs),
+    /// List, retry or discard messages that could not be sent
+    ///
+    /// A message that can never be sent, for example because it is too large, is stored in walpost.parked_messages.
+    /// Later messages with the same topic and key are queued behind it. `retry` and `discard` store a request in that
+    /// table, and the running relay carries it out within a second or two, which preserves the order.
+    #[command(subcommand)]
+    Parked(parked::ParkedCommand),
+    /// Publish selected rows again
+    ///
+    /// The command reads the rows from the table, and publishes them in their original order, with their message ids
+    /// and the header `origin: replay`. Consumers that deduplicate by message id discard these records unless they
+    /// check that header.
+    ///
+    /// To replay rows to their own topics, stop the relay first. The command then also publishes all later rows with
+    /// the same keys, so that the last record of each key is its latest event. With --to, the relay can keep running,
+    /// and only the selected rows are published.
+    Replay(replay::ReplayArgs),
+    /// Delete old rows that have been published
+    ///
+    /// The command deletes a few thousand rows at a time, and only rows that are known to be in Kafka. It keeps parked
+    /// rows, rows that are not confirmed yet, and rows from before the slot. If prune.older_than is set, a running
+    /// relay does the same once a minute.
+    Prune(prune::PruneArgs),
+    /// Continue from the position of a Debezium connector's slot
+    ///
+    /// The command creates the publication and walpost's slot, and waits until the running connector has passed that
+    /// point. It then tells you to stop the connector, and copies the connector's position. No event is lost or
+    /// reordered, and the connector's slot is not changed. If the command is interrupted, run it again.
+    TakeOver(take_over::TakeOverArgs),
+    /// Publish the rows that a polling relay left unpublished
+    ///
+    /// Run this command after you have stopped the polling relay permanently, and before the first `walpost run`. It
+    /// reads the rows that are not marked as published from the table, and publishes them in the order of their ids,
+    /// with the header `origin`. It then lets a new slot continue from exactly the point at which the table was read.
+    ///
+    /// If walpost has already run, the command keeps the slot and publishes only the rows from before the slot, which
+    /// then arrive after newer messages with the same keys. If the command is interrupted, run it again, and it starts
+    /// over.
+    Backfill(recover::BackfillArgs),
+    /// Return the outbox to a polling relay
+    ///
+    /// The table needs a published mark, such as the column published_at. Stop `walpost run` first; the application can
+    /// keep writing. The command publishes and marks every row that was committed before one WAL position, so that the
+    /// polling relay continues exactly after it. It then drops the slot, the checkpoint and the publication, as
+    /// `walpost teardown` does. Start the polling relay after the command has finished.
+    HandBack(hand_back::HandBackArgs),
+    /// Run a demonstration on temporary Postgres and Kafka servers
+    ///
+    /// The demo starts Postgres and Kafka on free ports of 127.0.0.1, runs a relay, writes orders with their events,
+    /// and shows the messages as they arrive. Along the way, it kills and restarts the relay. At the end, it stops the
+    /// servers and deletes their data. It takes about 25 seconds, and does not use the servers in your settings.
+    ///
+    /// In walpost's repository, `make demo` finds or downloads the server programs. Otherwise, set PG_BINDIR to the
+    /// directory that contains `postgres` and `initdb`, unless they are on the PATH or in your distribution's usual
+    /// directory. Set KAFKA_CLASSPATH to Kafka's jars, such as /opt/kafka/libs/*, which require Java 17. Without Kafka,
+    /// the demo uses a mock broker and prints a warning.
+    ///
+    /// The exit code is 0 if exactly the committed messages arrived, in order.
+    Demo,
+    /// Print a shell completion script
     Completions(completions::CompletionsArgs),
-    /// Print a manual page, or write all of them to a folder
+    /// Print a manual page, or write all pages to a directory
     Man(man::ManArgs),
-    /// Show the version
+    /// Print the version and the commit
     Version(version::VersionArgs),
 }
 
 impl Cli {
-    /// Parses the arguments of this process. Prints help or what is wrong and exits with 0 or 2 otherwise.
+    /// Parses the arguments of this process. It exits with code 0 after printing help, and with code 2 after a usage
+    /// error.
     pub fn parse() -> Cli {
         Cli::try_parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit())
     }
 
-    /// Parses the given arguments, the name of the program first.
+    /// Parses the given arguments, which begin with the name of the program.
     pub fn try_parse_from<I, T>(arguments: I) -> Result<Cli, clap::Error>
     where
         I: IntoIterator<Item = T>,
         T: Into<OsString> + Clone,
     {
-        let mut command = Cli::command();
+        let mut command = Cli::parser();
         let arguments = spelling::plain(arguments.into_iter().map(Into::into).collect(), &command);
         let matches = command.try_get_matches_from_mut(arguments);
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
@@ -196,10 +190,10 @@ impl Cli {
         Ok(Cli { settings: SettingFlags::read(&matches), command })
     }
 
-    /// clap's description of the command line.
+    /// Returns clap's description of the command line, with the global settings visible at every level.
     ///
-    /// The flags of settings are added at every level by hand, not as clap's global arguments: of those, the ones after
-    /// the command would replace the ones before it, and `-X a=1 run -X b=2` would silently lose `a`.
+    /// The settings are not declared as clap's global arguments, because clap would let the occurrences after the
+    /// command replace those before it. `-X a=1 run -X b=2` would then silently lose `a`.
     pub fn command() -> clap::Command {
         fn at_every_level(command: clap::Command) -> clap::Command {
             SettingFlags::add_to(command).mut_subcommands(at_every_level)
@@ -207,16 +201,26 @@ impl Cli {
         at_every_level(CommandLine::command())
     }
 
-    /// The same for the manual: the flags of settings stand on walpost's own page alone, and the others refer to it.
-    pub fn manual() -> clap::Command {
-        fn refers(command: clap::Command) -> clap::Command {
-            command.after_long_help(SETTINGS_ELSEWHERE).mut_subcommands(refers)
+    /// Returns the description for parsing and for `--help`. It accepts the same arguments as [`Cli::command`], but
+    /// lists the global settings only on the main page.
+    fn parser() -> clap::Command {
+        fn with_hidden_settings(command: clap::Command) -> clap::Command {
+            let command = command.args(SettingFlags::arguments().map(|argument| argument.hide(true)));
+            command.after_help(help::SEE_MAIN_HELP).mut_subcommands(with_hidden_settings)
         }
-        SettingFlags::add_to(CommandLine::command()).mut_subcommands(refers)
+        help::with_grouped_commands(SettingFlags::add_to(CommandLine::command())).mut_subcommands(with_hidden_settings)
     }
 
-    /// Which servers the command requires.
-    fn needs(&self) -> RequiredServers {
+    /// Returns the description for the manual pages, in which only the main page lists the global settings.
+    pub fn manual() -> clap::Command {
+        fn refer_to_main_page(command: clap::Command) -> clap::Command {
+            command.after_long_help(help::SEE_MAIN_PAGE).mut_subcommands(refer_to_main_page)
+        }
+        SettingFlags::add_to(CommandLine::command()).mut_subcommands(refer_to_main_page)
+    }
+
+    /// Returns the servers that the command requires.
+    fn required_servers(&self) -> RequiredServers {
         match &self.command {
             Command::Run(args) if args.to_stdout => RequiredServers { postgres: true, kafka: false },
             Command::Tail(args) if args.records => RequiredServers { postgres: true, kafka: true },
@@ -234,7 +238,7 @@ impl Cli {
             | Command::Prune(_)
             | Command::Teardown(_)
             | Command::TakeOver(_) => RequiredServers { postgres: true, kafka: false },
-            // As `run` would need them.
+            // The check applies the requirements of `run`.
             Command::Config(ConfigCommand::Check { .. }) => RequiredServers { postgres: true, kafka: true },
             Command::Config(_)
             | Command::Demo
@@ -246,7 +250,7 @@ impl Cli {
     }
 }
 
-/// Joins the flags with the other layers of the configuration.
+/// Loads the configuration from the flags, the environment and the configuration file.
 pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let mut given = CommandLineSettings { file: cli.settings.config.clone(), ..CommandLineSettings::default() };
     for (key, value) in cli.settings.values.clone() {
@@ -258,10 +262,10 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, Config
         given.settings.push(("preset", "--preset".to_owned(), Secret::new(preset)));
     }
     given.properties = cli.settings.kafka.iter().flat_map(PropertyFlag::each).collect();
-    config::load(&given, environment, cli.needs())
+    config::load(&given, environment, cli.required_servers())
 }
 
-/// The names of a setting that is a choice.
+/// Returns the allowed values of a setting, or nothing if the setting is not a choice.
 pub(super) fn choices(key: &str) -> Vec<&'static str> {
     match settings::find(key).map(|setting| &setting.kind) {
         Some(Kind::Choice(choices)) => choices.iter().map(|(name, _)| *name).collect(),

@@ -1,5 +1,4 @@
-//! `walpost completions`: the script with which a shell completes the command line. It is made from the command line's own
-//! description, so it cannot go stale.
+//! `walpost completions` prints a shell completion script, which is generated from the definition of the command line.
 
 use std::io::{self, Write};
 
@@ -7,14 +6,14 @@ use crate::commands::cli::Cli;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CompletionsArgs {
-    /// The shell that reads it
+    /// The shell for which to print the script
     #[arg(value_name = "SHELL")]
     pub shell: clap_complete::Shell,
 }
 
-/// Prints the script of one shell.
+/// Prints the script for one shell.
 pub fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {
-    // The generator panics where it cannot write, and a reader may go away.
+    // The generator panics if a write fails, for example on a closed pipe, so it writes to a buffer.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), env!("CARGO_PKG_NAME"), &mut script);
     out.write_all(&script)

@@ -14,32 +14,36 @@ use crate::postgres::Connector;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ConfigCommand {
-    /// Say OK, or everything that is wrong (exit code 78)
+    /// Validate the settings and list every error
+    ///
+    /// The command does not connect to any server. It exits with code 78 if the configuration is invalid.
     Check {
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print the settings that count and where each comes from; secrets are not shown
+    /// Print the effective settings and the source of each, with secrets hidden
     Show {
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Print a file with every setting, its default and its help
+    /// Print a configuration file with every setting, its default and its description
     Template {
-        /// Print a Markdown reference instead
+        /// Print the reference page in Markdown instead
         #[arg(long)]
         markdown: bool,
     },
-    /// Print the JSON Schema of the file, for editors and checks
+    /// Print the JSON Schema of the configuration file
     Schema,
-    /// Translate the configuration of a Debezium outbox connector, and print a walpost.toml
+    /// Translate the configuration of a Debezium outbox connector into a walpost.toml
     ///
-    /// FILE is in Kafka Connect's JSON or properties format, a KafkaConnector of Strimzi, or the application.properties of
-    /// Debezium Server. Every option is translated, listed in a comment, or refused with the reason (exit code 78). Secrets are
-    /// never copied. If table.include.list is a pattern, name the outbox with --table, or give --database-url so that walpost
-    /// can look the tables up.
+    /// FILE is a connector in the JSON or properties format of Kafka Connect, a Strimzi KafkaConnector, or the
+    /// application.properties of Debezium Server. Each option is translated, listed in a comment, or rejected with a
+    /// reason (exit code 78). Secrets are never copied.
+    ///
+    /// If table.include.list is a pattern, name the outbox table with --table, or pass --database-url so that walpost
+    /// can look up the tables.
     Import(ImportArgs),
 }
 

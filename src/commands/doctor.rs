@@ -221,7 +221,7 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DoctorArgs {
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

@@ -39,7 +39,7 @@ const APPLICATION_NAME: &str = "walpost hand-back";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct HandBackArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
 }

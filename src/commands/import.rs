@@ -17,10 +17,11 @@ const REFUSALS_SHOWN: usize = 20;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImportArgs {
-    /// The connector's configuration, or - for standard input
+    /// The connector's configuration file, or - for standard input
     #[arg(value_name = "FILE")]
     pub connector: PathBuf,
-    /// The configuration of the Kafka Connect worker, for the converters and brokers that the connector does not name
+    /// The Kafka Connect worker's configuration file, which supplies the converters and brokers that the connector does
+    /// not specify
     #[arg(long, value_name = "FILE")]
     pub worker: Option<PathBuf>,
 }

@@ -10,10 +10,10 @@ use crate::commands::{CommandError, CommandResult, exit};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ManArgs {
-    /// The command whose page is printed, such as `run` or `parked retry`; none: the page of walpost itself
+    /// The command whose page to print, such as `run` or `parked retry` [default: the page walpost(1)]
     #[arg(value_name = "COMMAND", conflicts_with = "folder")]
     pub command: Vec<String>,
-    /// Write every page to this folder, which is made if it is missing
+    /// Write all pages to this directory, which is created if necessary
     #[arg(long, value_name = "FOLDER")]
     pub folder: Option<PathBuf>,
 }

@@ -15,42 +15,42 @@ use crate::units::{counted, human_bytes, human_seconds};
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ParkedCommand {
-    /// What waits for a decision, oldest first
+    /// List the parked messages that need a decision, oldest first
     List {
-        /// Also what waits behind another message
+        /// Also list the messages that are queued behind another message
         #[arg(long)]
         all: bool,
-        /// List at most this many
+        /// Maximum number of messages to list
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(i64).range(1..))]
         limit: i64,
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Show one message in full
+    /// Show all details of one message
     Show {
         #[arg(value_name = "ID")]
         id: i64,
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Publish messages, each with what waits behind it
+    /// Publish parked messages, followed by the messages that are queued behind them
     Retry {
         #[command(flatten)]
         which: ParkedSelection,
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Delete messages; what waits behind them is published
+    /// Delete parked messages, and publish the messages that are queued behind them
     Discard {
         #[command(flatten)]
         which: ParkedSelection,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Print JSON
+        /// Print the result as JSON
         #[arg(long)]
         json: bool,
     },
@@ -59,10 +59,10 @@ pub enum ParkedCommand {
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct ParkedSelection {
-    /// The messages' ids, as `walpost parked list` shows them
+    /// The ids of the messages, as shown by `walpost parked list`
     #[arg(value_name = "ID")]
     pub ids: Vec<i64>,
-    /// All that wait for a decision
+    /// Select all messages that need a decision
     #[arg(long)]
     pub all: bool,
 }

@@ -20,25 +20,26 @@ use crate::units::{counted, human_seconds};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct PruneArgs {
-    /// Only rows that were created at least this long ago, such as 7d or 12h [default: prune.older_than]
+    /// Delete only rows that are at least this old, such as 7d or 12h [default: prune.older_than]
     #[arg(long, value_name = "AGE", value_parser = crate::config::duration)]
     pub older_than: Option<Duration>,
-    /// Of several tables (`[tables]` in the settings), the one that is meant; else each that has an age in the settings
+    /// Prune only this table [default: postgres.table with --older-than, and otherwise every table that has
+    /// prune.older_than]
     #[arg(long, value_name = "TABLE")]
     pub in_table: Option<String>,
-    /// Also rows without evidence, such as those from before walpost or an accepted gap, which may never have been published
+    /// Also delete rows that may never have been published, such as rows from before the slot or from an accepted gap
     #[arg(long)]
     pub include_earlier: bool,
-    /// Between two deletions of a few thousand rows
+    /// Pause between two batches of deletions
     #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = crate::config::duration)]
     pub pause: Duration,
-    /// Count, and delete nothing
+    /// Count the rows without deleting them
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

@@ -38,25 +38,26 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RecoverArgs {
-    /// Show what would be published, and change nothing
+    /// Show which rows would be published, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
-    /// Publish every row of the table, if it is unknown which are at risk
+    /// Publish every row of the table; use this if walpost cannot determine which rows are at risk
     #[arg(long)]
     pub all_rows: bool,
-    /// pg_upgrade created this cluster from the one in the checkpoint, so transaction ids continue
+    /// Declare that pg_upgrade created this cluster from the one in the checkpoint, so that their transaction ids are
+    /// comparable
     #[arg(long)]
     pub after_pg_upgrade: bool,
-    /// Leave out rows whose published_at is set; only if nothing but a relay sets it
+    /// Skip rows whose published_at is set; use this only if nothing but a relay sets that column
     #[arg(long)]
     pub unmarked_only: bool,
-    /// What to do with rows at risk that the row filter excludes now, but may have passed before an UPDATE
+    /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE
     #[arg(long, value_name = "ACTION")]
     pub filtered_rows: Option<FilteredRows>,
     /// Take over from a polling relay. Even a healthy slot is recreated, as long as nothing was streamed from it.
@@ -67,24 +68,24 @@ pub struct RecoverArgs {
 /// The operator's decision about rows of which it is unknown whether they passed the row filter when they were inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum FilteredRows {
-    /// Leave them out; this is right if the filter's columns are never updated
+    /// Skip these rows, which is correct if the filter's columns are never updated
     Skip,
-    /// Publish them, including those that never passed the filter
+    /// Publish these rows, including those that never matched the filter
     Publish,
 }
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BackfillArgs {
-    /// The rows whose published_at is null
+    /// Publish the rows that are not marked as published (see the setting columns.published_at)
     #[arg(long, required = true)]
     pub where_unpublished: bool,
-    /// Show what would be published, and change nothing
+    /// Show which rows would be published, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

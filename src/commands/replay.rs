@@ -43,46 +43,46 @@ const BATCH_ROWS: usize = 5_000;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ReplayArgs {
-    /// Rows created at this time or later, as Postgres reads a time: 2026-12-01T08:00Z
+    /// Select rows created at or after this time, in any format that Postgres accepts, such as 2026-12-01T08:00Z
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Rows created before this time
+    /// Select rows created before this time
     #[arg(long, value_name = "TIME")]
     pub until: Option<String>,
-    /// Rows with these ids, such as 100..200
+    /// Select rows whose id is in this range, such as 100..200
     #[arg(long, value_name = "FIRST..LAST", value_parser = ids)]
     pub ids: Option<(i64, i64)>,
-    /// Rows of this aggregate_type
+    /// Select rows with this aggregate_type
     #[arg(long = "type", value_name = "TYPE")]
     pub aggregate_type: Option<String>,
-    /// Rows of this aggregate_id; may be given again
+    /// Select rows with this aggregate_id; can be repeated
     #[arg(long = "key", value_name = "ID")]
     pub aggregate_ids: Vec<String>,
-    /// The row of this message_id; may be given again
+    /// Select the row with this message_id; can be repeated
     #[arg(long = "message", value_name = "ID")]
     pub message_ids: Vec<String>,
-    /// Every row of the table
+    /// Select every row of the table
     #[arg(long, conflicts_with_all = ["since", "until", "ids", "aggregate_type", "aggregate_ids", "message_ids"])]
     pub all: bool,
-    /// Of several tables (`[tables]` in the settings), the one whose rows are meant; else postgres.table
+    /// Replay rows of this table, if the relay has several [default: postgres.table]
     #[arg(long, value_name = "TABLE")]
     pub in_table: Option<String>,
-    /// To this topic, whatever the rows say, and only the rows that were asked for; relays may run
+    /// Publish only the selected rows, and send them all to this topic; the relay can keep running
     #[arg(long, value_name = "TOPIC")]
     pub to: Option<String>,
-    /// Limit, in rows per second
+    /// Maximum number of rows to publish per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
-    /// Resume after this row's id, where an earlier replay ended
+    /// Resume an interrupted replay after the row with this id
     #[arg(long, value_name = "ID")]
     pub after: Option<i64>,
-    /// Count, and publish nothing
+    /// Count the rows without publishing them
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

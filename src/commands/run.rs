@@ -33,13 +33,14 @@ use cleanup::CleanupThreads;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
-    /// Create what is missing first, as `walpost setup` does
+    /// First create any missing objects, as `walpost setup` does
     #[arg(long)]
     pub setup: bool,
-    /// End with 0 once everything that was committed before the start is confirmed
+    /// Exit once every row that was committed before the start has been published
     #[arg(long)]
     pub until_caught_up: bool,
-    /// For tests without a Kafka: print the records as JSON, a line each, when all are there; the slot moves on
+    /// Print the records as JSON lines at the end instead of sending them, for tests without Kafka; the slot still
+    /// advances
     #[arg(long, requires = "until_caught_up")]
     pub to_stdout: bool,
 }

@@ -50,39 +50,41 @@ pub struct SetupArgs {
     /// Set by `take-over`: another relay has published the rows that are older than the slot.
     #[arg(skip)]
     pub takes_over: bool,
-    /// Write SQL for a migration to standard output and touch nothing
+    /// Print the SQL for a migration instead of running it
     #[arg(long)]
     pub print: bool,
-    /// Create the outbox table as well
+    /// Also create the outbox table
     #[arg(long)]
     pub create_table: bool,
-    /// With a partition for each day, which is dropped whole when it is old (prune.older_than)
+    /// Partition the new table by day, so that pruning can drop whole partitions
     #[arg(long, value_name = "UNIT", requires = "create_table", conflicts_with = "preset")]
     pub partition_by: Option<PartitionBy>,
-    /// Table layout to create or to expect; also in the configuration as `preset`
+    /// The table layout to create or to expect; overrides the setting `preset`
     #[arg(long, value_name = "PRESET", value_parser = super::cli::choices("preset"))]
     pub preset: Option<String>,
-    /// Grant what the relay needs, and no more, to this role
+    /// Grant this role the privileges that the relay needs
     #[arg(long, value_name = "ROLE")]
     pub grants: Option<String>,
-    /// Remove the publication's column list, which makes Postgres refuse migrations of the listed columns
+    /// Remove the publication's column list, which prevents Postgres from altering or dropping the listed columns
     #[arg(long)]
     pub all_columns: bool,
     /// Take over the checkpoint of another relay or Kafka cluster
     #[arg(long)]
     pub adopt: bool,
-    /// Continue after a lost slot or a gap without recovering; prints what may be missing
+    /// Continue after a lost slot or a gap without recovering, and print which rows may be missing
     #[arg(long)]
     pub accept_gap: bool,
-    /// Have the slot copied to standbys, so that a failover keeps it (PostgreSQL 17+), and print what else that needs
+    /// Let standby servers synchronize the slot, so that it survives a failover (PostgreSQL 17 or later)
     ///
-    /// Stop the relay first, unless `setup` created the slot: those are marked for failover from the start.
+    /// The command also prints the settings that the standby servers need. Stop the relay first, unless `walpost setup`
+    /// created the slot, in which case the slot is already enabled for failover.
     #[arg(long, conflicts_with = "print")]
     pub failover: bool,
-    /// Also create these for the application
+    /// Install these helpers for the application, separated by commas
     #[arg(long, value_name = "PIECE", value_delimiter = ',')]
     pub install: Vec<Installable>,
-    /// Divide the outbox among N slots by its keys (PostgreSQL 15+), or change their number; relays keep running
+    /// Divide the outbox among N slots by key, or change the number of slots, while the relays keep running (PostgreSQL
+    /// 15 or later)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64),
           conflicts_with_all = ["print", "adopt", "accept_gap"])]
     pub shards: Option<u32>,

@@ -16,10 +16,10 @@ const SLOT_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct StatusArgs {
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
-    /// Exit with 1 unless a relay answers and is ready; on a standby, also if its leader is not ready
+    /// Exit with code 1 unless a relay responds and is ready; on a standby, its leader must be ready too
     #[arg(long)]
     pub check: bool,
 }

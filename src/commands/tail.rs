@@ -47,22 +47,23 @@ const NEXT_PROGRESS: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TailArgs {
-    /// End after this many messages
+    /// Stop after this many messages
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub messages: Option<u64>,
-    /// End after this many seconds
+    /// Stop after this many seconds
     #[arg(long, value_name = "N", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// End when the server keeps more than this many MiB of log for this
+    /// Stop if the temporary slot retains more than this many MiB of WAL
     #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     pub max_wal: u64,
-    /// Do not print the messages, but at the end which of them the polling relay has not marked as published, and the reverse
+    /// Instead of printing the messages, report at the end how they differ from the rows that the polling relay has
+    /// marked as published
     #[arg(long, conflicts_with = "messages")]
     pub compare: bool,
-    /// With --compare, match each row with the record that the old relay writes for it, and report the first difference
+    /// With --compare, also compare each row with the old relay's record in Kafka, and report the first difference
     #[arg(long, requires = "compare")]
     pub records: bool,
-    /// Print JSON, an object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
 }

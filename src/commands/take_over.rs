@@ -32,13 +32,13 @@ const STOPPED_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct TakeOverArgs {
-    /// The connector's replication slot, its slot.name
+    /// The connector's replication slot (its option slot.name)
     #[arg(value_name = "SLOT", default_value = "debezium")]
     pub connector_slot: String,
-    /// Grant what the relay needs to this role, as `walpost setup --grants` does
+    /// Grant this role the privileges that the relay needs, as `walpost setup --grants` does
     #[arg(long, value_name = "ROLE")]
     pub grants: Option<String>,
-    /// Give up if the connector has not been stopped after this time
+    /// Give up if the connector has not been stopped within this time
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::config::duration)]
     pub timeout: Duration,
 }

@@ -15,7 +15,7 @@ use crate::units::counted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TeardownArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
     /// Set by `hand-back`: a polling relay publishes the rows that the slot has not sent.

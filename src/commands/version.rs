@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct VersionArgs {
-    /// Print JSON
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

@@ -57,7 +57,7 @@ impl Setting {
     /// Puts the value into the configuration, or says what is wrong with it. Gives back its plain form, which may be shown.
     pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if written::clean(text).is_empty()) {
-            return Err(format!("is empty: leave it out, or give it a value. {}", self.help));
+            return Err(format!("is empty: leave it out, or give it a value. {}", self.summary()));
         }
         Ok(match &self.kind {
             Kind::Text(set) => Value::String(redact::addresses(&set(config, written::clean(text(raw, "a string")?))?)),

@@ -160,7 +160,7 @@ fn unknown(name: &str) -> String {
         };
     }
     match aliases::suggestion(rest) {
-        Some(setting) => format!("{wrong}; did you mean {}? {}", setting.variable(), setting.help),
+        Some(setting) => format!("{wrong}; did you mean {}? {}", setting.variable(), setting.summary()),
         None => format!("{wrong}: unset it (`walpost config template` lists them all)"),
     }
 }

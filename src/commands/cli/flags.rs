@@ -1,5 +1,5 @@
-//! The flags of settings, which may stand before or after the command. Their names, defaults and help come from the table in
-//! [`crate::config::settings`].
+//! Defines the flags of the global settings, which are accepted before and after the command. Their names, defaults and
+//! descriptions come from [`crate::config::settings`].
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,7 +16,7 @@ const FLAGS: [(&str, &str); 12] = [
     ("postgres.slot", "SLOT"),
     ("postgres.publication", "NAME"),
     ("kafka.brokers", "HOST:PORT,..."),
-    ("topics.create", "HOW"),
+    ("topics.create", "POLICY"),
     ("route.topic", "TEMPLATE"),
     ("http.listen", "ADDRESS"),
     ("name", "NAME"),
@@ -25,10 +25,11 @@ const FLAGS: [(&str, &str); 12] = [
     ("log.format", "FORMAT"),
 ];
 
-/// The flags that were given. Any value may hold a password, so all are secrets here.
+/// The global settings that were given as flags. Any value may contain a password, so all values are treated as
+/// secrets.
 #[derive(Clone, Debug, Default)]
 pub struct SettingFlags {
-    /// By the key of the setting.
+    /// The values, indexed by the key of their setting.
     pub values: BTreeMap<&'static str, Secret>,
     pub kafka: Vec<PropertyFlag>,
     pub config: Option<PathBuf>,
@@ -37,21 +38,27 @@ pub struct SettingFlags {
 impl SettingFlags {
     /// Adds the flags to one level of the command line.
     pub(super) fn add_to(command: clap::Command) -> clap::Command {
-        let settings = FLAGS.map(|(key, value_name)| {
-            let setting = settings::find(key).expect("a flag belongs to a setting");
-            Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret).help(help(setting))
-        });
-        let kafka = Arg::new("kafka").short('X').long("kafka").value_name("NAME=VALUE").value_parser(property);
-        let kafka = kafka.action(ArgAction::Append).help(
-            "A librdkafka property; may be given several times [env: WALPOST_KAFKA_<NAME>] [file: kafka.properties]",
-        );
-        let config =
-            Arg::new("config").short('c').long("config").value_name("FILE").value_parser(value_parser!(PathBuf));
-        let config = config.help("The configuration file, TOML [env: WALPOST_CONFIG] [default: none]");
-        command.next_help_heading("Settings (before or after the command)").args(settings).args([kafka, config])
+        command.next_help_heading("Global settings (before or after the command)").args(SettingFlags::arguments())
     }
 
-    /// Reads every level. A flag nearer to the end wins; properties add up.
+    /// Returns clap's description of each flag.
+    pub(super) fn arguments() -> impl Iterator<Item = Arg> {
+        let settings = FLAGS.map(|(key, value_name)| {
+            let setting = settings::find(key).expect("every flag belongs to a setting");
+            let argument = Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret);
+            argument.help(setting.summary()).long_help(long_help(setting))
+        });
+        let kafka = Arg::new("kafka").short('X').long("kafka").value_name("NAME=VALUE").value_parser(property);
+        let kafka = kafka
+            .action(ArgAction::Append)
+            .help("A librdkafka property; can be repeated [env: WALPOST_KAFKA_<NAME>] [file: kafka.properties]");
+        let config =
+            Arg::new("config").short('c').long("config").value_name("FILE").value_parser(value_parser!(PathBuf));
+        let config = config.help("The configuration file, in TOML [env: WALPOST_CONFIG]");
+        settings.into_iter().chain([kafka, config])
+    }
+
+    /// Reads the flags of every level. A later flag overrides an earlier one, and properties accumulate.
     pub(super) fn read(matches: &ArgMatches) -> SettingFlags {
         let mut flags = SettingFlags::default();
         for level in std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1)) {
@@ -65,22 +72,22 @@ impl SettingFlags {
     }
 }
 
-/// `-X name=value`.
+/// One occurrence of `-X name=value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PropertyFlag {
     pub name: String,
     pub value: Secret,
 }
 
-/// The help of a flag, from the table.
-fn help(setting: &settings::Setting) -> String {
+/// Returns the description of a flag for `--help`, which also names its variables, its key and its default.
+fn long_help(setting: &settings::Setting) -> String {
     let mut variables = vec![setting.variable().into_owned()];
     if setting.is_secret() {
         variables.push(format!("{}_FILE", setting.variable()));
     }
     variables.extend(setting.foreign.iter().map(|name| (*name).to_owned()));
     let default = setting.default.map(|text| format!(" [default: {text}]")).unwrap_or_default();
-    format!("{} [env: {}] [file: {}]{default}", setting.help, variables.join(", "), setting.key)
+    format!("{}.\n[env: {}] [file: {}]{default}", setting.help, variables.join(", "), setting.key)
 }
 
 fn secret(text: &str) -> Result<Secret, Infallible> {
@@ -90,15 +97,15 @@ fn secret(text: &str) -> Result<Secret, Infallible> {
 fn property(text: &str) -> Result<PropertyFlag, &'static str> {
     let (name, value) = text.split_at(text.find(['=', ':']).unwrap_or(0));
     let name = name.trim().trim_start_matches(['"', '\'']);
-    // `linger.ms:5` is a property of a YAML file; any other colon may belong to an address.
+    // `linger.ms:5` is a property in YAML syntax. Any other colon may be part of an address.
     if name.is_empty() || value.starts_with(':') && kafka::canonical(name).is_none() {
-        return Err("write name=value, such as linger.ms=5");
+        return Err("expected name=value, such as linger.ms=5");
     }
     Ok(PropertyFlag { name: name.to_owned(), value: Secret::new(&value[1..]) })
 }
 
 impl PropertyFlag {
-    /// Each property in it: `linger.ms=5,batch.size=1000` are two.
+    /// Returns the properties in this flag. For example, `linger.ms=5,batch.size=1000` contains two.
     pub(super) fn each(&self) -> Vec<(String, Secret)> {
         let mut properties = Vec::new();
         let (mut name, mut value) = (self.name.as_str(), self.value.expose());

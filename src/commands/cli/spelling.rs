@@ -1,5 +1,4 @@
-//! Arguments as people type and paste them. One that has only one meaning becomes the right one; of any other clap's error describes
-//! what it was and repeats nothing that could be a secret.
+//! Corrects arguments that are misspelled but unambiguous, and removes possible secrets from clap's errors.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -9,10 +8,10 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::config::{aliases, kafka, redact};
 
-/// Hyphens, and the dashes that editors and chats make of them.
+/// The hyphen, and the dashes that editors and chat programs substitute for it.
 const DASHES: [char; 5] = ['-', '\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
-/// `--database_url`, `–slot`, `-slot` and `--bootstrap-server` as the flags that they mean.
+/// Replaces spellings such as `--database_url`, `–slot`, `-slot` and `--bootstrap-server` with the actual flags.
 pub fn plain(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
     let flags = flags(command);
     let mut is_option = true;
@@ -27,7 +26,7 @@ pub fn plain(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString>
             && name.to_str().is_some_and(|name| kafka::canonical(name).is_some())
             && !text.starts_with('-')
         {
-            // `-X linger.ms 5`.
+            // The user wrote `-X linger.ms 5`.
             name.push(format!("={text}"));
         } else {
             plain.push(argument);
@@ -36,7 +35,7 @@ pub fn plain(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString>
     plain
 }
 
-/// The long flags of all commands.
+/// Returns the long flags of all commands.
 fn flags(command: &clap::Command) -> BTreeSet<String> {
     let own = command.get_arguments().filter_map(|argument| argument.get_long()).map(str::to_owned);
     own.chain(command.get_subcommands().flat_map(flags)).collect()
@@ -46,11 +45,11 @@ fn commands(command: &clap::Command) -> Vec<&str> {
     command.get_subcommands().flat_map(|below| [vec![below.get_name()], commands(below)].concat()).collect()
 }
 
-/// None: it may stay.
+/// Returns the corrected form of one argument, or `None` if it needs no correction.
 fn right(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
     let bare = text.trim_start_matches(DASHES);
     let dashes = &text[..text.len() - bare.len()];
-    // The flag and its value in one item: it was quoted as a whole.
+    // The flag and its value are one argument if they were quoted together.
     let end = bare.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(bare.len());
     let (name, rest) = bare.split_at(end);
     let value = rest.strip_prefix('=').unwrap_or(rest.trim_start());
@@ -59,7 +58,7 @@ fn right(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
         false => vec![format!("--{flag}={value}")],
     };
     if dashes.is_empty() || name.chars().count() < 2 {
-        // `-x` is no flag, and `-X linger.ms=5` one.
+        // `-x` can only mean `-X`.
         return (dashes == "-" && name == "x").then(|| vec!["-X".to_owned()]);
     }
     if flags.contains(name) {
@@ -76,7 +75,7 @@ fn right(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
     Some(with_value(flag))
 }
 
-/// clap repeats what it does not understand, which may be a password that follows no flag.
+/// Hides the arguments that clap quotes in its error, because an unexpected argument may be a password.
 pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap::Error {
     let flags = flags(command);
     let commands = commands(command);
@@ -92,8 +91,12 @@ pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap:
         let is_flag = name != argument && !name.contains(['=', ' ']);
         if let Some(setting) = aliases::suggestion(name).filter(|_| is_flag) {
             let tip = match setting.flag {
-                Some(flag) => format!("did you mean '--{flag}'? {}", setting.help),
-                None => format!("{} has no flag: set {}, or it in the file", setting.key, setting.variable()),
+                Some(flag) => format!("did you mean '--{flag}'? {}", setting.summary()),
+                None => format!(
+                    "{} has no flag; set the variable {}, or use the configuration file",
+                    setting.key,
+                    setting.variable()
+                ),
             };
             error.remove(ContextKind::SuggestedArg);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
@@ -104,10 +107,11 @@ pub fn without_secrets(mut error: clap::Error, command: &clap::Command) -> clap:
             if name.ends_with(".toml") {
                 error.insert(
                     ContextKind::Suggested,
-                    ContextValue::StyledStrs(vec!["a configuration file is named with '--config'".into()]),
+                    ContextValue::StyledStrs(vec!["pass a configuration file with '--config'".into()]),
                 );
             } else if is_flag {
-                let tip = "a setting without a flag has a variable, such as WALPOST_WINDOW_BYTES; `walpost config template` lists them";
+                let tip = "settings without a flag are set with a variable, such as WALPOST_WINDOW_BYTES; `walpost \
+                    config template` lists them";
                 error.remove(ContextKind::SuggestedArg);
                 error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
             }

@@ -18,6 +18,7 @@ fn help_of(line: &str) -> String {
 #[test]
 fn clap_finds_the_command_line_consistent() {
     Cli::command().debug_assert();
+    Cli::parser().debug_assert();
 }
 
 #[test]
@@ -142,30 +143,84 @@ fn the_help_says_what_a_beginner_needs() {
     for line in [
         "Relays a transactional outbox from Postgres to Kafka",
         "Usage: walpost",
-        "run Relay until told to stop",
-        "teardown Drop slot and publication",
-        "Settings (before or after the command):",
+        "run Publish outbox rows to Kafka",
+        "teardown Drop the slot",
+        "Global settings (before or after the command):",
         "--database-url <URL>",
         "[env: WALPOST_DATABASE_URL, WALPOST_DATABASE_URL_FILE, DATABASE_URL]",
         "-X, --kafka <NAME=VALUE>",
         "-c, --config <FILE>",
         "Examples:",
         "Exit codes:",
-        "78 wrong configuration",
+        "78 The configuration is invalid.",
     ] {
         assert!(long.contains(line), "{line}: {long}");
     }
-    // What a command says at length is its own, not that of the group of settings that is added to it.
     let demo = help_of("demo --help");
-    assert!(demo.starts_with("Watch rows arrive") && demo.contains("PG_BINDIR"), "{demo}");
-    let run = help_of("run --help");
-    assert!(run.contains("--until-caught-up") && run.contains("--brokers") && run.contains("Settings (before"));
+    assert!(demo.starts_with("Run a demonstration") && demo.contains("PG_BINDIR"), "{demo}");
     for wrong in
         ["--rate 1000001", "--rows 1000000001", "--rows-per-commit 0", "--keys 0", "--seconds 0", "--writers 0"]
     {
         assert!(parse(&format!("bench {wrong}")).is_err(), "{wrong}");
     }
     assert_eq!(help_of("--version"), format!("walpost {}\n", env!("CARGO_PKG_VERSION")));
+}
+
+/// Returns the full name of every command below `command`, such as `parked retry`.
+fn command_paths(command: &clap::Command) -> Vec<String> {
+    let mut paths = Vec::new();
+    for below in command.get_subcommands() {
+        paths.push(below.get_name().to_owned());
+        paths.extend(command_paths(below).iter().map(|path| format!("{} {path}", below.get_name())));
+    }
+    paths
+}
+
+#[test]
+fn the_main_help_lists_every_command_once_under_its_task() {
+    for help in [help_of("-h"), help_of("--help")] {
+        let (commands, _) = help.split_once("Global settings").unwrap();
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            let lines = Vec::from_iter(commands.lines().filter(|line| line.starts_with(&format!("  {name} "))));
+            assert_eq!(lines.len(), 1, "{name}: {commands}");
+            // clap does not wrap these lines.
+            assert!(lines[0].len() <= 80, "{}", lines[0]);
+        }
+        let migrating = commands.split("\n\n").find_map(|group| group.strip_prefix("Migrating:\n")).unwrap();
+        let names = Vec::from_iter(migrating.lines().filter_map(|line| line.split_whitespace().next()));
+        assert_eq!(names, ["take-over", "backfill", "hand-back"]);
+    }
+}
+
+#[test]
+fn global_settings_are_listed_once_and_accepted_by_every_command() {
+    let flags = SettingFlags::arguments().map(|argument| format!("--{}", argument.get_long().unwrap()));
+    let flags = Vec::from_iter(flags);
+    let main_help = help_of("--help");
+    for flag in &flags {
+        assert_eq!(main_help.matches(&format!("{flag} <")).count(), 1, "{flag}: {main_help}");
+    }
+    let all_flags = Vec::from_iter(flags.iter().map(|flag| format!("{flag} a=b"))).join(" ");
+    for path in command_paths(&Cli::command()) {
+        // clap rejects an unknown flag before it reaches `--help`.
+        let help = help_of(&format!("{path} {all_flags} --help"));
+        assert!(flags.iter().all(|flag| !help.contains(&format!("{flag} <"))), "{help}");
+        assert!(help.contains("Run `walpost --help`"), "{help}");
+    }
+    assert!(help_of("run --help").contains("--until-caught-up"));
+}
+
+#[test]
+fn completions_and_the_manual_offer_the_global_settings() {
+    let mut script = Vec::new();
+    completions::run(&completions::CompletionsArgs { shell: clap_complete::Shell::Fish }, &mut script).unwrap();
+    let script = String::from_utf8(script).unwrap();
+    assert!(script.lines().any(|line| line.contains("using_subcommand run\"") && line.contains("-l brokers")));
+
+    let mut page = Vec::new();
+    man::run(&man::ManArgs::default(), &mut page).unwrap();
+    assert!(String::from_utf8(page).unwrap().contains(r"\-\-brokers\fR"));
 }
 
 #[test]

@@ -13,11 +13,12 @@ use crate::sql::fill;
 /// An optional SQL object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Installable {
-    /// walpost.record(): writes a message to the outbox and returns its id; refuses one that would stand alone
+    /// The function walpost.record(), which inserts a message into the outbox and returns its id; it fails if the
+    /// transaction has written nothing else
     Record,
-    /// walpost.emit(): publishes an event without a table, through the WAL only; needs messages.prefix
+    /// The function walpost.emit(), which writes an event directly to the WAL; it requires messages.prefix
     Emit,
-    /// A check on the outbox that refuses payloads above 900,000 bytes
+    /// A constraint on the outbox table that rejects payloads larger than 900,000 bytes
     PayloadLimit,
 }
 

@@ -107,6 +107,11 @@ impl Setting {
         }
     }
 
+    /// Returns the first sentence of the description, without its period.
+    pub(crate) fn summary(&self) -> &'static str {
+        self.help.split_once(". ").map_or(self.help, |(first, _)| first)
+    }
+
     pub fn is_secret(&self) -> bool {
         matches!(self.kind, Kind::Secret(_))
     }

@@ -1,0 +1,79 @@
+//! Lays out `--help`. The main page groups the commands by task and lists the global settings, and the page of each
+//! command shows only that command's own options.
+
+use std::fmt::Write as _;
+
+use clap::Command;
+
+/// The groups of commands on the main page, in the order of `docs/commands.md`.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Setting up", &["setup", "doctor", "config", "teardown"]),
+    ("Running the relay", &["run"]),
+    ("Inspecting", &["status", "top", "tail", "bench"]),
+    ("Repairing and cleaning up", &["recover", "parked", "replay", "prune"]),
+    ("Migrating", &["take-over", "backfill", "hand-back"]),
+    ("Other commands", &["demo", "completions", "man", "version"]),
+];
+
+pub(super) const AFTER_SHORT_HELP: &str = "\
+Run `walpost COMMAND --help` for the options of a command, and `walpost --help` for variables, examples and exit \
+codes.";
+
+pub(super) const AFTER_LONG_HELP: &str = "\
+Run `walpost COMMAND --help` for the options of a command.
+
+Examples:
+  walpost demo
+  walpost run --setup --database-url postgres://walpost@localhost/app --brokers localhost:9092
+  walpost setup --print > migration.sql
+  walpost doctor --config /etc/walpost.toml
+  WALPOST_DATABASE_URL_FILE=/run/secrets/url walpost run -X security.protocol=ssl -X linger.ms=5
+
+Configuration:
+  `walpost config template` lists all settings, including those without a flag.
+  Every setting has a variable, such as WALPOST_WINDOW_BYTES for window.bytes.
+  Every secret can be read from a file, as in WALPOST_DATABASE_URL_FILE.
+  NO_COLOR disables colors.
+
+  walpost takes each setting from the first of these sources that has it:
+    1. a flag
+    2. a WALPOST_ variable
+    3. the configuration file
+    4. a variable of another program, such as DATABASE_URL or RUST_LOG
+    5. the default
+
+Exit codes:
+    0  The command succeeded, or the relay was stopped by a signal.
+    1  A check failed, or the confirmation was declined.
+    2  The command line is invalid.
+   69  Postgres or Kafka is unreachable.
+   70  walpost encountered an internal error.
+   75  A temporary failure occurred, and you can try again.
+   77  The login was rejected, or a privilege or an ACL is missing.
+   78  The configuration is invalid.
+  100  An operator must make a decision, for example about a lost slot.";
+
+/// Ends the help of each command.
+pub(super) const SEE_MAIN_HELP: &str =
+    "Run `walpost --help` for the global settings, such as --database-url, --brokers and --config.";
+
+/// Ends the manual page of each command.
+pub(super) const SEE_MAIN_PAGE: &str =
+    "See walpost(1) for the global settings, their environment variables, and the exit codes.";
+
+/// Replaces clap's flat list of commands with [`GROUPS`].
+pub(super) fn with_grouped_commands(root: Command) -> Command {
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in GROUPS {
+        let _ = writeln!(template, "\n{header}{title}:{header:#}");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let about = command.get_about().cloned().unwrap_or_default();
+            let _ = writeln!(template, "  {literal}{:width$}{literal:#}  {about}", command.get_name());
+        }
+    }
+    let _ = write!(template, "\n{header}Global settings (before or after the command):{header:#}\n");
+    root.help_template(template + "{options}{after-help}")
+}
