@@ -54,42 +54,52 @@ const FIXED: &[(&str, &[&str], &str)] = &[
     (
         "acks",
         &["all", "-1"],
-        "a position is confirmed to Postgres only when every in-sync replica has the record, else a failing broker loses \
-         rows",
+        "rows could be lost in a broker failure unless every in-sync replica has acknowledged them",
     ),
-    ("enable.idempotence", TRUE, "without it a retry inside the client repeats and reorders records"),
-    ("enable.gapless.guarantee", TRUE, "without it later records of a key may overtake one that failed"),
+    ("enable.idempotence", TRUE, "without idempotence, a retry in the client can duplicate and reorder records"),
+    (
+        "enable.gapless.guarantee",
+        TRUE,
+        "without this guarantee, later records with the same key can overtake a record that failed",
+    ),
     (
         "max.in.flight.requests.per.connection",
         &["1", "2", "3", "4", "5"],
-        "the broker keeps the order of at most 5 requests in flight",
+        "the broker preserves the order of at most 5 requests in flight",
     ),
     (
         "message.timeout.ms",
         &["0"],
-        "a record that times out in the client may still be written, behind later ones; the relay watches for stalls \
+        "a record that times out in the client can still be written after later records, and the relay detects stalls \
          itself",
     ),
-    ("retries", &["2147483647"], "a record is tried until the broker answers; giving up would stop the stream"),
+    (
+        "retries",
+        &["2147483647"],
+        "a record must be retried until the broker responds, because giving up would stop the stream",
+    ),
     (
         "allow.auto.create.topics",
         FALSE,
-        "the producer would re-create a deleted topic with the broker's defaults; set topics.create instead",
+        "the producer would recreate a deleted topic with the broker's defaults (use topics.create instead)",
     ),
-    ("delivery.report.only.error", FALSE, "the position moves on the reports of successful deliveries"),
-    ("queuing.strategy", &["fifo"], "any other order breaks the order of keys"),
+    ("delivery.report.only.error", FALSE, "walpost needs the reports of successful deliveries to advance its position"),
+    ("queuing.strategy", &["fifo"], "any other strategy would reorder records with the same key"),
 ];
 const TRUE: &[&str] = &["true", "t", "1"];
 const FALSE: &[&str] = &["false", "f", "0"];
 
 /// Properties that are walpost's own, and what to set instead.
 pub(super) const OWNED: &[(&str, &str)] = &[
-    ("bootstrap.servers", "set kafka.brokers (WALPOST_BROKERS, --brokers) instead"),
-    ("partitioner", "walpost chooses the partition itself: set route.partitioner instead"),
-    ("transactional.id", "walpost does not use Kafka's transactions: reading back after a crash takes their place"),
-    ("transaction.timeout.ms", "walpost does not use Kafka's transactions"),
-    ("enabled_events", "walpost subscribes to the events that it handles"),
-    ("builtin.features", "it only tells what librdkafka was built with"),
+    ("bootstrap.servers", "walpost takes the brokers from kafka.brokers (WALPOST_BROKERS, --brokers)"),
+    ("partitioner", "walpost chooses the partition itself, with the hash function in route.partitioner"),
+    (
+        "transactional.id",
+        "walpost does not use Kafka transactions, and avoids duplicates by reading topics back after a crash",
+    ),
+    ("transaction.timeout.ms", "walpost does not use Kafka transactions"),
+    ("enabled_events", "walpost selects the events that it handles itself"),
+    ("builtin.features", "this property only reports how librdkafka was built"),
 ];
 
 /// What people call a property, folded.
@@ -107,8 +117,8 @@ const SHORT: &[(&str, &str)] = &[
     ("sslkeyfile", "ssl.key.location"),
 ];
 
-/// The one name under which a property is kept, however it is written: `linger.ms`, `LINGER_MS`, `kafka.linger.ms`. None:
-/// librdkafka has no such property.
+/// The one name under which a property is kept, however it is written: `linger.ms`, `LINGER_MS`, `kafka.linger.ms`.
+/// None: librdkafka has no such property.
 pub fn canonical(name: &str) -> Option<&'static str> {
     let folded = fold(name);
     let folded = ["kafka", "properties", "producer"]
@@ -204,13 +214,14 @@ pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
     (!properties.contains_key(PROTOCOL)).then(|| {
         format!(
-            "{set} is not used, because {PROTOCOL} is not set: the connections to Kafka are plain text without a login. Set it to sasl_ssl, or to \
-             sasl_plaintext without encryption"
+            "{set} is not used, because {PROTOCOL} is not set: the connections to Kafka are plain text without a \
+             login. Set it to sasl_ssl, or to sasl_plaintext without encryption"
         )
     })
 }
 
-/// What keeps these properties from ever logging in, though librdkafka takes each of them: it would only be unable to connect.
+/// What keeps these properties from ever logging in, though librdkafka takes each of them: it would only be unable to
+/// connect.
 pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, String)> {
     let get = |name: &str| properties.get(name).map(Secret::expose);
     let mechanisms = "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
@@ -228,8 +239,8 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
             }
             if get("sasl.oauthbearer.method") != Some("oidc") {
                 let text = "is not set, and nothing else gives tokens to OAUTHBEARER: set kafka.token_file, \
-                            kafka.token_command or kafka.aws_iam; or set it to oidc, with \
-                            sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
+                    kafka.token_command or kafka.aws_iam; or set it to oidc, with sasl.oauthbearer.token.endpoint.url, \
+                    sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
                 return Some(("sasl.oauthbearer.method", text.to_owned()));
             }
             let mut needed = vec![TOKEN_ENDPOINT];
@@ -291,14 +302,14 @@ mod tests {
         let refused = [
             ("acks", "1", "in-sync"),
             ("request.required.acks", "0", "in-sync"),
-            ("enable.idempotence", "false", "reorders"),
+            ("enable.idempotence", "false", "reorder records"),
             ("enable.gapless.guarantee", "false", "overtake"),
             ("max.in.flight", "6", "at most 5"),
             ("max.in.flight.requests.per.connection", "1000", "at most 5"),
             ("message.timeout.ms", "300000", "times out"),
             ("delivery.timeout.ms", "1", "times out"),
-            ("retries", "3", "until the broker answers"),
-            ("message.send.max.retries", "0", "until the broker answers"),
+            ("retries", "3", "until the broker responds"),
+            ("message.send.max.retries", "0", "until the broker responds"),
             ("allow.auto.create.topics", "true", "topics.create"),
             ("delivery.report.only.error", "true", "successful"),
             ("queuing.strategy", "lifo", "order"),

@@ -1,39 +1,57 @@
-//! docs/configuration.md: every setting with its names, its default and its help, and what may be said to librdkafka. Made from the
-//! tables that the program itself reads by, so it cannot go stale; the copy in the repository is compared with it by a test.
+//! Generates `docs/configuration.md` from the tables that the loader uses. A test compares the result with the copy in
+//! the repository.
 
 use std::fmt::Write as _;
 
-use super::defaults::default_text;
 use super::settings::{SETTINGS, Setting};
-use super::template::facts;
-use super::{Config, further, kafka};
+use super::template::{default_toml, description, wrapped};
+use super::{further, kafka};
 
-const HEAD: &str = "\
-# Configuration
+const WIDTH: usize = 120;
 
-Every setting, with its default, variables and flag. `walpost config template --markdown` prints this page, `walpost config template` the same as a file to fill in
-([walpost.example.toml](../walpost.example.toml)). No file is needed: an address of Postgres, brokers, and the defaults are enough to begin.
+const INTRODUCTION: &str = r#"# Configuration
 
-- **Precedence**: a flag, then a `WALPOST_` variable, then the file (`--config`, `-c` or `WALPOST_CONFIG`), then variables of other programs, then
-  the default. `walpost config show` says for each setting what counts and where it comes from, `walpost config check` everything that is wrong.
-- **In the file** the part before the dot is the section: `window.bytes` is `bytes` below `[window]`.
-- **Secrets** (\u{1f511}) are never shown, and can be files: the variable with `_FILE` behind it, the key of the file with `_file`. A file is read again
-  when a connection is made, and a file of Kafka's properties whenever it changes. More in [security.md](security.md#secrets).
-- **Several tables**: a setting with \u{2020} may differ from table to table, below `[tables.\"schema.name\"]`; see
-  [several outboxes](operations.md#several-outboxes).
-- A `columns.*` setting may list several names: the first that exists is used.
-- Durations are written `100ms`, `25s`, `5m`, `7d`; sizes as bytes or `32MiB`, `64MB`.
-- Spaces, a line break and one pair of quotes around a value are removed. To keep them, quote the value again: `\"' a '\"`.
-";
+This page lists every setting with its default, its environment variables and its flag. Most installations need only a
+Postgres connection string and the Kafka brokers, and no configuration file.
 
-/// Titles, and what of the settings is below each: whole keys, or sections with their dot.
+`walpost config template --markdown` prints this page, and `walpost config template` prints the same information as a
+[configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
+setting, and `walpost config check` lists every error.
+
+## Sources and syntax
+
+walpost takes each setting from the first of these sources that has it:
+
+1. A flag.
+2. A `WALPOST_` variable.
+3. The configuration file, which you name with `--config`, `-c` or `WALPOST_CONFIG`.
+4. A variable of another program, such as `DATABASE_URL`.
+5. The default.
+
+The following rules apply to the settings on this page:
+
+- In the file, the part of a key before the dot is the section. For example, `window.bytes` is `bytes` in `[window]`.
+- A setting that is marked with 🔑 is a [secret](security.md#secrets). walpost never prints it. To read it from a file,
+  append `_FILE` to its variable or `_file` to its key. You can [replace that file](security.md#rotation) while the
+  relay is running.
+- A setting that is marked with † can be overridden for [each table](operations.md#several-outboxes), in the section
+  `[tables."schema.name"]`.
+- A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
+  row, walpost uses the first entry of the list that exists and is not NULL.
+- A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
+  or `64MB`.
+- walpost removes whitespace and one pair of quotes from around a value. To keep whitespace at the ends of a secret,
+  quote it a second time, as in `"' a '"`.
+"#;
+
+/// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Postgres", &["postgres."]),
-    ("Kafka and its topics", &["kafka.", "topics.", "route."]),
-    ("From a row to a record", &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "messages."]),
+    ("Kafka and topics", &["kafka.", "topics.", "route."]),
+    ("Columns and headers", &["preset", "columns.", "headers.", "on_null_payload", "on_null_key", "messages."]),
     ("Debezium's formats", &["connect."]),
-    ("What cannot be sent", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
-    ("Published rows", &["after_publish", "prune."]),
+    ("Unsendable messages", &["on_poison", "on_route_error", "parked.", "dead_letter."]),
+    ("Row retention", &["after_publish", "prune."]),
     ("The relay", &["name", "shard", "read_back", "window.", "feedback.", "shutdown."]),
     ("Monitoring", &["http.", "traces.", "log."]),
 ];
@@ -41,8 +59,8 @@ const GROUPS: &[(&str, &[&str])] = &[
 const PROPERTIES: &str = "
 ## Properties of librdkafka
 
-Any other of [its properties](https://github.com/confluentinc/librdkafka/blob/v2.16.0/CONFIGURATION.md) is passed on, by its own name: `-X linger.ms=5`,
-`WALPOST_KAFKA_LINGER_MS=5`, or in the file
+You can set most [librdkafka properties](https://github.com/confluentinc/librdkafka/blob/v2.16.0/CONFIGURATION.md) with
+a flag such as `-X linger.ms=5`, with a variable such as `WALPOST_KAFKA_LINGER_MS=5`, or in the file:
 
 ```toml
 [kafka.properties]
@@ -50,45 +68,56 @@ linger.ms = 5
 ```
 ";
 
-/// The whole page.
+/// Returns the whole page.
 pub fn markdown() -> String {
-    let mut text = HEAD.to_owned();
+    let mut text = INTRODUCTION.to_owned();
     for (title, keys) in GROUPS {
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "\n## {title}\n\n");
         for setting in SETTINGS.iter().filter(|setting| belongs(setting, keys)) {
-            line(&mut text, setting);
+            write_entry(&mut text, setting);
         }
     }
     text.push_str(PROPERTIES);
     let secrets: Vec<String> = kafka::SECRETS.iter().map(|name| format!("`{name}`")).collect();
-    let _ = write!(text, "\nSecrets among them: {}.\n\n", secrets.join(", "));
-    text.push_str("walpost refuses values that would break its guarantees:\n\n");
-    for (name, kept, reason) in kafka::fixed() {
-        let _ = writeln!(text, "- `{name}` (allowed: {}): {reason}.", kept.join(", "));
+    text.push('\n');
+    text += &wrapped(&format!("These properties are secrets: {}.", secrets.join(", ")), "", WIDTH);
+    text.push_str("\nwalpost restricts the following properties, because other values would break its guarantees:\n\n");
+    text.push_str("| Property | Allowed values | Reason |\n| --- | --- | --- |\n");
+    for (name, allowed, reason) in kafka::fixed() {
+        let _ = writeln!(text, "| `{name}` | `{}` | {}. |", allowed.join("`, `"), capitalized(reason));
     }
+    text.push_str("\nThe following properties cannot be set:\n\n| Property | Reason |\n| --- | --- |\n");
     for (name, reason) in kafka::OWNED {
-        let _ = writeln!(text, "- `{name}`: {reason}.");
+        let _ = writeln!(text, "| `{name}` | {}. |", capitalized(reason));
     }
     text
+}
+
+/// Turns a clause into a sentence. The name of the program stays in lowercase.
+fn capitalized(clause: &str) -> String {
+    match clause.split_at_checked(1) {
+        Some((first, rest)) if !clause.starts_with("walpost") => first.to_uppercase() + rest,
+        _ => clause.to_owned(),
+    }
 }
 
 fn belongs(setting: &Setting, keys: &[&str]) -> bool {
     keys.iter().any(|key| setting.key == *key || key.ends_with('.') && setting.key.starts_with(key))
 }
 
-fn line(text: &mut String, setting: &Setting) {
+fn write_entry(text: &mut String, setting: &Setting) {
     let mark = match (setting.is_secret(), further::is_of_a_table(setting)) {
         (true, _) => " \u{1f511}",
         (_, true) => " \u{2020}",
         _ => "",
     };
-    let default = default_text(setting, &Config::default()).map(|text| format!(" = `{text:?}`")).unwrap_or_default();
+    let default = default_toml(setting).map(|value| format!(" = `{value}`")).unwrap_or_default();
     let mut names = vec![format!("`{}`", setting.variable())];
     names.extend(setting.foreign.iter().map(|name| format!("`{name}`")));
     let flag = setting.flag.map(|flag| format!("; `--{flag}`")).unwrap_or_default();
-    let (key, names, facts) = (setting.key, names.join(", "), facts(setting));
-    let _ = writeln!(text, "- **`{key}`**{mark}{default} ({names}{flag})\\\n  {facts}");
+    let _ = writeln!(text, "- **`{}`**{mark}{default} ({}{flag})\\", setting.key, names.join(", "));
+    text.push_str(&wrapped(&description(setting), "  ", WIDTH));
 }
 
 #[cfg(test)]

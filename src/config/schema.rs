@@ -1,19 +1,20 @@
-//! The JSON Schema of the file, made from the table of settings: editors complete and check by it. It takes every value in its plain
-//! form, as `config show` prints it; what only walpost can judge, such as the syntax of a template, it lets pass.
+//! Generates the JSON Schema of the configuration file, which editors use for completion and validation.
+//!
+//! The schema accepts every value in the form that `config show` prints. It does not check what only walpost can
+//! validate, such as the syntax of a template.
 
 use serde_json::{Map, Value, json};
 
 use super::settings::{Kind, SETTINGS, Setting};
-use super::template::{facts, names};
+use super::template::{description, names};
 use super::{further, kafka};
 
-/// Draft 7, which editors of TOML understand.
+/// The schema uses draft 7, because TOML editors support it.
 const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
 
-const PROPERTIES_HELP: &str = "\
-Properties of librdkafka, by their own names. Those that would break a promise of walpost are refused.";
+const PROPERTIES_HELP: &str = "The properties of librdkafka. walpost rejects values that would break its guarantees.";
 
-/// The whole schema.
+/// Returns the whole schema.
 pub fn schema() -> Value {
     let mut top = sections(SETTINGS.iter());
     members(&mut top, "kafka").insert("properties".to_owned(), librdkafka());
@@ -22,13 +23,14 @@ pub fn schema() -> Value {
         further::TABLES.to_owned(),
         json!({
             "type": "object",
-            "description": "Further tables whose rows come through the same slot, each by its name with its schema.",
+            "description": "Additional outbox tables that share the slot. Each key is the name of a table with its \
+                schema.",
             "additionalProperties": { "type": "object", "additionalProperties": false, "properties": of_a_table },
         }),
     );
     json!({
         "$schema": DRAFT,
-        "title": "walpost's settings",
+        "title": "walpost configuration",
         "type": "object",
         "additionalProperties": false,
         "properties": top,
@@ -50,11 +52,11 @@ fn sections<'a>(settings: impl Iterator<Item = &'a Setting>) -> Map<String, Valu
     top
 }
 
-/// The settings of a section, which is made where it is missing.
+/// Returns the settings of a section, which is created if it is missing.
 fn members<'a>(top: &'a mut Map<String, Value>, section: &str) -> &'a mut Map<String, Value> {
     let blank = || json!({ "type": "object", "additionalProperties": false, "properties": {} });
     let section = top.entry(section).or_insert_with(blank);
-    section["properties"].as_object_mut().expect("a section is made with its properties")
+    section["properties"].as_object_mut().expect("every section is created with properties")
 }
 
 fn property(setting: &Setting) -> Value {
@@ -74,7 +76,7 @@ fn property(setting: &Setting) -> Value {
         Kind::List(_) => json!({ "type": ["array", "string"], "items": scalar() }),
         Kind::Map(_) => json!({ "type": ["object", "string"], "additionalProperties": scalar() }),
     };
-    schema["description"] = format!("{} {}", facts(setting), names(setting)).into();
+    schema["description"] = format!("{} {}", description(setting), names(setting)).into();
     if setting.empty.is_none() && schema.get("pattern").is_none() && schema.get("enum").is_none() {
         schema["minLength"] = 1.into();
     }
@@ -93,14 +95,17 @@ fn scalar() -> Value {
     json!({ "type": ["string", "integer"], "minLength": 1 })
 }
 
-/// An example of the table, which is written in TOML.
+/// Converts a setting's example from TOML to JSON.
 fn in_json(example: &str) -> Option<Value> {
     let table: toml::Table = format!("example = {example}").parse().ok()?;
     serde_json::to_value(table.get("example")?).ok()
 }
 
 fn secret_file(of: &str) -> Value {
-    let description = format!("The path of a file that holds {of}, from the directory of this file. Instead of {of}.");
+    let description = format!(
+        "The path of a file that contains {of}, as an alternative to {of} itself. A relative path is relative to the \
+         configuration file."
+    );
     json!({ "type": "string", "minLength": 1, "description": description })
 }
 
@@ -112,7 +117,7 @@ fn librdkafka() -> Value {
             known.insert(format!("{name}_file"), secret_file(name));
         }
     }
-    // Without quotes around the name, `linger.ms = 5` is a table `linger`.
+    // Without quotes around the name, TOML reads `linger.ms = 5` as a table named `linger`.
     let nested = json!({ "type": "object" });
     json!({ "type": "object", "description": PROPERTIES_HELP, "properties": known, "additionalProperties": nested })
 }
@@ -184,9 +189,10 @@ print(json.dumps([[error.message for error in validator.iter_errors(file)] for f
     #[test]
     fn the_schema_takes_what_walpost_takes_in_its_plain_form() {
         let values = r#"
-            "" ; " " ; "x" ; 0 ; 1 ; -1 ; 64 ; 1.5 ; 99999999999999 ; true ; "true" ; "+7" ; " 7 " ; "7" ; "2MiB" ; "2 mb"
-            ; "2M" ; "2097152b" ; "7s" ; "7 min" ; "7 sec" ; "500ms" ; "json" ; "skip" ; [] ; ["a"] ; [""] ; [1] ; [1.5] ; {}
-            ; { a = "b" } ; { a = "" } ; { a = 1 } ; { a = true } ; { partitions = 6, replication = 3 } ; "a:1,b:1" ; "a=b"
+            "" ; " " ; "x" ; 0 ; 1 ; -1 ; 64 ; 1.5 ; 99999999999999 ; true ; "true" ; "+7" ; " 7 " ; "7" ; "2MiB"
+            ; "2 mb" ; "2M" ; "2097152b" ; "7s" ; "7 min" ; "7 sec" ; "500ms" ; "json" ; "skip" ; [] ; ["a"] ; [""]
+            ; [1] ; [1.5] ; {} ; { a = "b" } ; { a = "" } ; { a = 1 } ; { a = true }
+            ; { partitions = 6, replication = 3 } ; "a:1,b:1" ; "a=b"
         "#;
         let values = || values.split(';').map(str::trim);
         let files: Vec<String> =

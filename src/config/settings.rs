@@ -1,32 +1,32 @@
-//! The one table of settings. Names, defaults, help, bounds and the way into `Config` of a setting stand in one entry;
-//! the file, the variables, the flags' help, `config show`, `config template` and the tests all go through the table.
-//! librdkafka's own properties are not here but in [`super::kafka`]: they are passed on by name.
+//! Defines the table of settings. One entry holds a setting's names, default, description and limits, and the function
+//! that stores its value in `Config`.
+//!
+//! The loaders, `--help`, `config show` and `config template` all use this table. librdkafka's properties are passed
+//! through by name, and are handled in [`super::kafka`].
 
 use std::time::Duration;
 
 use super::brokers::{Brokers, brokers};
 use super::defaults::set_header_names;
-use super::{
-    AfterPublish, LogFormat, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset,
-};
+use super::{AfterPublish, OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Partitioner, Preset};
 use super::{Secret, kafka, values};
 
 mod setting;
 
 pub use setting::{Choice, Kind, Setting};
 
-/// Bounds of `feedback.interval`. Postgres ends a connection that was silent for `wal_sender_timeout` (60 s unless the
-/// server says otherwise), so an interval must lie well inside it; above [`FEEDBACK_INTERVAL_WARN`] the loader warns.
+/// The limits of `feedback.interval`. Postgres closes a connection that is silent for `wal_sender_timeout`, 60 s by
+/// default, so the loader warns about an interval above [`FEEDBACK_INTERVAL_WARN`].
 const FEEDBACK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const FEEDBACK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 pub(super) const FEEDBACK_INTERVAL_WARN: Duration = Duration::from_secs(20);
 
-/// Memory is bounded by it. Below, one large row would be a window of its own; above, librdkafka's queue, which must be
-/// larger than the window, comes near its own limit of 2 GiB.
+/// The limits of `window.bytes`. In a smaller window, one large row would fill the window. For a larger one,
+/// librdkafka's queue, which must be larger than the window, would approach its own limit of 2 GiB.
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 1 << 30;
 
-/// A text that passes `$check` of [`values`] goes into this field of the configuration.
+/// Defines a string that is validated by the function `$check` in [`values`] and stored in the given field.
 macro_rules! text {
     ($check:ident, $($field:ident).+) => {
         Kind::Text(|c, text| {
@@ -37,85 +37,97 @@ macro_rules! text {
     };
 }
 
-/// Each name selects a variant for this field of the configuration.
+/// Defines a choice in which each name selects a variant for the given field.
 macro_rules! choice {
     ($c:ident => $field:expr, $type:ident { $($name:literal => $variant:ident),+ }) => {
         Kind::Choice(&[$(($name, |$c| $field = $type::$variant.into())),+])
     };
 }
 
-/// `columns.<field>`.
+/// Defines the setting `columns.<field>`.
 macro_rules! column {
     ($field:ident, $help:literal) => {
         Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
-            .unset("the preset decides", concat!("[\"", stringify!($field), "\"]"))
-            .empty("the preset decides")
+            .unset("walpost detects the column", concat!("[\"", stringify!($field), "\"]"))
+            .empty("walpost detects the column")
     };
 }
 
-/// `headers.<field>`.
+/// Defines the setting `headers.<field>`.
 macro_rules! header {
     ($field:ident, $help:literal) => {
         Setting::new(concat!("headers.", stringify!($field)), text!(header_name, headers.$field), $help)
-            .unset("headers.profile decides", "")
-            .empty("the header is not written")
+            .unset("headers.profile determines the name", "")
+            .empty("walpost does not write the header")
     };
 }
 
-// Declared after the macros, which it uses.
+// These modules use the macros above, so they must be declared after them.
 mod connect;
+mod monitoring;
 
-/// Sizes are bounded far below what a usize holds on every machine that librdkafka supports, so this never saturates
-/// within the bounds of the table.
+/// Converts a size. Within the limits of the settings, the result never saturates on a platform that librdkafka
+/// supports.
 fn to_usize(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 
-/// All settings: those without a section first, because a TOML file has to begin with them.
+/// All settings. Those without a section come first, because a TOML file must begin with them.
 pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "name",
         text!(printable, name),
-        "The relay's name, the same for all replicas of one relay",
+        "The name of the relay. All replicas of one relay must have the same name, which is stored in the checkpoint",
     )
     .flag("name")
     .default("walpost"),
     Setting::new(
         "shard",
         Kind::Integer { min: 0, max: 63, set: |c, value| c.shard = u32::try_from(value).ok() },
-        "The shard that this relay serves, counted from 0",
+        "The number of the shard that this process relays, starting at 0",
     )
     .flag("shard")
-    .unset("all of them", "0"),
+    .unset("the process relays all shards", "0"),
     Setting::new(
         "preset",
-        choice!(c => c.preset, Preset { "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium, "event-router" => EventRouter }),
-        "Which known table layout the outbox has",
+        choice!(c => c.preset, Preset {
+            "walpost" => Walpost, "laravel" => Laravel, "laravel-topic" => LaravelTopic, "debezium" => Debezium,
+            "event-router" => EventRouter
+        }),
+        "The layout of the outbox table",
     )
-    .unset("found from the table's columns", "\"laravel\""),
+    .unset("walpost detects the layout from the table's columns", "\"laravel\""),
     Setting::new(
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
-        "Whether topics are read back after a crash, to avoid duplicates: true or false",
+        "Whether the relay reads the end of each topic after a crash, to avoid publishing duplicates",
     )
     .default("true"),
     Setting::new(
         "on_poison",
-        choice!(c => c.on_poison, OnPoison { "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip }),
-        "A message that can never be sent as it is: park (later messages of its key wait), stop (stay up, \
-         not ready, the position frozen), dead_letter (to dead_letter.topic) or skip (counted and logged)",
+        choice!(c => c.on_poison, OnPoison {
+            "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
+        }),
+        "What the relay does with a message that can never be sent. `park` stores the message, and queues later \
+         messages with the same key behind it. `stop` stops publishing until the cause is fixed. `dead_letter` sends \
+         the message to dead_letter.topic. `skip` logs the message and continues",
     )
     .default("park"),
     Setting::new(
         "on_route_error",
         choice!(c => c.on_route_error, OnRouteError { "wait" => Wait, "stop" => Stop, "park" => Park }),
-        "A topic that is missing or refuses: wait (log and retry), stop or park",
+        "What the relay does if a topic does not exist or rejects every record. `wait` retries until the topic accepts \
+         records, `stop` stops publishing, and `park` parks the topic's messages",
     )
     .default("wait"),
     Setting::new(
         "on_null_payload",
-        choice!(c => c.on_null_payload, OnNullPayload { "error" => Error, "tombstone" => Tombstone, "skip" => Skip, "convert" => Convert }),
-        "A row whose payload is NULL: error (it is poison), tombstone (a record without a value), skip (counted) or convert (connect.value writes it)",
+        choice!(c => c.on_null_payload, OnNullPayload {
+            "error" => Error, "tombstone" => Tombstone, "skip" => Skip, "convert" => Convert
+        }),
+        "What the relay does with a row whose payload is NULL. `error` treats the row as unsendable (see on_poison), \
+         `tombstone` publishes a record without a value, `skip` counts the row without publishing it, and `convert` \
+         publishes what connect.value writes for NULL",
     )
     .default("error"),
     Setting::new(
@@ -124,46 +136,54 @@ pub static SETTINGS: &[Setting] = &[
             ("error", |c| (c.on_null_key, c.columns.key_may_lack) = (OnNullKey::Error, false)),
             ("allow", |c| (c.on_null_key, c.columns.key_may_lack) = (OnNullKey::Allow, true)),
         ]),
-        "A row whose key is NULL or empty, or a table without a key: error (it is poison) or allow (the message_id chooses the partition)",
+        "What the relay does with a row whose key is NULL or empty. `error` treats the row as unsendable (see \
+         on_poison). `allow` publishes the row to a partition that is derived from its message id, and also permits a \
+         table without a key column",
     )
     .default("error"),
     Setting::new(
         "after_publish",
         choice!(c => c.after_publish, AfterPublish { "keep" => Keep, "mark" => Mark, "delete" => Delete }),
-        "What happens to a published row: keep (nothing), mark (published_at is set, as a polling relay does) or delete",
+        "What the relay does with a row after publishing it. `keep` leaves the row unchanged, `mark` sets its \
+         published mark (see columns.published_at), and `delete` deletes it",
     )
     .default("keep"),
     Setting::new(
         "postgres.url",
         Kind::Secret(|c, secret| c.postgres.url = Some(secret)),
-        "Address of the database, a libpq URL or key=value text",
+        "The Postgres connection string, as a URL or in libpq's key=value format",
     )
     .flag("database-url")
     .variable_is("WALPOST_DATABASE_URL")
     .foreign(&["DATABASE_URL"])
-    .unset("libpq's PGHOST, PGUSER and so on decide", "\"postgres://walpost@db.example:5432/app?sslmode=verify-full\""),
+    .unset(
+        "libpq's variables, such as PGHOST and PGUSER, apply",
+        "\"postgres://walpost@db.example:5432/app?sslmode=verify-full\"",
+    ),
     Setting::new(
         "postgres.password",
         Kind::Secret(|c, secret| c.postgres.password = Some(secret)),
-        "Password of the database role; wins over one in the address",
+        "The password of the database role. It takes precedence over a password in the connection string",
     )
-    .unset("the address, PGPASSWORD or the password file decide", "\"...\""),
+    .unset("walpost uses the connection string, PGPASSWORD or the password file", "\"...\""),
     Setting::new(
         "postgres.token_file",
         Kind::Path(|c, path| c.postgres.token.file = Some(path)),
-        "File with an access token that is sent as the password, over TLS only; another program renews it",
+        "A file that contains an access token, which walpost sends as the password. Another program must renew the \
+         token. Tokens require TLS",
     )
-    .unset("no token file", "\"/run/tokens/postgres\""),
+    .unset("walpost reads no token file", "\"/run/tokens/postgres\""),
     Setting::new(
         "postgres.token_command",
         Kind::Text(|c, text| c.postgres.token.set_command(text)),
-        "Command that prints such a token; it is run without a shell, and again before the token expires",
+        "A command that prints an access token, which walpost sends as the password. walpost runs the command without \
+         a shell, and runs it again when the token needs to be renewed",
     )
-    .unset("no token command", "\"gcloud sql generate-login-token\""),
+    .unset("walpost runs no token command", "\"gcloud sql generate-login-token\""),
     Setting::new(
         "postgres.aws_iam",
         Kind::Switch(|c, on| c.postgres.token.aws_iam = on),
-        "Whether walpost logs in to Amazon RDS or Aurora with AWS IAM credentials: true or false",
+        "Whether walpost logs in to Amazon RDS or Aurora with AWS IAM credentials",
     )
     .default("false"),
     Setting::new(
@@ -172,7 +192,8 @@ pub static SETTINGS: &[Setting] = &[
             c.postgres.table = values::table_name(text)?;
             Ok(c.postgres.table.clone())
         }),
-        "The outbox table, as in SQL, with or without its schema",
+        "The name of the outbox table, optionally with its schema. Write it as in SQL, with double quotes around a \
+         mixed-case name",
     )
     .flag("table")
     .variable_is("WALPOST_TABLE")
@@ -180,7 +201,7 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.slot",
         text!(slot_name, postgres.slot),
-        "The logical replication slot: 1 to 63 of a-z, 0-9 and _",
+        "The name of the logical replication slot. It consists of up to 63 lowercase letters, digits and underscores",
     )
     .flag("slot")
     .variable_is("WALPOST_SLOT")
@@ -188,7 +209,7 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.publication",
         text!(sql_name, postgres.publication),
-        "The publication, its bare name without quotes",
+        "The name of the publication, without quotes",
     )
     .flag("publication")
     .variable_is("WALPOST_PUBLICATION")
@@ -206,28 +227,29 @@ pub static SETTINGS: &[Setting] = &[
             c.kafka.brokers = Some(list.clone());
             Ok(list)
         }),
-        "Bootstrap brokers: host:port,host:port",
+        "The Kafka bootstrap brokers, as a comma-separated list of host:port",
     )
     .flag("brokers")
     .variable_is("WALPOST_BROKERS")
     .foreign(&["KAFKA_BOOTSTRAP_SERVERS", "KAFKA_BROKERS", "KAFKA_URL"])
-    .unset("needed by run and doctor", "\"kafka-1:9092,kafka-2:9092\""),
+    .unset("the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
     Setting::new(
         "kafka.token_file",
         Kind::Path(|c, path| c.kafka.token.file = Some(path)),
-        "File with an access token for SASL/OAUTHBEARER; another program renews it",
+        "A file that contains an access token for SASL/OAUTHBEARER. Another program must renew the token",
     )
-    .unset("no token file", "\"/run/tokens/kafka\""),
+    .unset("walpost reads no token file", "\"/run/tokens/kafka\""),
     Setting::new(
         "kafka.token_command",
         Kind::Text(|c, text| c.kafka.token.set_command(text)),
-        "Command that prints such a token; it is run without a shell, and again before the token expires",
+        "A command that prints an access token for SASL/OAUTHBEARER. walpost runs the command without a shell, and \
+         runs it again before the token expires",
     )
-    .unset("no token command", "\"/usr/local/bin/kafka-token\""),
+    .unset("walpost runs no token command", "\"/usr/local/bin/kafka-token\""),
     Setting::new(
         "kafka.aws_iam",
         Kind::Switch(|c, on| c.kafka.token.aws_iam = on),
-        "Whether walpost logs in to Amazon MSK with AWS IAM credentials: true or false",
+        "Whether walpost logs in to Amazon MSK with AWS IAM credentials",
     )
     .default("false"),
     Setting::new(
@@ -236,21 +258,24 @@ pub static SETTINGS: &[Setting] = &[
             c.topics.create = values::topics_create(text)?;
             Ok(c.topics.create.to_string())
         }),
-        "Missing topics: broker (its own setting decides), never, or a shape, partitions=6,replication=3; replication=-1 is the broker's default",
+        "How missing topics are created. `broker` leaves this to the broker's automatic topic creation, and `never` \
+         does not create them. With a value such as `partitions=6,replication=3`, walpost creates them, and \
+         `replication=-1` selects the broker's default",
     )
     .flag("topics-create")
     .default("broker"),
     Setting::new(
         "topics.config",
         Kind::Map(|c, map| c.topics.config = map),
-        "Configuration of the topics that walpost creates: name = value",
+        "The configuration of the topics that walpost creates, as pairs of a name and a value",
     )
-    .unset("the broker's defaults", "{ \"retention.ms\" = \"604800000\" }")
-    .empty("the broker's defaults"),
+    .unset("the broker's defaults apply", "{ \"retention.ms\" = \"604800000\" }")
+    .empty("the broker's defaults apply"),
     Setting::new(
         "route.topic",
         text!(printable, route.topic),
-        "The topic of a row, a template over its columns; a topic column wins",
+        "The template for the topic of a row. A name in braces stands for a column, and `{env:NAME}` stands for an \
+         environment variable. A value in the row's topic column takes precedence",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")
@@ -258,69 +283,94 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.partitioner",
         choice!(c => c.route.partitioner, Partitioner { "murmur2" => Murmur2, "crc32" => Crc32, "fnv1a" => Fnv1a }),
-        "Which hash of the key chooses the partition: murmur2 (Java), crc32 (librdkafka) or fnv1a (Sarama)",
+        "The hash function that maps a key to a partition. `murmur2` matches the Java client, `crc32` matches \
+         librdkafka, and `fnv1a` matches Sarama",
     )
     .default("murmur2"),
     Setting::new(
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
-        "What a first run or a backfill does if existing records prove that keys would move to other partitions: stop or continue",
+        "What walpost does if the existing records of a topic show that it would send their keys to other partitions. \
+         `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run, a backfill \
+         and a takeover",
     )
     .default("stop"),
     Setting::new(
         "route.row_filter",
         text!(printable, route.row_filter),
-        "Condition in SQL under which a row is for Kafka; setup puts it into the publication (Postgres 15 or newer)",
+        "A SQL condition that selects the rows to publish. `walpost setup` adds it to the publication, which requires \
+         Postgres 15 or later",
     )
-    .unset("every row", "\"destination = 'kafka'\""),
-    column!(id, "Column of the row's number"),
-    column!(message_id, "Column of the message's id, by which consumers drop repeats"),
-    column!(aggregate_type, "Column that names the topic"),
-    column!(aggregate_id, "Column of the record's key"),
-    column!(event_type, "Column of the event's type"),
-    column!(topic, "Column of a topic that overrides the template"),
-    column!(payload, "Column of the record's value"),
-    column!(headers, "Column of the record's headers, a JSON object"),
-    column!(created_at, "Column of the row's creation time"),
-    column!(available_at, "Column of the earliest time of delivery; future rows are counted, not delayed"),
-    column!(schema_id, "Column of a schema's number in a schema registry: the value gets the registry's frame, a zero byte and that number")
-    .unset("values go as they are", "[\"schema_id\"]")
-    .empty("values go as they are"),
-    column!(partition, "Column of the record's partition; NULL: the key decides"),
-    column!(published_at, "How a row says that it is published, for after_publish, backfill, hand-back and tail --compare: a column or a condition")
-    .unset("published_at", "\"status = 'SENT'\"")
-    .empty("published_at"),
+    .unset("every row is published", "\"destination = 'kafka'\""),
+    column!(id, "The column that identifies a row for paging and pruning, usually the primary key"),
+    column!(message_id, "The column that contains the message id, which consumers use to discard duplicates"),
+    column!(aggregate_type, "The column that contains the aggregate type, which is part of the default topic name"),
+    column!(aggregate_id, "The column that contains the record's key"),
+    column!(event_type, "The column that contains the event type"),
+    column!(
+        topic,
+        "The column that contains the row's topic. A value that is neither NULL nor empty overrides route.topic"
+    ),
+    column!(payload, "The column that contains the record's value"),
+    column!(
+        headers,
+        "The column that contains the row's own headers, as a JSON object or an array of names and values"
+    ),
+    column!(created_at, "The column that contains the row's creation time"),
+    column!(
+        available_at,
+        "The column that contains the earliest time of delivery. walpost does not delay a row whose time is in the \
+         future, but counts it in a metric"
+    ),
+    column!(
+        schema_id,
+        "The column that contains the id of the payload's schema in a schema registry. walpost prefixes the value with \
+         a zero byte and this id"
+    )
+    .unset("values have no prefix", "[\"schema_id\"]")
+    .empty("values have no prefix"),
+    column!(
+        partition,
+        "The column that contains the record's partition. If the value is NULL, the key determines the partition"
+    ),
+    column!(
+        published_at,
+        "The mark of a published row, as a column or a condition. It is used by after_publish, `backfill`, `hand-back` \
+         and `tail --compare`"
+    )
+    .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
+    .empty("walpost uses the column published_at"),
     Setting::new(
         "headers.profile",
         Kind::Choice(&[
             ("debezium", |c| set_header_names(c, ["id", "eventType", "token", "", "origin"], false)),
             ("plain", |c| set_header_names(c, ["message_id", "event_type", "token", "", "origin"], false)),
-            // The binary mode of the CloudEvents binding for Kafka, version 1.0.2.
+            // These are the names of the binary content mode in version 1.0.2 of the CloudEvents binding for Kafka.
             ("cloudevents", |c| set_header_names(c, ["ce_id", "ce_type", "ce_token", "ce_time", "ce_origin"], true)),
         ]),
-        "Default names of the headers: debezium (id, eventType), plain (message_id, event_type) or cloudevents (binary mode, ce_id, \
-         ce_type)",
+        "The set of default header names. `debezium` uses id and eventType, `plain` uses message_id and event_type, \
+         and `cloudevents` uses the binary content mode of CloudEvents, with ce_id and ce_type",
     )
     .default("debezium"),
-    header!(id, "Header of the message's id"),
-    header!(event_type, "Header of the event's type"),
-    header!(token, "Header of the record's position in the stream"),
-    header!(created_at, "Header of the row's creation time"),
-    header!(origin, "Header that marks recovered, replayed and retried records"),
+    header!(id, "The name of the header that contains the message id"),
+    header!(event_type, "The name of the header that contains the event type"),
+    header!(token, "The name of the header that contains the row's position in the stream"),
+    header!(created_at, "The name of the header that contains the row's creation time"),
+    header!(origin, "The name of the header that marks recovered, backfilled, replayed and retried records"),
     Setting::new(
         "headers.columns",
         Kind::Map(|c, map| c.headers.columns = map),
-        "Further columns as headers: header name = column name",
+        "Additional headers whose values come from the row, as pairs of a header name and a column",
     )
-    .unset("none", "{ tenant = \"tenant_id\" }")
-    .empty("none"),
+    .unset("no columns are added as headers", "{ tenant = \"tenant_id\" }")
+    .empty("no columns are added as headers"),
     Setting::new(
         "headers.fixed",
         Kind::Map(|c, map| c.headers.fixed = map),
-        "Headers that are the same on every record: name = value",
+        "Additional headers with constant values, as pairs of a name and a value",
     )
-    .unset("none, or what headers.profile requires", "{ ce_source = \"/shop/orders\" }")
-    .empty("none"),
+    .unset("only the constant headers of headers.profile are written", "{ ce_source = \"/shop/orders\" }")
+    .empty("only the constant headers of headers.profile are written"),
     connect::KEY,
     connect::VALUE,
     connect::HEADERS,
@@ -336,31 +386,34 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.messages",
         Kind::Integer { min: 1, max: 10_000_000, set: |c, value| c.window.messages = to_usize(value) },
-        "How many rows may be read and not yet confirmed by the broker",
+        "The maximum number of rows in flight. walpost pauses reading when the window reaches this number",
     )
     .default("50000"),
     Setting::new(
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
-        "How many bytes may be read and not yet confirmed (32MiB, 64MB, or a number); half of them may wait for the broker",
+        "The maximum size of the rows in flight. walpost pauses reading when the window reaches this size, or when the \
+         rows that still await Kafka's acknowledgement take up half of it",
     )
     .default("32MiB"),
     Setting::new(
         "parked.max_rows",
         Kind::Integer { min: 1, max: 100_000_000, set: |c, value| c.parked.max_rows = value },
-        "How many messages may be parked; beyond that the relay stops",
+        "The maximum number of parked messages. At this limit, the relay stops publishing until messages are retried \
+         or discarded",
     )
     .default("100000"),
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "How many bytes of payloads may be parked; beyond that the relay stops",
+        "The maximum total size of the payloads of parked messages. At this limit, the relay stops publishing until \
+         messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
         "dead_letter.topic",
         text!(printable, dead_letter.topic),
-        "The topic that dead letters go to",
+        "The topic that receives unsendable messages if on_poison is `dead_letter`",
     )
     .default("walpost.dead_letter"),
     Setting::new(
@@ -370,7 +423,7 @@ pub static SETTINGS: &[Setting] = &[
             max: FEEDBACK_INTERVAL_MAX,
             set: |c, value| c.feedback.interval = value,
         },
-        "How often the position is confirmed to Postgres; keep it well inside the server's wal_sender_timeout",
+        "How often walpost confirms its position to Postgres. Keep it well below the server's wal_sender_timeout",
     )
     .default("1s"),
     Setting::new(
@@ -380,7 +433,8 @@ pub static SETTINGS: &[Setting] = &[
             max: Duration::from_secs(3600),
             set: |c, value| c.shutdown.timeout = value,
         },
-        "How long SIGTERM may take to finish what is being sent; keep it below the supervisor's own limit",
+        "The maximum time that the relay takes to deliver the rows in flight and exit after SIGTERM or SIGINT. Keep it \
+         below the supervisor's timeout",
     )
     .default("25s"),
     Setting::new(
@@ -390,76 +444,25 @@ pub static SETTINGS: &[Setting] = &[
             max: Duration::from_secs(3650 * 86_400),
             set: |c, value| c.prune.older_than = Some(value),
         },
-        "Rows that are in Kafka and older than this are deleted, by `run` once a minute and by `prune`",
+        "The age after which published rows are deleted. A running relay deletes them once a minute, and `walpost \
+         prune` uses this age by default",
     )
-    .unset("`run` deletes none", "\"7d\""),
+    .unset("the relay does not prune", "\"7d\""),
     Setting::new(
         "messages.prefix",
         text!(printable, messages.prefix),
-        "Logical messages with this prefix are published, too: pg_logical_emit_message(true, prefix, json), without a table",
+        "The prefix of the logical messages that walpost publishes as events. An application writes such an event, \
+         without a table row, with `pg_logical_emit_message(true, prefix, json)`",
     )
-    .unset("none are", "\"outbox\""),
-    Setting::new(
-        "http.listen",
-        Kind::Text(|c, text| {
-            c.http.listen = values::listen(text)?;
-            Ok(c.http.listen.map_or_else(|| "off".to_owned(), |address| address.to_string()))
-        }),
-        "Address of the admin server (probes, metrics, status), or off; :9464 is every IPv4 interface",
-    )
-    .flag("http")
-    .variable_is("WALPOST_HTTP")
-    .default("127.0.0.1:9464"),
-    Setting::new(
-        "http.hosts",
-        Kind::List(|c, names| c.http.hosts = names),
-        "Host names that the admin server accepts, besides IP addresses and, on loopback, localhost",
-    )
-    .unset("any name; on loopback only localhost", "[\"walpost.example\"]")
-    .empty("any name; on loopback only localhost"),
-    Setting::new(
-        "http.token",
-        Kind::Secret(|c, secret| c.http.token = Some(secret)),
-        "Bearer token, or password in a browser, that the admin server requires except for /livez and /readyz",
-    )
-    .unset("no authentication", "\"...\""),
-    Setting::new(
-        "http.tls_certificate",
-        Kind::Path(|c, path| c.http.tls_certificate = Some(path)),
-        "Certificate of the admin server with its chain, a PEM file; read again when it changes",
-    )
-    .unset("the admin server speaks plain HTTP", "\"/etc/walpost/tls.crt\""),
-    Setting::new(
-        "http.tls_key",
-        Kind::Path(|c, path| c.http.tls_key = Some(path)),
-        "Key of that certificate, a PEM file without a password",
-    )
-    .unset("it is in the file of the certificate", "\"/etc/walpost/tls.key\""),
-    Setting::new(
-        "traces.endpoint",
-        text!(web_address, traces.endpoint),
-        "OpenTelemetry collector (OTLP over HTTP) that gets a span, from commit to acknowledgement, for each row with a sampled traceparent \
-         among its headers; OTEL_EXPORTER_OTLP_HEADERS and OTEL_SERVICE_NAME count, too",
-    )
-    .unset("no spans", "\"http://localhost:4318\""),
-    Setting::new(
-        "log.level",
-        Kind::Text(|c, text| {
-            c.log.level = values::log_filter(text)?;
-            Ok(c.log.level.clone())
-        }),
-        "What is logged: error, warn, info, debug, trace, off, or by module (walpost=debug,info)",
-    )
-    .flag("log-level")
-    .foreign(&["RUST_LOG"])
-    .default("info"),
-    Setting::new(
-        "log.format",
-        choice!(c => c.log.format, LogFormat { "pretty" => Pretty, "json" => Json }),
-        "Form of the log lines: pretty or json",
-    )
-    .flag("log-format")
-    .unset("pretty on a terminal, else json", "\"json\""),
+    .unset("logical messages are ignored", "\"outbox\""),
+    monitoring::HTTP_LISTEN,
+    monitoring::HTTP_HOSTS,
+    monitoring::HTTP_TOKEN,
+    monitoring::HTTP_TLS_CERTIFICATE,
+    monitoring::HTTP_TLS_KEY,
+    monitoring::TRACES_ENDPOINT,
+    monitoring::LOG_LEVEL,
+    monitoring::LOG_FORMAT,
 ];
 
 pub fn find(key: &str) -> Option<&'static Setting> {

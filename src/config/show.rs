@@ -26,7 +26,7 @@ pub fn toml(loaded: &LoadedConfig) -> String {
     let width = lines.iter().map(|(left, _)| left.chars().count()).filter(|width| *width <= 60).max().unwrap_or(0);
     let mut text = String::new();
     for (left, comment) in lines {
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = if comment.is_empty() {
             writeln!(text, "{left}")
         } else if left.starts_with('#') {

@@ -1,5 +1,5 @@
-//! The example file: every setting with its help, its other names and its default, all commented out. It is made from
-//! the table, so it cannot go stale; the copy in the repository is compared with it by a test.
+//! Generates `walpost.example.toml`, which lists every setting as a comment. A test compares the result with the copy
+//! in the repository.
 
 use std::fmt::Write as _;
 
@@ -10,23 +10,24 @@ use super::problem::alternatives;
 use super::settings::{Kind, SETTINGS, Setting};
 use super::{Config, kafka};
 
-const HEAD: &str = "\
-walpost's settings. Every line is optional: a value here replaces the default, a WALPOST_ variable replaces a value \
-here, and a flag replaces both. A line that begins with `#` and a name is a setting at its default (or an example, where \
-there is none): take the `#` away to set it. Every secret can be given as a file instead, by the same name with `_file` \
-behind; such a path counts from the directory of this file. Name this file with --config or WALPOST_CONFIG, and test it \
-with `walpost config check`. A setting under [columns] may list several names: the first that exists is used.";
+const HEAD: &str = "This file lists every setting of walpost. All settings are optional. A value in this file \
+    overrides the default, a WALPOST_ variable overrides this file, and a flag overrides both.\n\
+    Each setting is shown with its default, or with an example if it has none. Remove the `#` in front of a setting to \
+    use it. Pass this file with --config or WALPOST_CONFIG, and validate it with `walpost config check`.\n\
+    To read a secret from a file, append `_file` to its key. Relative paths are relative to the directory of this \
+    file. A setting in [columns] can list several columns. For each row, walpost then uses the first one that exists \
+    and is not NULL.";
 
-const PROPERTIES_HELP: &str = "\
-Any property of librdkafka that contradicts no promise of walpost, by its own name; in the environment \
-WALPOST_KAFKA_LINGER_MS and so on, on the command line --kafka linger.ms=5 (-X).";
+const PROPERTIES_HELP: &str = "This section accepts any librdkafka property that does not break walpost's guarantees. \
+    You can also set a property with a variable such as WALPOST_KAFKA_LINGER_MS, or with a flag such as --kafka \
+    linger.ms=5.";
 
-const TABLES_HELP: &str = "\
-A further outbox of the same database, whose rows come through the same slot: a section for each, by its name with its schema, and below \
-it what differs. A table can have its own preset, route.topic, route.row_filter, columns.*, headers.columns, headers.fixed, on_null_payload, \
-on_null_key, after_publish and prune.older_than; all else is as above.";
+const TABLES_HELP: &str = "To relay additional outbox tables of the same database through the same slot, add a section \
+    for each table, named after its schema and its name. The section can override preset, route.topic, \
+    route.row_filter, columns.*, headers.columns, headers.fixed, connect.* (except connect.headers), on_null_payload, \
+    on_null_key, after_publish and prune.older_than. All other settings apply to every table.";
 
-/// The whole file.
+/// Returns the whole file.
 pub fn template() -> String {
     let mut text = String::new();
     comment(&mut text, HEAD);
@@ -41,9 +42,10 @@ pub fn template() -> String {
             let _ = write!(text, "\n[{section}]\n");
         }
         text.push('\n');
-        comment(&mut text, &facts(setting));
+        comment(&mut text, &description(setting));
         comment(&mut text, &names(setting));
-        let _ = writeln!(text, "#{leaf} = {}", value(setting));
+        let value = default_toml(setting).unwrap_or_else(|| setting.example.to_owned());
+        let _ = writeln!(text, "#{leaf} = {value}");
         if setting.is_secret() {
             let _ = writeln!(text, "#{leaf}_file = \"/run/secrets/{leaf}\"");
         }
@@ -56,67 +58,76 @@ pub fn template() -> String {
 
 fn properties(text: &mut String) {
     let _ = write!(text, "\n[{PROPERTIES}]\n\n");
-    let secrets = format!("{PROPERTIES_HELP} Secrets, which are never shown: {}.", kafka::SECRETS.join(", "));
+    let secrets = format!(
+        "{PROPERTIES_HELP} The following properties are secrets, and are never printed: {}.",
+        kafka::SECRETS.join(", ")
+    );
     comment(text, &secrets);
     text.push_str("#\"compression.type\" = \"lz4\"\n#\"sasl.password_file\" = \"/run/secrets/kafka\"\n");
 }
 
-/// What the setting does, its bounds, and what happens without a value.
-pub(super) fn facts(setting: &Setting) -> String {
-    let mut facts = format!("{}.", setting.help);
+/// Returns the full description of a setting, including its allowed values and the meaning of an unset or empty value.
+pub(super) fn description(setting: &Setting) -> String {
+    let mut text = format!("{}.", setting.help);
     match &setting.kind {
-        Kind::Integer { min, max, .. } => facts.push_str(&format!(" From {min} to {max}.")),
-        Kind::Size { min, max, .. } => facts.push_str(&format!(" From {} to {}.", size_text(*min), size_text(*max))),
+        Kind::Integer { min, max, .. } => text.push_str(&format!(" The range is {min} to {max}.")),
+        Kind::Size { min, max, .. } => {
+            text.push_str(&format!(" The range is {} to {}.", size_text(*min), size_text(*max)))
+        }
         Kind::Duration { min, max, .. } => {
-            facts.push_str(&format!(" From {} to {}.", duration_text(*min), duration_text(*max)));
+            text.push_str(&format!(" The range is {} to {}.", duration_text(*min), duration_text(*max)));
         }
-        Kind::Choice(choices) if !choices.iter().any(|(name, _)| setting.help.contains(name)) => {
-            facts.push_str(&format!(" One of {}.", alternatives(choices.iter().map(|(name, _)| *name))));
+        Kind::Choice(choices) if !choices.iter().all(|(name, _)| setting.help.contains(name)) => {
+            let names = Vec::from_iter(choices.iter().map(|(name, _)| format!("`{name}`")));
+            text.push_str(&format!(" The value is {}.", alternatives(names.iter().map(String::as_str))));
         }
-        Kind::Path(_) => facts.push_str(" A path counts from the directory of this file."),
+        Kind::Path(_) => text.push_str(" In the configuration file, a relative path is relative to that file."),
         _ => {}
     }
     if !setting.unset.is_empty() {
-        facts.push_str(&format!(" Not set: {}.", setting.unset));
+        text.push_str(&format!(" If it is not set, {}.", setting.unset));
     }
     if let Some(empty) = setting.empty.filter(|empty| *empty != setting.unset) {
-        facts.push_str(&format!(" Empty: {empty}."));
+        text.push_str(&format!(" If it is empty, {empty}."));
     }
-    facts
+    text
 }
 
-/// Its variables, in the order in which they count, and its flag.
+/// Returns the variables of a setting in order of precedence, and its flag.
 pub(super) fn names(setting: &Setting) -> String {
     let mut names = vec![setting.variable().into_owned()];
     names.extend(setting.foreign.iter().map(|name| (*name).to_owned()));
-    let mut names = names.join(", then ");
+    let mut names = format!("Variable: {}", names.join(", or else "));
     if let Some(flag) = setting.flag {
-        names.push_str(&format!("; --{flag}"));
+        names.push_str(&format!(". Flag: --{flag}"));
     }
     names
 }
 
-fn value(setting: &Setting) -> String {
+/// Returns the default of a setting as a TOML value.
+pub(super) fn default_toml(setting: &Setting) -> Option<String> {
     let defaults = Config::default();
-    let Some(text) = default_text(setting, &defaults) else { return setting.example.to_owned() };
-    match setting.kind {
+    let text = default_text(setting, &defaults)?;
+    Some(match setting.kind {
         Kind::Integer { .. } | Kind::Switch(_) => text.to_owned(),
         _ => format!("\"{text}\""),
-    }
+    })
 }
 
-/// Wraps at 100 columns.
-fn comment(text: &mut String, sentence: &str) {
-    let mut line = String::from("#");
-    for word in sentence.split_ascii_whitespace() {
-        if line.chars().count() + 1 + word.chars().count() > 100 {
-            text.push_str(&line);
-            text.push('\n');
-            line = String::from("#");
+/// Appends a comment in which each line of `paragraphs` is one paragraph.
+fn comment(text: &mut String, paragraphs: &str) {
+    let paragraphs = Vec::from_iter(paragraphs.lines().map(|paragraph| wrapped(paragraph, "# ", 100)));
+    text.push_str(&paragraphs.join("#\n"));
+}
+
+/// Breaks a paragraph into lines of at most `width` characters, each of which begins with `prefix`.
+pub(super) fn wrapped(paragraph: &str, prefix: &str, width: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in paragraph.split_ascii_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => line.extend([" ", word]),
+            _ => lines.push(format!("{prefix}{word}")),
         }
-        line.push(' ');
-        line.push_str(word);
     }
-    text.push_str(&line);
-    text.push('\n');
+    lines.join("\n") + "\n"
 }

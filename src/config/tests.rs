@@ -472,7 +472,7 @@ fn what_show_prints_is_toml_with_sources_and_loads_again() {
     assert!(shown.lines().any(|line| line.starts_with("bytes = \"64MB\"") && line.ends_with("walpost.toml:2")));
     assert!(shown.lines().any(|line| line.starts_with("create = ") && line.ends_with("# WALPOST_TOPICS_CREATE")));
     assert!(shown.lines().any(|line| line.starts_with("slot = \"walpost\"") && line.ends_with("# default")));
-    assert!(shown.contains("# preset is not set: found from the table's columns"));
+    assert!(shown.contains("# preset is not set: walpost detects the layout"));
     let again = from_file(&shown).unwrap_or_else(|errors| panic!("{errors}\n{shown}"));
     assert_eq!(everything(&again.config), everything(&loaded.config));
     let json = show::json(&loaded);

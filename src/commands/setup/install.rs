@@ -13,8 +13,7 @@ use crate::sql::fill;
 /// An optional SQL object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Installable {
-    /// The function walpost.record(), which inserts a message into the outbox and returns its id; it fails if the
-    /// transaction has written nothing else
+    /// The function walpost.record(), which inserts a message into the outbox and returns its id
     Record,
     /// The function walpost.emit(), which writes an event directly to the WAL; it requires messages.prefix
     Emit,

@@ -1,28 +1,37 @@
-//! The entries of the section `[connect]` in the table of settings.
+//! Defines the settings of the section `[connect]`.
 
 use super::{Kind, Setting};
 use crate::config::{BinaryMode, Converter, DecimalMode, TimeMode, values};
 
 pub(super) const KEY: Setting = Setting::new(
     "connect.key",
-    choice!(c => c.connect.key, Converter { "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema }),
-    "Writes the key as this converter of Kafka Connect does: string, bytes, json or json_with_schema",
+    choice!(c => c.connect.key, Converter {
+        "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
+    }),
+    "The Kafka Connect converter whose format the key has",
 )
-.unset("the key is the column's text", "\"json\"");
+.unset("the key is the column's value, without conversion", "\"json\"");
 
 pub(super) const VALUE: Setting = Setting::new(
     "connect.value",
-    choice!(c => c.connect.value, Converter { "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema }),
-    "Writes the value as this converter of Kafka Connect does: string, bytes, json or json_with_schema",
+    choice!(c => c.connect.value, Converter {
+        "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
+    }),
+    "The Kafka Connect converter whose format the value has",
 )
-.unset("json with connect.expand_json or connect.envelope, and otherwise the column's text", "\"json\"");
+.unset(
+    "the converter is `json` with connect.expand_json or connect.envelope, and otherwise the payload is not converted",
+    "\"json\"",
+);
 
 pub(super) const HEADERS: Setting = Setting::new(
     "connect.headers",
-    choice!(c => c.connect.headers, Converter { "simple" => Simple, "string" => String, "json" => Json, "json_with_schema" => JsonWithSchema }),
-    "Writes the message id and headers.columns as this converter of Kafka Connect does: simple, string, json or json_with_schema",
+    choice!(c => c.connect.headers, Converter {
+        "simple" => Simple, "string" => String, "json" => Json, "json_with_schema" => JsonWithSchema
+    }),
+    "The Kafka Connect converter whose format the message id and headers.columns have",
 )
-.unset("a header is the column's text", "\"simple\"");
+.unset("the headers are not converted", "\"simple\"");
 
 pub(super) const KEEP_BYTEA: Setting = Setting::new(
     "connect.keep_bytea",
@@ -34,57 +43,65 @@ pub(super) const KEEP_BYTEA: Setting = Setting::new(
 pub(super) const EXPAND_JSON: Setting = Setting::new(
     "connect.expand_json",
     Kind::Switch(|c, on| c.connect.expand_json = on),
-    "Whether a JSON payload is converted as a structure instead of a string, as with table.expand.json.payload",
+    "Whether a JSON payload is converted as a structure instead of a string, as with Debezium's \
+     table.expand.json.payload",
 )
 .default("false");
 
 pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
     "connect.keep_json_nulls",
     Kind::Switch(|c, on| c.connect.keep_json_nulls = on),
-    "Whether an expanded payload keeps its null members, as with table.json.payload.null.behavior=optional_bytes",
+    "Whether an expanded payload keeps its null fields, as with Debezium's \
+     table.json.payload.null.behavior=optional_bytes",
 )
 .default("false");
 
 pub(super) const ENVELOPE: Setting = Setting::new(
     "connect.envelope",
     Kind::List(|c, members| c.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
-    "Columns that are written beside the payload in the value, in order; each is a column or name=column",
+    "The columns that are written next to the payload in the record's value, in this order. Each entry is a column, or \
+     has the form `name=column`",
 )
-.unset("the value is the payload alone", "[\"event_id=id\", \"created_at\"]")
-.empty("the value is the payload alone");
+.unset("the value contains only the payload", "[\"event_id=id\", \"created_at\"]")
+.empty("the value contains only the payload");
 
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
     text!(printable, connect.schema_prefix),
-    "The first part of the name of the envelope's schema, which is the connector's topic.prefix",
+    "The first part of the name of the envelope's schema. It corresponds to the connector's topic.prefix",
 )
 .unset("the name begins with the table's schema", "\"shop\"");
 
 pub(super) const TIMESTAMP: Setting = Setting::new(
     "connect.timestamp",
     text!(printable, connect.timestamp),
-    "Column of the record's timestamp, of type timestamp or timestamptz",
+    "The column that contains the record's timestamp. Its type must be timestamp or timestamptz",
 )
-.unset("the time at which the record is sent", "\"created_at\"");
+.unset("the timestamp is the time at which the record is sent", "\"created_at\"");
 
 pub(super) const TIMES: Setting = Setting::new(
     "connect.times",
-    choice!(c => c.connect.times, TimeMode { "adaptive" => Adaptive, "connect" => Connect, "microseconds" => Microseconds, "nanoseconds" => Nanoseconds, "isostring" => IsoString }),
-    "How date and timestamp columns are converted, as in time.precision.mode: adaptive, connect, microseconds, nanoseconds or isostring",
+    choice!(c => c.connect.times, TimeMode {
+        "adaptive" => Adaptive, "connect" => Connect, "microseconds" => Microseconds,
+        "nanoseconds" => Nanoseconds, "isostring" => IsoString
+    }),
+    "How date and timestamp columns are converted, as with Debezium's time.precision.mode",
 )
 .default("adaptive");
 
 pub(super) const DECIMALS: Setting = Setting::new(
     "connect.decimals",
     choice!(c => c.connect.decimals, DecimalMode { "precise" => Precise, "double" => Double, "string" => String }),
-    "How numeric columns are converted, as in decimal.handling.mode: precise, double or string",
+    "How numeric columns are converted, as with Debezium's decimal.handling.mode",
 )
 .default("precise");
 
 pub(super) const BINARY: Setting = Setting::new(
     "connect.binary",
-    choice!(c => c.connect.binary, BinaryMode { "bytes" => Bytes, "base64" => Base64, "base64-url-safe" => Base64UrlSafe, "hex" => Hex }),
-    "How bytea columns are converted, as in binary.handling.mode: bytes, base64, base64-url-safe or hex",
+    choice!(c => c.connect.binary, BinaryMode {
+        "bytes" => Bytes, "base64" => Base64, "base64-url-safe" => Base64UrlSafe, "hex" => Hex
+    }),
+    "How bytea columns are converted, as with Debezium's binary.handling.mode",
 )
 .default("bytes");
 

@@ -1,4 +1,4 @@
-//! What one setting consists of.
+//! Defines the types that describe a setting.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,36 +7,37 @@ use std::time::Duration;
 
 use crate::config::{Config, SecretSource};
 
-/// One setting.
+/// The definition of one setting.
 pub struct Setting {
-    /// As in the file, with its section: `postgres.table`.
+    /// The key in the configuration file, including its section, such as `postgres.table`.
     pub key: &'static str,
-    /// The long flag without dashes.
+    /// The long flag, without its dashes.
     pub flag: Option<&'static str>,
-    /// The `WALPOST_` variable where it is an exception from the rule.
+    /// The `WALPOST_` variable, if its name is not derived from the key.
     pub(super) exceptional_variable: Option<&'static str>,
-    /// Variables of other programs that are read last, the first that is set wins.
+    /// The variables of other programs that also supply this setting. They have the lowest precedence, and the first
+    /// one that is set applies.
     pub foreign: &'static [&'static str],
     pub kind: Kind,
-    /// As one would write it in the environment; None: unset means what `unset` says.
+    /// The default, written as in an environment variable. `None` means that the setting is unset by default.
     pub default: Option<&'static str>,
-    /// What happens without a value.
+    /// A clause that completes "If it is not set, ...". It is empty for a setting with a default.
     pub unset: &'static str,
-    /// A value for the template where there is no default, in TOML.
+    /// An example value in TOML, for a setting without a default.
     pub example: &'static str,
-    /// What an empty value means; None: an empty value is a problem.
+    /// A clause that completes "If it is empty, ...". `None` means that an empty value is an error.
     pub empty: Option<&'static str>,
-    /// One sentence.
+    /// The description, without its final period. The first sentence serves as a summary in `-h` and in errors.
     pub help: &'static str,
 }
 
-/// How a value is spelled, and where it goes.
+/// The type of a setting's value, with the function that stores the value in the configuration.
 pub enum Kind {
-    /// A text with a syntax of its own; gives back its plain form.
+    /// A string with its own syntax. The function returns the normalized form.
     Text(fn(&mut Config, &str) -> Result<String, String>),
-    /// The same, in the syntax of SQL.
+    /// A string in SQL syntax, in which double quotes are significant.
     Sql(fn(&mut Config, &str) -> Result<String, String>),
-    /// The same, which the file may also write as an array or a table; `a,b` and `a=1,b=2` in one line.
+    /// A string such as `a,b` or `a=1,b=2`, which the file can also give as an array or a table.
     Joined(fn(&mut Config, &str) -> Result<String, String>),
     Integer {
         min: u64,
@@ -58,11 +59,11 @@ pub enum Kind {
     List(fn(&mut Config, Vec<String>)),
     Map(fn(&mut Config, BTreeMap<String, String>)),
     Secret(fn(&mut Config, SecretSource)),
-    /// A file; in the configuration file its path counts from there.
+    /// The path of a file. A relative path in the configuration file is relative to that file's directory.
     Path(fn(&mut Config, PathBuf)),
 }
 
-/// The name of a choice, and what choosing it does.
+/// One allowed value of a setting, with the function that applies it.
 pub type Choice = (&'static str, fn(&mut Config));
 
 impl Setting {
@@ -99,7 +100,7 @@ impl Setting {
         Setting { empty: Some(meaning), ..self }
     }
 
-    /// The variable of this setting: `WALPOST_` and the key with underscores, but for the exceptions.
+    /// Returns the setting's variable, which is usually `WALPOST_` followed by the key with underscores for dots.
     pub fn variable(&self) -> Cow<'static, str> {
         match self.exceptional_variable {
             Some(name) => Cow::Borrowed(name),
