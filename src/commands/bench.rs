@@ -76,7 +76,7 @@ impl BenchArgs {
         let connector = Connector::new(&config.postgres)?;
         let scratch = ScratchOutbox::prepare(config, &connector, self.partitions).await?;
         if !self.json {
-            writeln!(out, "scratch table, slot and topic: {} (deleted at the end)", scratch.name())?;
+            writeln!(out, "temporary table, slot and topic: {} (deleted at the end)", scratch.name())?;
         }
         let measured = tokio::select! {
             measured = measure(&scratch, &connector, *self) => measured,
@@ -212,7 +212,7 @@ impl MeasuredRelay {
             }
             progress.check(&self.telemetry)?;
             if let Ok(Err(gave_up)) = self.relay.try_recv() {
-                return Err(CommandError::caused_by(exit::TEMPORARY, gave_up).context("the relay ended unexpectedly"));
+                return Err(CommandError::caused_by(exit::TEMPORARY, gave_up).context("the relay exited unexpectedly"));
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -247,7 +247,7 @@ impl StallDetector {
             return Ok(());
         }
         let status = telemetry.status();
-        let reason = format!("no row arrived for {} s: {}", STUCK_AFTER.as_secs(), status.reason());
+        let reason = format!("no row was published for {} s: {}", STUCK_AFTER.as_secs(), status.reason());
         Err(CommandError::new(exit::TEMPORARY, reason, status.remedy.unwrap_or_default()))
     }
 }

@@ -68,7 +68,7 @@ pub fn run(
         ConfigCommand::Template { markdown: true } => reference::markdown(),
         ConfigCommand::Template { markdown: false } => template::template(),
         ConfigCommand::Schema => format!("{:#}\n", schema::schema()),
-        ConfigCommand::Import(_) => unreachable!("it may connect to the database, so it is dispatched by itself"),
+        ConfigCommand::Import(_) => unreachable!("`config import` is dispatched separately, because it may connect to the database"),
     };
     Ok(out.write_all(text.as_bytes())?)
 }
@@ -122,7 +122,7 @@ fn refused_by_its_user(loaded: &LoadedConfig) -> Vec<Problem> {
 
 fn of_kafka(loaded: &LoadedConfig, refused: SettingsRefused) -> Problem {
     let key = refused.property.map_or_else(|| PROPERTIES.to_owned(), |property| format!("{PROPERTIES}.{property}"));
-    problem(loaded, &key, format!("Kafka's client cannot be made: {}", refused.why))
+    problem(loaded, &key, format!("the Kafka client cannot be created: {}", refused.why))
 }
 
 fn problem(loaded: &LoadedConfig, key: &str, text: String) -> Problem {

@@ -28,7 +28,7 @@ pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> Command
             None => None,
         };
         if Instant::now() >= until {
-            let silence = || Diagnosis::new(failure.as_deref().unwrap_or("no answer in time"), "");
+            let silence = || Diagnosis::new(failure.as_deref().unwrap_or("the request timed out"), "");
             return Err(CommandError::no_broker(sink.connection().1.unwrap_or_else(silence)));
         }
         if failure.is_some() {

@@ -20,7 +20,7 @@ impl Console<'_> {
     /// The same with any prompt, and the answers that mean yes.
     pub fn ask(&mut self, prompt: &str, accepted: &[&str], action: &str) -> CommandResult {
         let Some(answers) = &mut self.answers else {
-            let reason = "confirmation is required, and there is no terminal to ask on";
+            let reason = "confirmation is required, but standard input is not a terminal";
             return Err(CommandError::new(exit::USAGE, reason, format!("pass --yes to {action}")));
         };
         write!(self.out, "{prompt}")?;

@@ -65,7 +65,7 @@ pub async fn run() -> CommandResult {
     };
     Err(CommandError::new(
         exit::FOUND,
-        format!("stopped by {signal}; the servers are stopped and their data deleted"),
+        format!("stopped by {signal}; the servers were stopped and their data was deleted"),
         "",
     ))
 }
@@ -84,12 +84,12 @@ impl From<ReadError> for CommandError {
 async fn start_and_run(screen: &Screen) -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
     screen.print(&format!(
-        "walpost {version} demo: an application writes orders with their events to Postgres, one transaction"
+        "walpost {version} demo: an application writes each order and its event to Postgres in one transaction."
     ))?;
-    screen.print("each; walpost reads the write-ahead log and publishes the events to Kafka. It takes about 25 s.")?;
+    screen.print("walpost reads the events from the write-ahead log and publishes them to Kafka. This takes about 25 s.")?;
     let programs = PostgresPrograms::find()?;
 
-    screen.title("Servers, on 127.0.0.1, in a temporary folder")?;
+    screen.title("Starting servers on 127.0.0.1, with their data in a temporary directory")?;
     let folder = TempDir::create()?;
     // Dropped in the opposite order: the relay, the servers, the folder.
     let servers = tokio::try_join!(Postgres::start(&programs, &folder, screen), Broker::start(&folder, screen));
@@ -101,19 +101,19 @@ async fn start_and_run(screen: &Screen) -> CommandResult {
 }
 
 async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> CommandResult {
-    screen.title("The tables: the application's own, and the outbox beside it")?;
+    screen.title("Creating the application's table and the outbox")?;
     let session = connect(launch.postgres).await?;
     for sql in [orders::ORDERS_TABLE, OUTBOX_TABLE] {
         screen.code(sql)?;
-        session.batch_execute(sql).await.map_err(failed("cannot create a table of the demo"))?;
+        session.batch_execute(sql).await.map_err(failed("cannot create a table for the demo"))?;
     }
 
-    screen.title("The relay")?;
+    screen.title("Starting the relay")?;
     screen.code(&launch.command_line())?;
     let mut relay = launch.start()?;
     relay.wait_ready(screen, async || launch.not_ready().await).await?;
     screen
-        .step(&format!("ready: it made a publication, a replication slot and its own schema (pid {})", relay.id()))?;
+        .step(&format!("the relay is ready, and has created a publication, a replication slot and its schema (pid {})", relay.id()))?;
 
     let reader = TopicReader::start(&broker.brokers(), &[TOPIC])?;
     let mut scenario = Scenario { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
@@ -123,7 +123,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     scenario.relay.check()?;
     scenario.relay.signal(libc::SIGTERM);
     scenario.relay.wait_success().await?;
-    screen.note("SIGTERM to the relay: it has drained and ended with exit code 0")?;
+    screen.note("the relay received SIGTERM, delivered its remaining rows, and exited with code 0")?;
     conclude(screen, &scenario.ledger.verdict(), broker.is_kafka())
 }
 
@@ -133,7 +133,7 @@ async fn connect(postgres: &Postgres) -> CommandResult<Session> {
         password: Some(SecretSource::Value(postgres.password.clone())),
         ..config::Config::default().postgres
     })
-    .map_err(failed("the address of the demo's Postgres cannot be used (is a PG* variable set?)"))?;
+    .map_err(failed("the connection string of the demo's Postgres is invalid (is a PG* variable set?)"))?;
     Ok(connector.sql("walpost demo").await?)
 }
 
@@ -187,7 +187,7 @@ impl Scenario<'_> {
     /// One transaction that is shown as it is written, and its message.
     async fn first(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
         self.screen
-            .title("One transaction, and what a consumer of Kafka sees of it (the first message makes its topic)")?;
+            .title("One transaction, and the record that a Kafka consumer receives (the first message creates the topic)")?;
         let written = orders.example(session, self.screen).await?;
         self.screen.print("")?;
         self.ledger.committed(written);
@@ -199,7 +199,7 @@ impl Scenario<'_> {
 
     /// Many transactions, and a kill in the middle. Ends when everything has arrived, or nothing comes any more.
     async fn write_orders(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
-        self.screen.title(&format!("{TRANSACTIONS} transactions, ten a second; every seventh is rolled back"))?;
+        self.screen.title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
         let mut write_orders = pin!(orders.write_orders(session, TRANSACTIONS, announce));
         let mut turn = tokio::time::interval(TURN);
@@ -222,7 +222,7 @@ impl Scenario<'_> {
             }
             if written_at.elapsed() > ARRIVED_WITHIN {
                 self.screen.warning(&format!(
-                    "{} missing; waiting no longer",
+                    "stopped waiting with {} still missing",
                     counted(self.ledger.missing() as u64, "message")
                 ))?;
                 break;
@@ -238,7 +238,7 @@ impl Scenario<'_> {
         match ending {
             TransactionEnd::Commit(written) => self.ledger.committed(written),
             TransactionEnd::Rollback(written) => {
-                let text = format!("-- ROLLBACK of order {}, {}: it must not arrive", written.key, written.event);
+                let text = format!("-- ROLLBACK of order {}, {}: this event must not arrive", written.key, written.event);
                 self.ledger.rolled_back(written);
                 self.screen.note(&text)?;
             }
@@ -255,11 +255,11 @@ impl Scenario<'_> {
         self.relay.kill();
         let now = Instant::now();
         self.screen
-            .important_note(&format!("-- kill -9 of the relay (pid {killed}); orders go on being written --"))?;
+            .important_note(&format!("-- kill -9 of the relay (pid {killed}); the application keeps writing orders --"))?;
         self.relay = self.launch.start()?;
         let pid = self.relay.id();
         self.screen.important_note(&format!(
-            "-- started again (pid {pid}); it takes the slot and waits 5 s, because one that did not sign off may still live --"
+            "-- restarted the relay (pid {pid}); it waits 5 s for any requests that the killed relay left in flight --"
         ))?;
         self.outage = Some(Outage {
             killed: now,
@@ -316,7 +316,7 @@ impl Scenario<'_> {
             ArrivalKind::OutOfOrder => (None, "OUT OF ORDER"),
             ArrivalKind::RolledBack => (None, "WAS ROLLED BACK"),
             ArrivalKind::Unknown => (None, "WAS NEVER WRITTEN"),
-            ArrivalKind::WrongKey => (None, "HAS ANOTHER KEY"),
+            ArrivalKind::WrongKey => (None, "HAS THE WRONG KEY"),
         };
         Ok(self.screen.row(arrival, wait, note)?)
     }
@@ -324,7 +324,7 @@ impl Scenario<'_> {
     /// Says how many messages were not shown one by one.
     fn report_hidden(&mut self) -> CommandResult {
         let Some(outage) = &mut self.outage else { return Ok(()) };
-        for (burst, what) in [(&mut outage.waited, "that had waited"), (&mut outage.again, "that came again")] {
+        for (burst, what) in [(&mut outage.waited, "that were delayed"), (&mut outage.again, "that were duplicates")] {
             if burst.hidden > 0 {
                 self.screen.note(&format!("   ... and {} more {what}", burst.hidden))?;
                 burst.hidden = 0;
@@ -345,7 +345,7 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Comman
     ))?;
     screen.print(&format!("  rolled back  {rolled_back:>4}   {of_those} of them arrived"))?;
     screen.print(&format!(
-        "  repeated     {repeated:>4}   only a crash may cause repeats; consumers drop them by the header \"id\""
+        "  duplicates   {repeated:>4}   a crash can cause duplicates, which consumers discard by the header \"id\""
     ))?;
     if let Some(latency) = &verdict.latency {
         let (median, p99) = (milliseconds(latency.median), milliseconds(latency.p99));
@@ -357,19 +357,19 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Comman
     if verdict.delayed > 0 {
         let (count, most) = (verdict.delayed, milliseconds(verdict.delay_max));
         screen.print(&format!(
-            "                      {count} more waited for the relay that was killed, at most {most}"
+            "                      {count} more were delayed by the restart, by at most {most}"
         ))?;
     }
     if !is_kafka {
-        screen.warning("This was NOT Apache Kafka but a stand-in: it shows what walpost does, and proves nothing.")?;
+        screen.warning("This was NOT Apache Kafka but a mock broker. It shows what walpost does, but proves no guarantee.")?;
     }
     if !differences.is_empty() {
-        screen.verdict(false, &format!("\nNot as promised: {}", differences.join("; ")))?;
+        screen.verdict(false, &format!("\nThe guarantees were violated: {}", differences.join("; ")))?;
         return Err(CommandError::new(exit::FOUND, format!("the demo failed: {}", differences.join("; ")), ""));
     }
-    screen.verdict(true, "\nNothing lost, nothing invented, order kept.")?;
+    screen.verdict(true, "\nEvery committed event arrived in order, and no other event arrived.")?;
     screen.title("Next")?;
-    screen.print("  walpost setup --print    the SQL that your own database needs, for a migration")?;
-    screen.print("  README.md and docs/      how to write to the outbox, run walpost, and read its messages")?;
+    screen.print("  walpost setup --print    prints the SQL that your own database needs")?;
+    screen.print("  README.md and docs/      explain how to write to the outbox, run walpost, and consume its messages")?;
     Ok(())
 }

@@ -81,7 +81,7 @@ pub async fn postgres(config: &Config, is_shard: bool) -> Findings {
         Ok(connector) => connector,
         Err(error) => {
             let remedy = error.remedy();
-            let check = Check::fail("connection.address", error.text(), "there is nothing to connect to", remedy);
+            let check = Check::fail("connection.address", error.text(), "walpost cannot connect to Postgres", remedy);
             return vec![check].into();
         }
     };
@@ -90,13 +90,13 @@ pub async fn postgres(config: &Config, is_shard: bool) -> Findings {
         Ok(session) => session,
         Err(error) => {
             let mut checks = connection::failed(&connector.describe(), &error, &replication);
-            checks.push(Check::skip("postgres", "without an SQL session nothing else can be seen"));
+            checks.push(Check::skip("postgres", "the other Postgres checks need a SQL connection"));
             return checks.into();
         }
     };
     inspect(&session, &connector, config, is_shard, &replication).await.unwrap_or_else(|error| {
-        let remedy = "see the error; doctor needs no more than a plain login to read the catalog";
-        vec![Check::fail("postgres", error.text(), "without it the rest cannot be checked", remedy)].into()
+        let remedy = "fix the error above; doctor needs only a role that can log in and read the catalog";
+        vec![Check::fail("postgres", error.text(), "the remaining Postgres checks cannot run", remedy)].into()
     })
 }
 
@@ -142,7 +142,7 @@ async fn inspect(
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
     for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
-        checks.push(Check::of(Outcome::Warn, "table.mapping", "the wrong column may be published", warning));
+        checks.push(Check::of(Outcome::Warn, "table.mapping", "walpost may publish the wrong column", warning));
     }
     if let Some(table) = table {
         checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
@@ -166,7 +166,7 @@ async fn inspect(
             checks.push(Check::of(
                 Outcome::Fail,
                 "publication.exists",
-                "Postgres sends only what is published",
+                "Postgres sends only the rows that a publication includes",
                 problem,
             ));
         }
@@ -176,7 +176,7 @@ async fn inspect(
     if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != Outcome::Fail) {
         let conflict = store::shards::conflict(config).filter(|_| is_shard);
         let problem = conflict.or(inspection.all_tables(session, config).await?.err());
-        let why = "`walpost run` does not start streaming";
+        let why = "`walpost run` will not start streaming";
         checks.extend(problem.map(|problem| Check::of(Outcome::Fail, "publication.table", why, problem)));
     }
     let mut history = inspection.slot_history(config, None);
@@ -202,8 +202,8 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
         checks.push(Check::warn(
             "slot.parked",
             format!("parked messages: {messages}"),
-            "they are not in Kafka, and later messages of their keys wait behind them",
-            "walpost parked list says why each is parked and what to change first; then: walpost parked retry, or discard",
+            "these messages are not in Kafka, and later messages with the same keys are queued behind them",
+            "run `walpost parked list` to see the causes, and then `walpost parked retry` or `walpost parked discard`",
         ));
     }
     if let Some(table) = table
@@ -212,7 +212,7 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
         checks.push(Check::warn(
             "table.backlog",
             rows,
-            "a slot sends what commits after its creation",
+            "a slot sends only the rows that commit after its creation",
             backlog::REMEDY,
         ));
     }

@@ -82,8 +82,8 @@ impl CommandError {
     }
 
     pub fn unknown_table(table: &str) -> CommandError {
-        let reason = format!("--in-table {table:?} is none of the relay's tables");
-        CommandError::new(exit::USAGE, reason, "write it as the settings do")
+        let reason = format!("--in-table {table:?} is not a configured table");
+        CommandError::new(exit::USAGE, reason, "write the name as it appears in the settings")
     }
 
     /// Puts what failed before the reason.
@@ -124,7 +124,7 @@ macro_rules! conversions {
 }
 
 conversions! { error:
-    io::Error => exit::TEMPORARY, context("could not write the output");
+    io::Error => exit::TEMPORARY, context("cannot write the output");
     AddressError => exit::CONFIGURATION, with_remedy(error.remedy());
     ConnectError => by_kind(error.kind()), with_remedy(error.remedy());
     StreamError => by_kind(error.kind()), with_remedy(error.remedy());
@@ -136,11 +136,11 @@ conversions! { error:
 
 
 
-    TableNameError => exit::CONFIGURATION, context("postgres.table cannot be used");
+    TableNameError => exit::CONFIGURATION, context("postgres.table is invalid");
     TableProblem => exit::CONFIGURATION;
-    ColumnsError => exit::CONFIGURATION, context("the settings do not fit the table");
-    MappingError => exit::CONFIGURATION, context("the columns of the table cannot be read as an outbox");
-    TemplateError => exit::CONFIGURATION, context("route.topic cannot be used");
+    ColumnsError => exit::CONFIGURATION, context("the settings do not match the table");
+    MappingError => exit::CONFIGURATION, context("the table's columns cannot be mapped to messages");
+    TemplateError => exit::CONFIGURATION, context("route.topic is invalid");
     crate::store::shards::ShardError => exit::CONFIGURATION;
     SettingsRefused => exit::CONFIGURATION;
     RelayError => by_end(&error);
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn context_and_remedy_keep_the_exit_code_and_the_cause() {
         let error = CommandError::from(io::Error::other("disk full")).context("report").with_remedy("free space");
-        assert_eq!(error.text(), "report: could not write the output: disk full; free space");
+        assert_eq!(error.text(), "report: cannot write the output: disk full; free space");
         assert_eq!(error.exit_code(), exit::TEMPORARY);
         assert!(error.cause::<io::Error>().is_some() && error.cause::<RelayError>().is_none());
     }

@@ -53,8 +53,8 @@ impl HandBackArgs {
         let database = inspect(&session, &relayed).await?.permitted()?;
         if teardown::is_done(&session, &database, slot).await? {
             return refuse(
-                format!("there is no slot {slot}, no checkpoint, and no publication {publication} of its own"),
-                "if this outbox was handed back, the polling relay can be started; otherwise name its slot (--slot)",
+                format!("there is no slot {slot}, no checkpoint, and no publication {publication} that belongs to this outbox"),
+                "if this outbox was handed back, the polling relay can be started; otherwise, name its slot with --slot",
             );
         }
         // An earlier run may have been interrupted after the last mark.
@@ -83,22 +83,22 @@ impl HandBackArgs {
         console: &mut Console<'_>,
     ) -> CommandResult {
         if !config.further.is_empty() {
-            let reason = "the slot carries other tables too ([tables] in the settings), which would end with it";
+            let reason = "the slot also serves other tables ([tables] in the settings), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
         }
         if config.messages.prefix.is_some() {
-            let reason = "a polling relay cannot see events without a table (messages.prefix)";
+            let reason = "a polling relay cannot see logical messages (messages.prefix)";
             return refuse(
                 reason,
-                "have the application write them to the table, then run this without messages.prefix",
+                "make the application write these events to the table, and then run this command without messages.prefix",
             );
         }
         let shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         receipts::create_if_missing(session).await?;
         let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
-            let reason = format!("this role may not {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
-            let remedy = "as the owner, run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE`";
+            let reason = format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
+            let remedy = "run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE` as the owner";
             return Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy));
         }
         // A role without REPLICATION fails here, before anything is marked.
@@ -111,13 +111,12 @@ impl HandBackArgs {
         if let count @ 1.. = rows.without_evidence() {
             write!(
                 console,
-                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so first mark \
-                 those that must not be sent.\n{rows}"
+                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so first mark any rows that must not be sent.\n{rows}"
             )?;
         }
         let slot = &config.postgres.slot;
         if !self.yes {
-            writeln!(console, "Everything committed so far is published and marked, and slot {slot} is dropped.")?;
+            writeln!(console, "All rows that have been committed so far will be published and marked, and slot {slot} will be dropped.")?;
             console.confirm(slot, "hand the outbox back")?;
         }
 
@@ -128,7 +127,7 @@ impl HandBackArgs {
         }
         let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
         reader.begin().await?;
-        tracing::info!("waiting for the transactions that are open on the server now");
+        tracing::info!("waiting for the transactions that are open on the server to end");
         let end = reader.create_temporary_slot().await?;
         let columns = ["id", "xmin"].map(|name| Column { name: name.to_owned(), type_oid: 0, key: false }).into();
         reader
@@ -152,7 +151,7 @@ impl HandBackArgs {
         }
         reader.end().await?;
         marked += mark_by_receipts(session, cleaner).await?;
-        writeln!(console, "everything that committed before {end} is in Kafka; {} marked", counted(marked, "row"))?;
+        writeln!(console, "all rows that committed before {end} are in Kafka; {} marked", counted(marked, "row"))?;
         let left = cleaner.count(session, evidence).await?;
         if let count @ 1.. = left.without_evidence() {
             write!(console, "unmarked rows that are left to the polling relay: {count}\n{left}")?;
@@ -174,7 +173,7 @@ async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config>
     let division = shard_layout::read(session, &config.postgres.slot).await?;
     match division.whole(config) {
         Some(config) if division.in_state(ShardState::Closing).next().is_none() => Ok(config),
-        _ => refuse("the outbox has several slots", "merge them first, while a relay runs: `walpost setup --shards 1`"),
+        _ => refuse("the outbox has several slots", "first merge them with `walpost setup --shards 1` while a relay is running"),
     }
 }
 
@@ -186,13 +185,13 @@ async fn require_idle(session: &Session, config: &Config) -> CommandResult {
         slot => require_free(slot.as_ref())?,
     }
     let parked @ 1.. = parked::size(session, name).await?.messages else { return Ok(()) };
-    let reason = format!("{} parked, and not in Kafka", counted(parked, "message"));
-    refuse(reason, "publish or discard what is parked first, while a relay runs: `walpost parked list`")
+    let reason = format!("the outbox has {} parked", counted(parked, "message"));
+    refuse(reason, "first retry or discard the parked messages while a relay is running; see `walpost parked list`")
 }
 
 /// Relays everything that committed before `end`, and nothing else.
 async fn relay_until(session: &Session, config: &Config, outbox: &str, end: Lsn, shutdown: Shutdown) -> CommandResult {
-    tracing::info!("publishing what committed before {end}; what commits after it is left to the polling relay");
+    tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message parked now could not be confirmed here, and neither relay would publish it.
     let (config, router) = (Arc::new(Config { on_poison: OnPoison::Stop, ..config.clone() }), Router::new(config)?);
@@ -203,8 +202,8 @@ async fn relay_until(session: &Session, config: &Config, outbox: &str, end: Lsn,
     let checkpoint = checkpoint::read(session, &config.postgres.slot).await?;
     let confirmed = checkpoint.map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);
     if confirmed < end {
-        let reason = format!("rows were published only up to {confirmed}, not {end}, so nothing was handed back");
-        return Err(CommandError::new(exit::TEMPORARY, reason, "run this again, or continue with `walpost run`"));
+        let reason = format!("rows were published only up to {confirmed} instead of {end}, so the outbox was not handed back");
+        return Err(CommandError::new(exit::TEMPORARY, reason, "run this command again, or continue with `walpost run`"));
     }
     Ok(())
 }

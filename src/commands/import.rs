@@ -43,7 +43,7 @@ impl ImportArgs {
             Err(ImportError::NeedsCatalog) => (
                 "table.include.list is a pattern or is not set, so the file does not say which tables are outboxes"
                     .to_owned(),
-                "name the outbox with --table, or give --database-url so that walpost can look the tables up",
+                "name the outbox table with --table, or pass --database-url so that walpost can look up the tables",
             ),
             Err(ImportError::Refused(refusals)) => (refusals[..refusals.len().min(REFUSALS_SHOWN)].join("\n  "), ""),
         };

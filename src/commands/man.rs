@@ -24,13 +24,13 @@ pub fn run(args: &ManArgs, out: &mut dyn Write) -> CommandResult {
     // Gives each command its full name.
     manual.build();
     if let Some(folder) = &args.folder {
-        let what = format!("the manual pages cannot be written to {}", folder.display());
+        let what = format!("cannot write the manual pages to {}", folder.display());
         return write_all(&manual, folder)
             .map_err(|error| CommandError::caused_by(exit::TEMPORARY, error).context(what));
     }
     let Some(command) = args.command.iter().try_fold(&manual, |command, name| command.find_subcommand(name)) else {
         let reason = format!("there is no command `{}`", args.command.join(" "));
-        return Err(CommandError::new(exit::USAGE, reason, "`walpost --help` lists them"));
+        return Err(CommandError::new(exit::USAGE, reason, "`walpost --help` lists the commands"));
     };
     Ok(out.write_all(&page(command)?.1)?)
 }

@@ -22,8 +22,7 @@ pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMod
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
     if outbox.receipts != ReceiptAccess::Writable && matches!(config.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
-        let reason = "walpost.unsent_messages is missing or forbidden, so the row of a skipped message or a dead letter could be \
-                      mistaken for one that is in Kafka";
+        let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered message could be mistaken for a published row";
         let remedy = "run `walpost setup --grants ROLE` as the owner, and restart the relay";
         return Err(CommandError::new(exit::CONFIGURATION, reason, remedy));
     }
@@ -36,7 +35,7 @@ pub(super) async fn usable_cleaner(session: &Session, config: &Config, mode: Cle
     let Outbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
         let reason = format!(
-            "the rows of {} need receipts, because {why}, but walpost.receipts is missing or forbidden",
+            "the rows of {} need receipts, because {why}, but walpost.receipts is missing or not accessible",
             table.sql()
         );
         return Err(CommandError::new(
@@ -50,8 +49,8 @@ pub(super) async fn usable_cleaner(session: &Session, config: &Config, mode: Cle
 
 pub(super) fn require_id_header(config: &Config) -> CommandResult {
     if config.headers.id.is_empty() {
-        let reason = "headers.id is empty, so a parked row could be mistaken for one that is in Kafka";
-        return Err(CommandError::new(exit::CONFIGURATION, reason, "give that header a name"));
+        let reason = "headers.id is empty, so a parked row could be mistaken for a published row";
+        return Err(CommandError::new(exit::CONFIGURATION, reason, "set headers.id to a header name"));
     }
     Ok(())
 }
@@ -94,7 +93,7 @@ pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
 pub(super) fn with_grant_hint(error: impl Into<CommandError>) -> CommandError {
     let (error, remedy) = (
         error.into(),
-        "run `walpost setup --grants ROLE` as the owner: it grants DELETE if prune.older_than is set, and what after_publish needs",
+        "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that prune.older_than and after_publish need",
     );
     if error.exit_code() == exit::NOT_PERMITTED { error.with_remedy(remedy) } else { error }
 }

@@ -82,14 +82,14 @@ impl ParkedCommand {
             ParkedCommand::Discard { which, yes, json } => {
                 if !yes {
                     let what = match which.all {
-                        true => "all parked messages that wait for a decision".to_owned(),
+                        true => "all parked messages that need a decision".to_owned(),
                         false => counted(which.ids.len() as u64, "parked message"),
                     };
                     let prompt = format!(
-                        "Discard {what} of slot {}? They will never be published, and clean-up may mark or delete their rows. [y/N] ",
+                        "Discard {what} of slot {}? They will never be published, and cleanup may mark or delete their rows. [y/N] ",
                         named(slots)
                     );
-                    out.ask(&prompt, &["y", "Y", "yes"], "discard the messages for good")?;
+                    out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently")?;
                 }
                 resolve(&session, slots, "discard", which, *json, out).await
             }
@@ -109,9 +109,9 @@ fn named(slots: &[String]) -> String {
 }
 
 fn missing(error: QueryError) -> CommandError {
-    let reason = "nothing is parked here: there is no table walpost.parked_messages";
+    let reason = "no messages can be parked, because there is no table walpost.parked_messages";
     match error.sqlstate() {
-        Some("42P01" | "3F000") => CommandError::new(exit::CONFIGURATION, reason, "`walpost setup` creates it"),
+        Some("42P01" | "3F000") => CommandError::new(exit::CONFIGURATION, reason, "run `walpost setup` to create it"),
         _ => error.into(),
     }
 }
@@ -139,10 +139,10 @@ fn list(
         }
         write!(out, "  {}, {}", message.reason, human_bytes(message.value_bytes))?;
         if message.attempts > 0 {
-            write!(out, ", {}", counted(message.attempts.unsigned_abs().into(), "further attempt"))?;
+            write!(out, ", {}", counted(message.attempts.unsigned_abs().into(), "additional attempt"))?;
         }
         if message.behind > 0 {
-            write!(out, ", {} behind it", counted(message.behind, "message"))?;
+            write!(out, ", {} queued behind it", counted(message.behind, "message"))?;
         }
         writeln!(out)?;
         if !message.error.is_empty() {
@@ -156,8 +156,7 @@ fn list(
     }
     writeln!(
         out,
-        "`walpost parked show ID` shows one in full; `walpost parked retry ID` publishes it and what waits behind it; `walpost \
-         parked discard ID` deletes it"
+        "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it and those queued behind it, and `walpost parked discard ID` deletes it"
     )?;
     Ok(())
 }
@@ -205,14 +204,14 @@ async fn resolve(
     if as_json {
         writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;
     } else if changed.is_empty() {
-        writeln!(out, "nothing to do: no parked message waits for a decision, or that was asked for already")?;
+        writeln!(out, "nothing to do: no parked message needs a decision, or the request was already stored")?;
     } else {
         let count = counted(changed.len() as u64, "message");
         writeln!(
             out,
-            "{count} to {resolution}: the running relay does so within a second or two, then publishes what waits behind"
+            "{count} to {resolution}: the running relay applies the request within a second or two, and then publishes the queued messages"
         )?;
-        writeln!(out, "`walpost parked list` shows what is left")?;
+        writeln!(out, "`walpost parked list` shows the remaining messages")?;
     }
     Ok(())
 }
@@ -267,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_list_uses_the_singular_for_one_and_the_plural_for_more() {
-        assert!(listed(1).contains(", 1 further attempt, 1 message behind it\n"), "{}", listed(1));
-        assert!(listed(2).contains(", 2 further attempts, 2 messages behind it\n"), "{}", listed(2));
+        assert!(listed(1).contains(", 1 additional attempt, 1 message queued behind it\n"), "{}", listed(1));
+        assert!(listed(2).contains(", 2 additional attempts, 2 messages queued behind it\n"), "{}", listed(2));
     }
 }

@@ -57,7 +57,7 @@ impl PruneArgs {
         if ages.is_empty() {
             return Err(CommandError::new(
                 exit::USAGE,
-                "no age given",
+                "no age is specified",
                 "pass --older-than 7d, or set prune.older_than",
             ));
         }
@@ -87,7 +87,7 @@ impl PruneArgs {
                 let report = json!({ "table": table, "deleted": 0, "would_delete": expected, "kept": rows });
                 return Ok(writeln!(console, "{report:#}")?);
             }
-            let which = if self.include_earlier { "in Kafka, or from before walpost," } else { "in Kafka" };
+            let which = if self.include_earlier { "in Kafka or from before the slot," } else { "in Kafka" };
             writeln!(console, "{} of {table} {which} and older than {age}", counted(expected, "row"))?;
             self.explain(&rows, console)?;
             if self.dry_run || expected == 0 {
@@ -120,12 +120,12 @@ impl PruneArgs {
 
     fn explain(&self, rows: &DueRows, console: &mut Console<'_>) -> CommandResult {
         if let kept @ 1.. = rows.without_evidence() {
-            write!(console, "{kept} more stay because they are not known to be in Kafka:\n{rows}")?;
+            write!(console, "{kept} more are kept because they are not known to be in Kafka:\n{rows}")?;
         }
         if self.include_earlier {
             writeln!(console, "warning: --include-earlier also deletes rows that may never have been published")?;
         } else if rows.unknown + rows.unsent > 0 {
-            writeln!(console, "--include-earlier deletes {} of them too", rows.unknown + rows.unsent)?;
+            writeln!(console, "--include-earlier would also delete {} of them", rows.unknown + rows.unsent)?;
         }
         Ok(())
     }
@@ -164,9 +164,9 @@ impl PruneArgs {
             return Ok(writeln!(console, "{report:#}")?);
         }
         let dropped = counted(pruned.dropped.len() as u64, "partition");
-        writeln!(console, "{dropped} dropped, {} created for the next days", created.len())?;
+        writeln!(console, "{dropped} dropped, {} created for the coming days", created.len())?;
         for partition in &pruned.kept {
-            writeln!(console, "{partition} stays: it holds rows that are not in Kafka")?;
+            writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
         }
         if pruned.kept.is_empty() { Ok(()) } else { self.explain(&cleaner.count(session, evidence).await?, console) }
     }

@@ -108,7 +108,7 @@ impl RecoverArgs {
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };
             let cluster_id = match connect::kafka_cluster_id(&mut sink, timeout).await {
                 Err(error) if self.dry_run => {
-                    tracing::warn!("the Kafka cluster is not compared with the checkpoint's: {error}");
+                    tracing::warn!("cannot compare the Kafka cluster with the one in the checkpoint: {error}");
                     None
                 }
                 id => Some(id?).filter(|id| !id.is_empty()),
@@ -154,8 +154,7 @@ impl Recovery<'_> {
         if is_recovering {
             let (slot, command) = (&self.config.postgres.slot, self.command());
             tracing::warn!(
-                "slot {slot} is not ready, and no relay streams until it is: run `{command}` again; it starts over, and \
-                 repeats the rows that it has published"
+                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which starts over and may publish duplicates"
             );
         }
         result
@@ -186,8 +185,8 @@ impl Recovery<'_> {
         if self.args.dry_run {
             return Ok(writeln!(console, "nothing was changed")?);
         }
-        let effect = if plan.keeps_slot { "stays as it is" } else { "is recreated" };
-        writeln!(console, "These rows are published (consumers drop repeats by their id), and slot {slot} {effect}.")?;
+        let effect = if plan.keeps_slot { "stay unchanged" } else { "be recreated" };
+        writeln!(console, "These rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}.")?;
         console.confirm(slot, action)
     }
 

@@ -88,11 +88,11 @@ pub struct ReplayArgs {
 }
 
 fn ids(text: &str) -> Result<(i64, i64), &'static str> {
-    const FORM: &str = "write two whole numbers, such as 100..200";
+    const FORM: &str = "expected two integers, such as 100..200";
     let (first, last) = text.split_once("..").ok_or(FORM)?;
     let number = |text: &str| text.trim().parse::<i64>().map_err(|_| FORM);
     let (first, last) = (number(first)?, number(last)?);
-    if first <= last { Ok((first, last)) } else { Err("the first id must not be above the last") }
+    if first <= last { Ok((first, last)) } else { Err("the first id must not be greater than the last") }
 }
 
 impl ReplayArgs {
@@ -111,7 +111,7 @@ impl ReplayArgs {
         }
         if let Some(topic) = &self.to {
             check_topic_name(topic.as_bytes()).map_err(|why| {
-                CommandError::new(exit::USAGE, format!("--to {topic:?} cannot be a topic: {why}"), "")
+                CommandError::new(exit::USAGE, format!("--to {topic:?} is not a valid topic name: {why}"), "")
             })?;
         }
         run(config, self, console).await
@@ -133,7 +133,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
             let report = json!({ "published": 0, "would_publish": rows.ids.len(), "left_out": rows.left_out });
             return Ok(writeln!(out, "{report:#}")?);
         }
-        let with = if to_own_topics { ", with all that came later for their keys" } else { "" };
+        let with = if to_own_topics { ", including all later rows with the same keys" } else { "" };
         writeln!(out, "{} of {}{with}", counted(rows.ids.len() as u64, "row"), table.sql())?;
         print_left_out(rows.left_out, &RowCounts::default(), out)?;
         if args.dry_run || rows.ids.is_empty() {
@@ -201,7 +201,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let tally = &publisher.tally;
     if tally.in_own_topic > 0 {
         tracing::warn!(
-            "{} left out, because --to names their own topic, where they would stand among newer ones: leave out --to, and stop the relay",
+            "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to, and stop the relay",
             counted(tally.in_own_topic, "row")
         );
     }
@@ -214,7 +214,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     }
     let LeftOutRows { parked, discarded, filtered } = rows.left_out;
     let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside;
-    writeln!(out, "{} published, {left_out} left out", counted(tally.rows, "row"))?;
+    writeln!(out, "{} published, {left_out} skipped", counted(tally.rows, "row"))?;
     print_left_out(rows.left_out, tally, out)?;
     if tally.early > 0 {
         writeln!(out, "warning: {} published although available_at lies in the future", counted(tally.early, "row"))?;
@@ -227,12 +227,12 @@ fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -
         (rows.parked, "parked (`walpost parked list`)"),
         (rows.discarded, "discarded after they were parked"),
         (rows.filtered, "excluded by the publication"),
-        (tally.skipped, "skipped by the settings, or not publishable as they are (see the log)"),
+        (tally.skipped, "unsendable, or excluded by the settings (see walpost's log)"),
         (tally.set_aside, "sent to the dead-letter topic"),
-        (tally.in_own_topic, "in the topic that --to names already"),
+        (tally.in_own_topic, "--to names their own topic"),
     ];
     for (count, reason) in reasons.into_iter().filter(|(count, _)| *count > 0) {
-        writeln!(out, "  {} left out: {reason}", counted(count, "row"))?;
+        writeln!(out, "  {} skipped: {reason}", counted(count, "row"))?;
     }
     Ok(())
 }
@@ -245,11 +245,11 @@ async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> Comman
         && !rows.resume_after(id)
     {
         let reason =
-            format!("the row with id {id} is not among the selected ones, and their ids do not tell their order");
+            format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
         return Err(CommandError::new(
             exit::USAGE,
             reason,
-            "leave --after out, or select the remaining rows with --since",
+            "omit --after, or select the remaining rows with --since",
         ));
     }
     Ok(rows)
@@ -266,10 +266,10 @@ async fn unless_stopped(
     let result = tokio::select! {
         biased;
         () = shutdown.asked() => reason("interrupted"),
-        () = SlotLock::lost(lock) => reason("the slot could not be held any longer, so a relay may be streaming: stop it"),
-        result = step => result.map_err(|error| error.context(format!("the rows after id {after} were not all published"))),
+        () = SlotLock::lost(lock) => reason("the connection that held the slot was lost, so a relay may be streaming; stop that relay"),
+        result = step => result.map_err(|error| error.context(format!("not all rows after id {after} were published"))),
     };
-    let remedy = format!("`--after {after}` with the same selection resumes there");
+    let remedy = format!("to resume, pass `--after {after}` with the same selection");
     result.map_err(|error| CommandError::new(error.exit_code(), error.to_string(), remedy))
 }
 

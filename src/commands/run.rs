@@ -70,7 +70,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
         Some(endpoint) => Some(Arc::new(Traces::to(endpoint, &config.name).map_err(|error| {
-            CommandError::caused_by(exit::CONFIGURATION, error).context("traces.endpoint cannot be used")
+            CommandError::caused_by(exit::CONFIGURATION, error).context("traces.endpoint is invalid")
         })?)),
         None => None,
     };
@@ -91,7 +91,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         publication = config.postgres.publication,
         topic = config.route.topic,
         partitioner = ?config.route.partitioner,
-        "walpost starts: acks=all, idempotent, gapless, at most 5 requests in flight"
+        "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
     let (cleanup, until_caught_up) = (CleanupThreads::start(&config, &status, &shutdown)?, options.until_caught_up);
     systemd::start(status.clone(), shutdown.clone())?;
@@ -178,7 +178,7 @@ impl SetupHook for StartupSetup {
                 code if code == exit::DECISION || error.cause::<SlotHeld>().is_some() => Ok(()),
                 exit::TEMPORARY => {
                     let diagnosis =
-                        Diagnosis::new(error.to_string(), "none if it passes: walpost retries automatically");
+                        Diagnosis::new(error.to_string(), "walpost retries automatically, so no action is needed unless the error persists");
                     Err(StartBlocked::Transient(ErrorKind::Other, diagnosis))
                 }
                 _ if error.diagnosis.remedy.is_empty() => {

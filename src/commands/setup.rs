@@ -138,7 +138,7 @@ impl SetupArgs {
         let mut plan = setup_plan::plan(&wanted, &database.present());
         if mapping.found(Field::AggregateId).is_none() {
             plan.notes
-                .push(format!("rows of {} have no key, so no order is promised among their records", table.sql()));
+                .push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
         }
         plan.notes.extend(Mapping::warnings(&table.relation(), config).iter().map(ToString::to_string));
         plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
@@ -178,7 +178,7 @@ impl Setup<'_> {
     pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> CommandResult {
         let server = server::server(self.client).await?;
         if server.version < OLDEST_VERSION {
-            return refuse(format!("this is PostgreSQL {}", server.version_text), "walpost needs 14 or later");
+            return refuse(format!("the server runs PostgreSQL {}", server.version_text), "walpost requires PostgreSQL 14 or later");
         }
         let mut database = inspect(self.client, config).await?;
         // If no schema was named, a table of this name in another schema is probably the intended one.
@@ -204,9 +204,9 @@ impl Setup<'_> {
         let created = self.create_objects(config, &mut database, shard_filter, gap == Gap::None).await;
         if let Gap::Undecided(mut diagnosis) = gap {
             if let Err(error) = created {
-                writeln!(self.out, "warning: not everything that is missing could be created: {error}")?;
+                writeln!(self.out, "warning: not all missing objects could be created: {error}")?;
             } else if inspect(self.client, config).await?.fingerprint != database.fingerprint {
-                let repaired = "the publication is repaired, and `walpost recover` is the next step";
+                let repaired = "the publication was repaired, and the next step is `walpost recover`";
                 diagnosis.reason = format!("{repaired}. Before the repair, {}", diagnosis.reason);
             }
             return Err(gap::decision_required(diagnosis));
@@ -223,10 +223,10 @@ impl Setup<'_> {
         }
         if !has_schema {
             let problem = match database.is_forbidden() {
-                true => "read schema walpost, so its relay will not start",
-                false => "create schema walpost, so gap detection is off",
+                true => "read the schema walpost, so its relay will not start",
+                false => "create the schema walpost, so gap detection is off",
             };
-            let remedy = "run setup as the owner of the database, with --grants for the relay's role";
+            let remedy = "run `walpost setup` as the owner of the database, with --grants for the relay's role";
             return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
         }
         if gap != Gap::None || database.checkpoint.is_none() {
@@ -247,15 +247,15 @@ impl Setup<'_> {
     async fn check_server(&mut self, server: &ServerFacts, database: &Inspection) -> CommandResult {
         require_primary(database)?;
         if let Some(level) = server.settings.get("wal_level").filter(|level| !server.decodes_at(&level.setting)) {
-            let pending = if level.pending_restart { " (a new value is set and waits for the restart)" } else { "" };
-            let reason = format!("wal_level is {}, and logical decoding needs logical{pending}", level.setting);
+            let pending = if level.pending_restart { " (a new value takes effect at the next restart)" } else { "" };
+            let reason = format!("wal_level is {}, but logical decoding requires wal_level = logical{pending}", level.setting);
             return refuse(reason, server.provider().logical_decoding());
         }
         let limit = server.number("max_replication_slots").unwrap_or(i64::MAX);
         let slots: Vec<&str> = server.slots.iter().map(|slot| slot.name.as_str()).collect();
         if database.slot.is_none() && slots.len() as i64 >= limit {
-            let reason = format!("all replication slots of the server are taken ({limit}: {})", slots.join(", "));
-            return refuse(reason, "drop one that is not needed, or raise max_replication_slots and restart");
+            let reason = format!("all replication slots of the server are in use ({limit}: {})", slots.join(", "));
+            return refuse(reason, "drop a slot that is not needed, or raise max_replication_slots and restart the server");
         }
         if let Some(role) = &self.args.grants
             && !server::role_exists(self.client, role).await?
@@ -270,7 +270,7 @@ impl Setup<'_> {
     async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> CommandResult {
         let (slot, relay) = (&config.postgres.slot, &config.name);
         let Some(checkpoint) = &mut database.checkpoint else {
-            return Ok(writeln!(self.out, "checkpoint of slot {slot}: there is none, so nothing to adopt")?);
+            return Ok(writeln!(self.out, "checkpoint of slot {slot}: it does not exist, so there is nothing to adopt")?);
         };
         require_free(database.slot.as_ref())?;
         checkpoint::adopt(self.client, slot, relay).await?;
@@ -278,8 +278,7 @@ impl Setup<'_> {
         let before = std::mem::replace(&mut checkpoint.relay_name, relay.clone());
         Ok(writeln!(
             self.out,
-            "checkpoint of slot {slot}: adopted by {relay:?} (was {before:?}, Kafka cluster {cluster}); the next run \
-             binds it to its Kafka cluster"
+            "checkpoint of slot {slot}: adopted by {relay:?} (previously {before:?}, Kafka cluster {cluster}); the next run binds it to the configured Kafka cluster"
         )?)
     }
 
@@ -309,8 +308,8 @@ impl Setup<'_> {
                 Err(error) if step.kind == StepKind::Schema && step_failed_with(&error, "42501") => {
                     has_schema = database.lacks_added_tables;
                     if has_schema {
-                        let remedy = "run setup as the owner of schema walpost";
-                        writeln!(self.out, "warning: this role may not add the tables for clean-up; {remedy}")?;
+                        let remedy = "run `walpost setup` as the owner of the schema walpost";
+                        writeln!(self.out, "warning: this role may not create the tables for cleanup; {remedy}")?;
                     }
                 }
                 result => result?,

@@ -30,7 +30,7 @@ pub struct SlotHeld {
 
 impl From<SlotHeld> for CommandError {
     fn from(held: SlotHeld) -> CommandError {
-        CommandError::caused_by(exit::TEMPORARY, held).with_remedy("stop that relay first, then run this again")
+        CommandError::caused_by(exit::TEMPORARY, held).with_remedy("stop that relay first, and then run this command again")
     }
 }
 
@@ -74,7 +74,7 @@ pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotHeld> {
 pub async fn lock(client: &Client, slot: &str, activity: &str) -> CommandResult {
     let Some(holder) = recovery::lock(client, slot).await? else { return Ok(()) };
     let reason = format!("slot {slot} is being {activity} by {holder}");
-    Err(CommandError::new(exit::TEMPORARY, reason, "let that finish, or end it and run this again"))
+    Err(CommandError::new(exit::TEMPORARY, reason, "wait for that command to finish or stop it, and then run this command again"))
 }
 
 /// Waits for `creation`, and reports the open transactions that delay it as `observer` sees them, except `own_pid`'s.
@@ -105,7 +105,7 @@ pub async fn wait_for_creation<T>(
         }
         if Instant::now() >= deadline {
             let reason = format!("slot {name} could not be created within {} s: {waiting}", limit.as_secs());
-            return Err(CommandError::new(exit::TEMPORARY, reason, "end them, or try again"));
+            return Err(CommandError::new(exit::TEMPORARY, reason, "end those transactions, or try again"));
         }
         report(format!("slot {name}: {waiting}"));
     }

@@ -74,8 +74,7 @@ fn installed_runbook() -> String {
 fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
     let slot = answer.status.slot.name.as_ref().filter(|slot| **slot != config.postgres.slot)?;
     Some(format!(
-        "the relay at {} reads slot {slot:?}, not {:?} as set here (postgres.slot, --slot): this is its status. \
-         Name the other relay's address with --http.",
+        "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is the status of another relay. Pass the address of the intended relay with --http.",
         answer.from, config.postgres.slot
     ))
 }
@@ -88,11 +87,11 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
     let remedy = match (error, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => {
             reason += ". The slot is lost";
-            "`walpost setup --accept-gap` prints what may be missing and makes a new one; then start the relay with `walpost run`."
+            "Run `walpost setup --accept-gap`, which prints the rows that may be missing and creates a new slot. Then start the relay with `walpost run`."
         }
         _ if slot.active == Some(true) => {
-            reason += ". But the slot is in use, so a relay reads it elsewhere";
-            "Name the address of that relay with --http."
+            reason += ". However, the slot is in use, so a relay is running elsewhere";
+            "Pass the address of that relay with --http."
         }
         (
             RequestError::Unauthorized(_)
@@ -100,15 +99,15 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
             | RequestError::Closed(_)
             | RequestError::Certificate { .. },
             _,
-        ) => "Give this command the http settings of the relay, or name another relay's address with --http.",
+        ) => "Run this command with the relay's http settings, or pass the address of another relay with --http.",
         (RequestError::Timeout(..) | RequestError::Unexpected(..), _) => {
-            "Name the address of the relay with --http, or start one with `walpost run`."
+            "Pass the address of the relay with --http, or start a relay with `walpost run`."
         }
         (_, Some(WalStatus::Unreserved)) => {
-            "Start it with `walpost run`, at once: the slot is above its cap. `walpost doctor` says how to give it room."
+            "Start the relay immediately with `walpost run`, because the slot exceeds max_slot_wal_keep_size. `walpost doctor` shows how to raise that limit."
         }
-        _ if slot_exists => "Start it with `walpost run`; the slot keeps what is committed meanwhile.",
-        _ => "Start it with `walpost run`; `walpost doctor` says what it lacks.",
+        _ if slot_exists => "Start the relay with `walpost run`. Until then, the slot retains all new rows.",
+        _ => "Start the relay with `walpost run`. `walpost doctor` reports any missing requirements.",
     };
     Status {
         reason: Some(reason),
@@ -262,7 +261,7 @@ mod tests {
         let slot = SlotStatus { active: Some(true), ..Default::default() };
         let text = printed(&config(None), false, Some((slot, None))).await;
         assert!(
-            text.contains("not_running") && text.contains("reads it elsewhere") && text.contains("--http"),
+            text.contains("not_running") && text.contains("is running elsewhere") && text.contains("--http"),
             "{text}"
         );
         assert!(!text.contains("unknown"), "{text}");

@@ -85,7 +85,7 @@ impl TailArgs {
             return Err(CommandError::new(
                 exit::USAGE,
                 "--compare reads the marks of the whole table",
-                "leave --shard out",
+                "omit --shard",
             ));
         }
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
@@ -110,10 +110,10 @@ impl TailArgs {
         };
         let (slot, stream) = opened.map_err(|_| {
             let reason = format!(
-                "reading could not begin within {} s: a new slot waits for all open transactions",
+                "could not start reading within {} s, because a new slot waits for all open transactions",
                 self.seconds
             );
-            CommandError::new(exit::TEMPORARY, reason, "end them, or allow more time (--seconds)")
+            CommandError::new(exit::TEMPORARY, reason, "end those transactions, or allow more time with --seconds")
         })??;
         let mut tail = Tail {
             stream,
@@ -142,15 +142,14 @@ impl TailArgs {
 
 fn describe(end: &StopReason, args: &TailArgs) -> String {
     match end {
-        StopReason::Signal => "ended as asked".to_owned(),
-        StopReason::TimeLimit => format!("ended after {} s (--seconds)", args.seconds),
-        StopReason::MessageLimit => "ended after as many as were asked for".to_owned(),
+        StopReason::Signal => "stopped by a signal".to_owned(),
+        StopReason::TimeLimit => format!("stopped after {} s (--seconds)", args.seconds),
+        StopReason::MessageLimit => "stopped at the requested number (--messages)".to_owned(),
         StopReason::WalLimit(bytes) => format!(
-            "ended because the server kept {} of log for this (--max-wal): the output was not read, or a transaction was open \
-             all the while",
+            "stopped because the slot retained {} of WAL (--max-wal); either the output was not being read, or a transaction stayed open",
             human_bytes(*bytes)
         ),
-        StopReason::OutputClosed => "ended because nobody reads the output".to_owned(),
+        StopReason::OutputClosed => "stopped because the output was closed".to_owned(),
     }
 }
 
@@ -165,7 +164,7 @@ async fn publications(control: &Session, config: &Config, table: &TableFacts) ->
     }
     for name in &names {
         if catalog::publication(control, control.server_version(), name, Some(table)).await?.is_none() {
-            let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement: `walpost setup --print` shows it, and a publication alone retains no WAL";
+            let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement that `walpost setup --print` shows; a publication without a slot retains no WAL";
             return Err(CommandError::new(exit::CONFIGURATION, format!("there is no publication {name}"), remedy));
         }
     }
@@ -185,7 +184,7 @@ async fn open(connector: &Connector, publications: &[String], messages: bool) ->
         let mut making = std::pin::pin!(connection.simple_query(&command));
         let mut pause = FIRST_PROGRESS;
         while timeout(pause, &mut making).await.ok().transpose()?.is_none() {
-            tracing::info!("waiting for the transactions that are open on the server");
+            tracing::info!("waiting for the transactions that are open on the server to end");
             pause = NEXT_PROGRESS;
         }
     }
@@ -325,7 +324,7 @@ impl Tail {
         while self.confirmed < reached {
             if ended.elapsed() > SETTLE_WITHIN {
                 let reason =
-                    format!("cannot compare: reading the WAL did not catch up with the marks within {SETTLE_WITHIN:?}");
+                    format!("cannot compare, because reading the WAL did not catch up with the marks within {SETTLE_WITHIN:?}");
                 return Err(CommandError::new(exit::TEMPORARY, reason, ""));
             }
             if self.process(args)? {

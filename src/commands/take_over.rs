@@ -58,14 +58,14 @@ impl TakeOverArgs {
             definition::forget_refused_run(client, config, checkpoint).await?;
         }
 
-        writeln!(out, "Step 1 of 4: creating what walpost needs. Leave the connector running.")?;
+        writeln!(out, "Step 1 of 4: creating the publication and the slot. Leave the connector running.")?;
         let args = SetupArgs { takes_over: true, grants: self.grants.clone(), ..SetupArgs::default() };
         Setup { client, args: &args, out }.run(config).await?;
         lock(client, own, "taken over or recovered").await?;
         let Ok(Some(recorded)) = checkpoint::read(client, own).await else {
             return refuse(
                 format!("slot {own} has no checkpoint"),
-                "run this as the owner of the database, with --grants",
+                "run this command as the owner of the database, with --grants",
             );
         };
         // A table that was added to an existing slot is published only from then on.
@@ -75,14 +75,14 @@ impl TakeOverArgs {
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         let unfinished = |reason: String| {
             let remedy = format!(
-                "keep the connector running, and run this again. Until then slot {own} retains WAL; `walpost teardown` drops it"
+                "keep the connector running, and run this command again. Until then, slot {own} retains WAL; `walpost teardown` drops it"
             );
             CommandError::new(exit::TEMPORARY, reason, remedy)
         };
         let position = tokio::select! {
             position = self.follow_connector(client, start, out) => position?,
             () = shutdown.asked() => return Err(unfinished("the takeover was interrupted".to_owned())),
-            () = sleep(self.timeout) => return Err(unfinished(format!("slot {theirs} was not handed over in time (--timeout)"))),
+            () = sleep(self.timeout) => return Err(unfinished(format!("the connector did not release slot {theirs} in time (--timeout)"))),
         };
 
         writeln!(out, "Step 4 of 4: copying the position of slot {theirs}.")?;
@@ -90,18 +90,15 @@ impl TakeOverArgs {
         // The checkpoint comes first, because a slot that is ahead of it counts as a gap.
         if !checkpoint::skip_to(client, own, position).await? {
             return refuse(
-                format!("a relay has streamed from slot {own} meanwhile"),
-                "nothing is lost; keep that relay running",
+                format!("a relay has streamed from slot {own} in the meantime"),
+                "no rows are lost; keep that relay running",
             );
         }
         slot::advance(client, own, position).await?;
         backlog::forget(client, own).await?;
         Ok(writeln!(
             out,
-            "slot {own}: continues from {position}, where the connector stopped\n\n\
-             Start `walpost run` now. It publishes again what the connector had published but not confirmed, with the same ids.\n\
-             Slot {theirs} is unchanged and retains WAL. When you no longer need the connector, drop it:\n  \
-             SELECT pg_drop_replication_slot('{theirs}');"
+            "slot {own}: continues from {position}, where the connector stopped\n\nStart `walpost run` now. It publishes the events that the connector had published but not confirmed again, with the same ids.\nSlot {theirs} is unchanged and retains WAL. When you no longer need the connector, drop its slot:\n  SELECT pg_drop_replication_slot('{theirs}');"
         )?)
     }
 
@@ -110,7 +107,7 @@ impl TakeOverArgs {
         let (own, name) = (&config.postgres.slot, &self.connector_slot);
         if own == name {
             return refuse(
-                format!("slot {own} is both the connector's and walpost's"),
+                format!("the connector and walpost cannot both use slot {own}"),
                 "set postgres.slot to another name",
             );
         }
@@ -118,9 +115,9 @@ impl TakeOverArgs {
             let slots = catalog::server::server(client).await?.slots;
             let names = Vec::from_iter(slots.iter().map(|slot| slot.name.as_str())).join(", ");
             let remedy = if names.is_empty() {
-                "check the address, because this server has no slots".to_owned()
+                "check the connection string, because this server has no slots".to_owned()
             } else {
-                format!("name one of {names}")
+                format!("name one of these slots: {names}")
             };
             return refuse(format!("there is no slot {name:?}"), remedy);
         };
@@ -132,11 +129,11 @@ impl TakeOverArgs {
         if shard_layout::read(client, own).await?.is_divided() {
             return refuse(
                 "the outbox is divided into shards",
-                "run `walpost teardown`, then this, and divide the outbox afterwards",
+                "run `walpost teardown`, then this command, and shard the outbox afterwards",
             );
         }
         if database.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_unused()) {
-            let remedy = "if walpost has replaced the connector, nothing is left to do; to start over, run `walpost teardown` first";
+            let remedy = "if walpost has replaced the connector, no further action is needed; to start over, run `walpost teardown` first";
             return refuse(format!("walpost has already streamed from slot {own}"), remedy);
         }
         Ok(require_free(database.slot.as_ref())?)
@@ -147,16 +144,16 @@ impl TakeOverArgs {
         let Some(table) = inspect(client, config).await?.table().cloned() else { return Ok(()) };
         for (publication, filter, is_read) in slot::row_filters(client, &self.connector_slot, &table).await? {
             let reason =
-                format!("the publication {publication} passes only the rows of {} for which {filter}", table.sql());
+                format!("the publication {publication} includes only the rows of {} for which {filter}", table.sql());
             let remedy = format!("set route.row_filter = {filter:?}");
             if is_read {
                 return refuse(
-                    format!("{reason}, so walpost would publish rows that the connector leaves out"),
+                    format!("{reason}, so walpost would publish rows that the connector skips"),
                     remedy,
                 );
             }
             if publication != config.postgres.publication {
-                writeln!(out, "warning: {reason}; if the connector reads it, interrupt this command, and {remedy}")?;
+                writeln!(out, "warning: {reason}; if the connector uses that publication, interrupt this command and {remedy}")?;
             }
         }
         Ok(())
@@ -170,7 +167,7 @@ impl TakeOverArgs {
         loop {
             let Some(theirs) = slot::facts(client, name).await? else {
                 // With slot.drop.on.stop. The connector has published at least up to what was seen last.
-                let remedy = "start the connector again, and check that it has lost no events; then run this again";
+                let remedy = "restart the connector and check that it has not lost any events, and then run this command again";
                 return passed
                     .map_or_else(|| refuse(format!("slot {name} was dropped before it reached {start}"), remedy), Ok);
             };
@@ -180,8 +177,7 @@ impl TakeOverArgs {
             if confirmed >= start && passed.replace(confirmed).is_none() {
                 writeln!(
                     out,
-                    "Step 3 of 4: stop the connector now, in an orderly way, so that it confirms what it has published. With Kafka \
-                     Connect:\n  curl -X PUT http://CONNECT:8083/connectors/NAME/stop\nWaiting until it has released slot {name}."
+                    "Step 3 of 4: stop the connector now. Stop it gracefully, so that it confirms the events that it has published. With Kafka Connect:\n  curl -X PUT http://CONNECT:8083/connectors/NAME/stop\nWaiting until the connector has released slot {name}."
                 )?;
             }
             if passed.is_some() && free_since.is_some_and(|since| now >= since + STOPPED_AFTER) {
@@ -191,15 +187,15 @@ impl TakeOverArgs {
                 report_at = now + NEXT_PROGRESS;
                 let advice = match theirs.active {
                     true => {
-                        "It confirms every offset.flush.interval.ms (a minute by default), and only after an event or a heartbeat."
+                        "The connector confirms every offset.flush.interval.ms (one minute by default), and only after an event or a heartbeat."
                     }
                     false => {
-                        "Nothing reads the slot. Start the connector, because walpost cannot send the events before that position."
+                        "The slot is inactive. Start the connector, because walpost cannot send the events before that position."
                     }
                 };
                 writeln!(
                     out,
-                    "slot {name}: is at {confirmed}, {} behind. {advice}",
+                    "slot {name}: at {confirmed}, {} behind. {advice}",
                     human_bytes(start.bytes_since(confirmed))
                 )?;
             }

@@ -33,17 +33,17 @@ impl TeardownArgs {
             return self.one_slot(client, config, console).await;
         }
         if config.shard.is_some() {
-            let remedy = "tear down the whole outbox, without --shard, or reshard it: `walpost setup --shards`";
-            return refuse("the rows of a single shard would no longer be published", remedy);
+            let remedy = "omit --shard to tear down the whole outbox, or reshard it with `walpost setup --shards`";
+            return refuse("if one shard were torn down, its rows would no longer be published", remedy);
         }
-        lock(client, outbox, "divided or recovered").await?;
+        lock(client, outbox, "resharded or recovered").await?;
         // All or none, for the same reason.
         for shard in &division.places {
             require_free(slot::facts(client, &shard.slot).await?.as_ref())?;
         }
         if !self.yes {
             let slots = counted(division.places.len() as u64, "slot");
-            writeln!(console, "This drops the outbox's {slots}; unsent rows will not be published.")?;
+            writeln!(console, "This drops the outbox's {slots}. Rows that have not been sent will not be published.")?;
             console.confirm(outbox, "tear it down")?;
         }
         for shard in &division.places {
@@ -71,13 +71,13 @@ impl TeardownArgs {
         if is_done(client, &database, name).await? {
             writeln!(
                 out,
-                "nothing to tear down: there is no slot {name}, no checkpoint, and no publication of its own"
+                "nothing to tear down: there is no slot {name}, no checkpoint, and no publication that belongs to this outbox"
             )?;
             return Ok(());
         }
         let keep_reason = other_use(client, &database, name).await?.or_else(|| {
             let owner = &database.publication.as_ref().filter(|publication| !publication.owned)?.owner;
-            Some(format!("it belongs to {owner}, who can drop it: DROP PUBLICATION {publication_name}"))
+            Some(format!("it belongs to {owner}, who can drop it with DROP PUBLICATION {publication_name}"))
         });
 
         writeln!(out, "This drops:")?;
@@ -87,13 +87,13 @@ impl TeardownArgs {
                 _ => None,
             };
             let rows = match waiting {
-                _ if self.handed_back => "rows in them are the polling relay's",
-                None => "rows in them will not be published",
-                Some(0) => "no row of the outbox is in them",
-                Some(rows) => &format!("rows in them that will not be published: {rows}"),
+                _ if self.handed_back => "the polling relay will publish its rows",
+                None => "its rows will not be published",
+                Some(0) => "it contains no outbox rows",
+                Some(rows) => &format!("rows in it that will not be published: {rows}"),
             };
             let unsent = slot.lag_bytes().unwrap_or(0).div_ceil(1 << 10);
-            writeln!(out, "  slot {name}: {unsent} KiB of WAL are not confirmed; {rows}")?;
+            writeln!(out, "  slot {name}: {unsent} KiB of WAL is unconfirmed; {rows}")?;
         }
         if let Some(checkpoint) = &database.checkpoint {
             writeln!(out, "  its checkpoint, confirmed up to {}", checkpoint.confirmed_lsn)?;
@@ -125,7 +125,7 @@ impl TeardownArgs {
         }
         Ok(writeln!(
             out,
-            "kept: the table, and schema walpost, which other relays and applications may use (DROP SCHEMA walpost CASCADE)"
+            "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove it, run DROP SCHEMA walpost CASCADE)"
         )?)
     }
 }
@@ -146,13 +146,13 @@ pub(super) async fn is_done(client: &Client, database: &Inspection, slot: &str) 
 async fn other_use(client: &Client, database: &Inspection, slot: &str) -> CommandResult<Option<String>> {
     let Some(publication) = &database.publication else { return Ok(None) };
     if !publication.is_only_for(&database.table_name) {
-        return Ok(Some("it carries more than the outbox".to_owned()));
+        return Ok(Some("it also includes other tables".to_owned()));
     }
     let slots = match checkpoint::sharing(client, slot, publication.oid).await {
         Err(QueryError::NotSetUp { .. }) => Vec::new(),
         slots => slots?,
     };
-    Ok((!slots.is_empty()).then(|| format!("it serves slot {} too", slots.join(", "))))
+    Ok((!slots.is_empty()).then(|| format!("slot {} also uses it", slots.join(", "))))
 }
 
 pub(super) async fn drop_publication(
@@ -162,6 +162,6 @@ pub(super) async fn drop_publication(
 ) -> CommandResult {
     let dropped = steps::drop_publication(client, &publication.name).await.map_err(CommandError::from);
     dropped
-        .map_err(|error| error.with_remedy(format!("run this as the publication's owner, {}", publication.owner)))?;
+        .map_err(|error| error.with_remedy(format!("run this command as the publication's owner, {}", publication.owner)))?;
     Ok(writeln!(out, "publication {}: dropped", quote_ident(&publication.name))?)
 }

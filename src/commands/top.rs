@@ -28,7 +28,7 @@ const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// Shows the relay until `q`, Esc, Ctrl-C or a signal.
 pub async fn run(config: &Config) -> CommandResult {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(CommandError::new(exit::USAGE, "this needs a terminal", "`walpost status` prints the same once"));
+        return Err(CommandError::new(exit::USAGE, "`walpost top` needs a terminal", "use `walpost status` to print the state once"));
     }
     let mut signal = pin!(background::first_signal(&[SIGTERM, SIGHUP])?);
     let _screen = FullScreenGuard::enter()?;

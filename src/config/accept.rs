@@ -57,7 +57,7 @@ impl Setting {
     /// Puts the value into the configuration, or says what is wrong with it. Gives back its plain form, which may be shown.
     pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if written::clean(text).is_empty()) {
-            return Err(format!("is empty: leave it out, or give it a value. {}", self.summary()));
+            return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }
         Ok(match &self.kind {
             Kind::Text(set) => Value::String(redact::addresses(&set(config, written::clean(text(raw, "a string")?))?)),
@@ -65,7 +65,7 @@ impl Setting {
             Kind::Sql(set) => Value::String(set(config, written::trim(text(raw, "a string")?))?),
             Kind::Joined(set) => Value::String(redact::addresses(&set(config, written::clean(&raw.joined()?))?)),
             Kind::Integer { min, max, set } => {
-                let number = amounts::integer(written::clean(text_or_number(raw, "a whole number")?), *min, *max)?;
+                let number = amounts::integer(written::clean(text_or_number(raw, "an integer")?), *min, *max)?;
                 set(config, number);
                 integer(number)
             }
@@ -139,7 +139,7 @@ fn secret(text: &str) -> Result<SecretSource, String> {
 fn text<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, String> {
     match raw {
         RawValue::Text(text) => Ok(text),
-        RawValue::Number(_) | RawValue::Bool(_) => Err(format!("{}: put it in quotes", raw.or_not(expected))),
+        RawValue::Number(_) | RawValue::Bool(_) => Err(format!("{}; put it in quotes", raw.or_not(expected))),
         other => Err(other.or_not(expected)),
     }
 }
@@ -155,7 +155,7 @@ fn text_or_number<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, Stri
 fn list(raw: &RawValue) -> Result<Vec<String>, String> {
     match raw {
         RawValue::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
-            Err("has an empty name in it".to_owned())
+            Err("contains an empty name".to_owned())
         }
         RawValue::List(items) => Ok(items.iter().map(|item| written::clean(item).to_owned()).collect()),
         RawValue::Text(text) => Ok(written::items(written::clean(text), &[';'])),
@@ -171,14 +171,14 @@ fn map(raw: &RawValue) -> Result<BTreeMap<String, String>, String> {
         RawValue::Text(text) => {
             for (name, value) in written::members(written::clean(text))? {
                 if map.insert(name.clone(), value).is_some() {
-                    return Err(format!("{name} is given twice"));
+                    return Err(format!("{name} is specified twice"));
                 }
             }
         }
         other => return Err(other.or_not("a table of strings")),
     }
     if map.iter().any(|(name, value)| name.is_empty() || value.is_empty()) {
-        return Err("has an empty name or value in it".to_owned());
+        return Err("contains an empty name or value".to_owned());
     }
     Ok(map)
 }

@@ -40,7 +40,7 @@ impl AmountKind {
         let (units, form) = match self {
             AmountKind::Time => (TIMES, "a duration such as 500ms, 25s, 1m, 1h or 7d"),
             AmountKind::Size => (SIZES, "a size such as 32MiB, 64MB or a number of bytes"),
-            AmountKind::Count => (COUNTS, "a whole number"),
+            AmountKind::Count => (COUNTS, "an integer"),
         };
         let bare = text.trim().trim_start_matches('+');
         if let Some(number) = scaled(bare, 1) {
@@ -52,7 +52,7 @@ impl AmountKind {
         {
             let unit = bare[number.len()..].to_ascii_uppercase();
             let number = number.trim_end();
-            return Err(format!("{number}{unit} is ambiguous: write {number}{unit}iB or {number}{unit}B"));
+            return Err(format!("{number}{unit} is ambiguous; write {number}{unit}iB or {number}{unit}B"));
         }
         let parts = if self == AmountKind::Time { iso(bare) } else { None };
         let amount = sum(parts.as_deref().unwrap_or(bare), units);
@@ -109,7 +109,7 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
 /// `500ms`, `25s`, `1m30s`, `7d`. A number alone is refused: it is seconds for some programs and milliseconds for others.
 pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
     let value = match AmountKind::Time.read(text)? {
-        (number @ 1.., false) => return Err(format!("{number} has no unit: write {number}s or {number}ms")),
+        (number @ 1.., false) => return Err(format!("{number} has no unit; write {number}s or {number}ms")),
         (milliseconds, _) => Duration::from_millis(milliseconds),
     };
     within(value, min, max, duration_text)
@@ -128,7 +128,7 @@ pub fn integer(text: &str, min: u64, max: u64) -> Result<u64, String> {
 fn within<T: PartialOrd + Copy>(value: T, min: T, max: T, text: fn(T) -> String) -> Result<T, String> {
     match min <= value && value <= max {
         true => Ok(value),
-        false => Err(format!("{} is out of bounds: {} to {}", text(value), text(min), text(max))),
+        false => Err(format!("{} is outside the range from {} to {}", text(value), text(min), text(max))),
     }
 }
 

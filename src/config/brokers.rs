@@ -13,8 +13,7 @@ pub struct Brokers {
 pub fn brokers(text: &str) -> Result<Brokers, String> {
     if fold(text).starts_with("endpointsb") {
         return Err(
-            "is the connection string of an Azure Event Hub: write its host, name.servicebus.windows.net:9093; \
-                    the string is the value of sasl.password, and sasl.username is $ConnectionString"
+            "is an Azure Event Hubs connection string; use its host instead, as in name.servicebus.windows.net:9093, and set sasl.password to the connection string and sasl.username to $ConnectionString"
                 .to_owned(),
         );
     }
@@ -30,23 +29,23 @@ pub fn brokers(text: &str) -> Result<Brokers, String> {
     }
     protocols.dedup();
     match protocols.as_slice() {
-        [] => Err("names no broker: write host:port".to_owned()),
+        [] => Err("contains no broker; write host:port".to_owned()),
         [protocol] => Ok(Brokers { list: list.join(","), protocol: *protocol }),
         _ => {
-            Err("names brokers with different protocols in front: leave them out, and set security.protocol".to_owned())
+            Err("contains brokers with different protocols; remove the prefixes, and set security.protocol".to_owned())
         }
     }
 }
 
 fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
-    const FORM: &str = "is not host:port; write a comma-separated list such as kafka-1:9092,kafka-2:9092";
+    const FORM: &str = "is not of the form host:port; write a comma-separated list such as kafka-1:9092,kafka-2:9092";
     let (protocol, address) = match text.split_once("://") {
         None => (None, text),
         Some((protocol, address)) => (self::protocol(protocol)?, address.trim_end_matches('/')),
     };
     let address = address.trim_end_matches('/');
     if address.contains('@') {
-        return Err("holds a login: set sasl.username and sasl.password instead, and write host:port alone");
+        return Err("contains credentials; write only host:port, and set sasl.username and sasl.password");
     }
     let (host, port) = match address.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
@@ -55,7 +54,7 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
             None => return Err(FORM),
         },
         None => match address.split_once(':') {
-            Some((_, port)) if port.contains(':') => return Err("needs brackets around an IPv6 address: [::1]:9092"),
+            Some((_, port)) if port.contains(':') => return Err("needs brackets around the IPv6 address, as in [::1]:9092"),
             Some((host, port)) => (host, Some(port)),
             None => (address, None),
         },
@@ -78,8 +77,7 @@ fn protocol(text: &str) -> Result<Option<&'static str>, &'static str> {
         "ssl" | "tls" => Ok(Some("ssl")),
         "saslplaintext" => Ok(Some("sasl_plaintext")),
         "saslssl" | "sasltls" => Ok(Some("sasl_ssl")),
-        _ => Err("starts with a protocol that is not PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; \
-                  leave it out: the property security.protocol decides"),
+        _ => Err("starts with a protocol other than PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; remove the prefix, and set security.protocol"),
     }
 }
 

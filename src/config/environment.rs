@@ -93,7 +93,7 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
         let source = SettingSource::Variable(name.clone());
         match target(name) {
             Some(target) if target.is_file() && written::clean(value).is_empty() => {
-                problems.push(Problem::at(&source, target.key(), "is empty: name a file, or unset it"));
+                problems.push(Problem::at(&source, target.key(), "is empty; set it to the path of a file, or unset it"));
             }
             Some(target) => entries.push(Assignment { raw: raw(&target, value), target, source }),
             None if name.starts_with(PREFIX) => problems.push(Problem::at(&source, "", unknown(name))),
@@ -147,9 +147,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 fn unknown(name: &str) -> String {
-    let wrong = "is not a variable of walpost";
+    let wrong = "is not a walpost variable";
     if let Some(base) = name.strip_suffix("_FILE").filter(|base| target(base).is_some()) {
-        return format!("{wrong}: only secrets can be given as a file; set {base}");
+        return format!("{wrong}, because only secrets can be read from a file; set {base}");
     }
     let rest = name.strip_prefix(PREFIX).unwrap_or(name);
     if let Some(property) = rest.strip_prefix("KAFKA_") {
@@ -161,7 +161,7 @@ fn unknown(name: &str) -> String {
     }
     match aliases::suggestion(rest) {
         Some(setting) => format!("{wrong}; did you mean {}? {}", setting.variable(), setting.summary()),
-        None => format!("{wrong}: unset it (`walpost config template` lists them all)"),
+        None => format!("{wrong}; unset it (`walpost config template` lists all variables)"),
     }
 }
 
@@ -176,7 +176,7 @@ pub(super) fn file_variable(environment: &Environment, problems: &mut Vec<Proble
     let value = written::clean(written::without_comment(environment.get(FILE_VARIABLE)?));
     if value.is_empty() {
         let source = SettingSource::Variable(FILE_VARIABLE.to_owned());
-        problems.push(Problem::at(&source, "", "is empty: name a file, or unset it"));
+        problems.push(Problem::at(&source, "", "is empty; set it to the path of a file, or unset it"));
         return None;
     }
     Some(written::path(value, Path::new("")))

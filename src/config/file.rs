@@ -57,7 +57,7 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     }
     if let Some(format) = layout::other_format(text) {
         let text = format!(
-            "is {format}, but has to be TOML: [postgres], and below it slot = \"walpost\" (`walpost config template` prints an example)"
+            "is {format}, but must be TOML, such as [postgres] followed by slot = \"walpost\" (`walpost config template` prints an example)"
         );
         problems.push(problem(None, text));
         return None;
@@ -122,7 +122,7 @@ impl TomlVisitor<'_> {
         } else if let Some(name) = key.strip_prefix("kafka.") {
             self.property(name, &key, value.get_ref(), source);
         } else if section.is_some() {
-            self.problems.push(Problem::at(&source, &key, format!("is a section: write [{key}]")));
+            self.problems.push(Problem::at(&source, &key, format!("is a section; write [{key}]")));
         } else {
             self.problems.push(unknown(&key, &source));
         }
@@ -150,7 +150,7 @@ impl TomlVisitor<'_> {
                 }
                 DeValue::Table(own) => self.further_table(name.to_string(), own, source),
                 _ => {
-                    let text = format!("is a section: write [{TABLES}.\"schema.table\"]");
+                    let text = format!("is a section; write [{TABLES}.\"schema.table\"]");
                     self.problems.push(Problem::at(&source, format!("{TABLES}.{name}"), text));
                 }
             }
@@ -163,7 +163,7 @@ impl TomlVisitor<'_> {
         let entries = std::mem::replace(&mut self.entries, before);
         for entry in &entries {
             if !matches!(entry.target, AssignmentTarget::Setting(setting) if further::is_of_a_table(setting)) {
-                let text = "cannot differ from table to table: set it for all of them".to_owned();
+                let text = "cannot differ between tables; set it outside of [tables]".to_owned();
                 let key = format!("{TABLES}.{name}.{}", entry.target.key());
                 self.problems.push(Problem::at(&entry.source, key, text));
             }
@@ -260,14 +260,14 @@ fn raw(value: &DeValue<'_>) -> RawValue {
         DeValue::Datetime(_) => RawValue::Other("a date or time"),
         DeValue::Array(items) => {
             let texts: Option<Vec<String>> = items.iter().map(|item| scalar(item.get_ref())).collect();
-            texts.map_or(RawValue::Other("an array of something else than strings"), RawValue::List)
+            texts.map_or(RawValue::Other("an array that contains values other than strings"), RawValue::List)
         }
         DeValue::Table(table) => {
             let texts: Option<BTreeMap<String, String>> = table
                 .iter()
                 .map(|(name, value)| Some((name.get_ref().to_string(), scalar(value.get_ref())?)))
                 .collect();
-            texts.map_or(RawValue::Other("a table of something else than strings"), RawValue::Map)
+            texts.map_or(RawValue::Other("a table that contains values other than strings"), RawValue::Map)
         }
     }
 }
@@ -286,21 +286,21 @@ fn unknown(key: &str, source: &SettingSource) -> Problem {
     let right = if let Some(setting) = aliases::suggestion(key) {
         let place = match setting.key.contains('.') || !key.contains('.') {
             true => "",
-            false => " It has no section: write it above the first line with a [section]",
+            false => " That setting has no section, so write it above the first [section] line",
         };
         format!("did you mean {}?{place}", setting.key)
     } else if let Some(section) = nearest(key, sections.chain([PROPERTIES])) {
         format!("did you mean {section}?")
     } else if let Some(property) = kafka::canonical(key) {
-        format!("librdkafka's properties go under [{PROPERTIES}]: \"{property}\"")
+        format!("librdkafka properties belong in [{PROPERTIES}]: \"{property}\"")
     } else {
         let text = format!(
-            "a key ({}, not shown) is not a setting of walpost: remove it (`walpost config template` lists them all)",
+            "a key ({}, not shown) is not a walpost setting; remove it (`walpost config template` lists all settings)",
             redact::length(key)
         );
         return Problem::at(source, "", text);
     };
-    Problem::at(source, key, format!("is not a setting of walpost; {right}"))
+    Problem::at(source, key, format!("is not a walpost setting; {right}"))
 }
 
 #[cfg(test)]
@@ -318,8 +318,8 @@ mod tests {
         let cases = [
             ("[window]\nmesages = 1", "walpost.toml:2: window.mesages: ", "did you mean window.messages?"),
             ("max_rows = \"x\"", "walpost.toml:1: max_rows: ", "did you mean parked.max_rows?"),
-            ("[postgres]\nname = \"x\"", "walpost.toml:2: postgres.name: ", "above the first line with a [section]"),
-            ("name: x", "walpost.toml: ", "is YAML, but has to be TOML"),
+            ("[postgres]\nname = \"x\"", "walpost.toml:2: postgres.name: ", "above the first [section] line"),
+            ("name: x", "walpost.toml: ", "is YAML, but must be TOML"),
             ("[windw]\nbytes = 1\nmessages = 2", "walpost.toml:1: windw: ", "did you mean window?"),
             ("\"linger.ms\" = 1", "walpost.toml:1: linger.ms: ", "[kafka.properties]"),
             ("[postgres]\ntable_file = \"x\"", "walpost.toml:2: ", "postgres.table"),

@@ -82,7 +82,7 @@ pub(super) fn add(
         known.insert(first, "postgres.table".to_owned());
     }
     if let Some(surplus) = tables.get(TABLES_MAX) {
-        let text = format!("is one too many: a relay takes {TABLES_MAX} further tables at most");
+        let text = format!("exceeds the limit of {TABLES_MAX} additional tables for one relay");
         problems.push(Problem::at(&surplus.source, section(&surplus.name), text));
         return;
     }
@@ -93,7 +93,7 @@ pub(super) fn add(
         let table = match TableName::parse(&name) {
             Ok(table @ TableName { schema: Some(_), .. }) => table,
             Ok(table) => {
-                problem(format!("needs the table's schema: [{TABLES}.\"public.{table}\"]"));
+                problem(format!("must include the table's schema, as in [{TABLES}.\"public.{table}\"]"));
                 continue;
             }
             Err(error) => {
@@ -102,7 +102,7 @@ pub(super) fn add(
             }
         };
         if let Some(other) = known.get(&table) {
-            problem(format!("is the same table as {other}: name each once"));
+            problem(format!("is the same table as {other}; list each table only once"));
             continue;
         }
         known.insert(table.clone(), section.clone());
@@ -175,12 +175,12 @@ mod tests {
     #[test]
     fn what_a_further_table_cannot_have_is_refused_with_its_line() {
         for (text, line, expected) in [
-            ("[tables.outbox]\n", 1, "needs the table's schema"),
+            ("[tables.outbox]\n", 1, "must include the table's schema"),
             ("[tables.\"a.b.c\"]\n", 1, "more than two parts"),
-            ("[tables.\"a.b\"]\npostgres.slot = \"x\"\n", 2, "cannot differ from table to table"),
+            ("[tables.\"a.b\"]\npostgres.slot = \"x\"\n", 2, "cannot differ between tables"),
             ("[tables.\"a.b\"]\ntpoic = \"x\"\n", 2, "did you mean route.topic"),
             ("[tables.\"a.b\"]\nafter_publish = \"burn\"\n", 2, "keep"),
-            ("[tables.\"a.b\"]\n[tables.\"A.B\"]\n", 2, "name each once"),
+            ("[tables.\"a.b\"]\n[tables.\"A.B\"]\n", 2, "list each table only once"),
             ("[postgres]\ntable = \"a.b\"\n[tables.\"a.b\"]\n", 3, "is the same table as postgres.table"),
             ("[tables]\na = 1\n", 2, "is a section"),
         ] {

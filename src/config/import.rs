@@ -113,7 +113,7 @@ impl Import<'_> {
     fn choice(&mut self, key: &str, names: &[&'static str]) -> &'static str {
         let Some(value) = self.value(key) else { return names[0] };
         names.iter().copied().find(|name| name.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {
-            self.refuse(key, format!("its value is not one of {}", names.join(", ")));
+            self.refuse(key, format!("its value must be one of {}", names.join(", ")));
             names[0]
         })
     }

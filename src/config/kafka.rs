@@ -150,7 +150,7 @@ pub fn variable(name: &str) -> String {
 /// Why this property is not passed on with this value; None: it is. The value of a secret is not part of the answer.
 pub fn refusal(canonical: &str, value: &str) -> Option<String> {
     if let Some((_, reason)) = OWNED.iter().find(|(name, _)| *name == canonical) {
-        return Some(format!("{canonical} is not passed on: {reason}"));
+        return Some(format!("{canonical} cannot be set: {reason}"));
     }
     if let Some((_, kept, reason)) = FIXED.iter().find(|(name, _, _)| *name == canonical) {
         let value = value.trim();
@@ -159,13 +159,13 @@ pub fn refusal(canonical: &str, value: &str) -> Option<String> {
         }
         let best = kept.first().copied().unwrap_or_default();
         let best = if canonical.starts_with("max.in.flight") { "1 to 5".to_owned() } else { format!("{best:?}") };
-        return Some(format!("{canonical} = {value:?} is refused: {reason}; leave it out, or set it to {best}"));
+        return Some(format!("{canonical} = {value:?} is not allowed: {reason}; remove the property, or set it to {best}"));
     }
     if words(names::CONSUMER).any(|name| name == canonical) {
-        return Some(format!("{canonical} is a property of consumers, and walpost is a producer: leave it out"));
+        return Some(format!("{canonical} is a consumer property, but walpost is a producer; remove it"));
     }
     if words(names::PROGRAM).any(|name| name == canonical) {
-        return Some(format!("{canonical} can only be set by a program: leave it out"));
+        return Some(format!("{canonical} can be set only through librdkafka's API; remove it"));
     }
     None
 }
@@ -178,14 +178,14 @@ pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window
     if let Some(messages @ 1..) = number("queue.buffering.max.messages")
         && messages < window.messages as u64
     {
-        let reason = format!("{messages} is below window.messages = {}: the queue has to hold it", window.messages);
+        let reason = format!("{messages} is below window.messages = {}, but the queue must be able to hold a full window", window.messages);
         problems.push(("queue.buffering.max.messages", reason));
     }
     if let Some(kbytes) = number("queue.buffering.max.kbytes")
         && kbytes.saturating_mul(1024) < window.bytes as u64
     {
         let needed = (window.bytes as u64).div_ceil(1024);
-        let reason = format!("{kbytes} is below window.bytes, {needed} kbytes: the queue has to hold it");
+        let reason = format!("{kbytes} is below window.bytes ({needed} kbytes), but the queue must be able to hold a full window");
         problems.push(("queue.buffering.max.kbytes", reason));
     }
     problems
@@ -198,13 +198,13 @@ pub fn is_like_one(name: &str) -> bool {
 
 /// What to say of a name that librdkafka does not have.
 pub fn unknown(name: &str) -> String {
-    let wrong = format!("{} is not a property of librdkafka", redact::name(name, passed_on().chain(java::names())));
+    let wrong = format!("{} is not a librdkafka property", redact::name(name, passed_on().chain(java::names())));
     if let Some(instead) = java::instead(name) {
         return format!("{wrong}: {instead}");
     }
     match nearest(name, passed_on()) {
         Some(name) => format!("{wrong}; did you mean {name}?"),
-        None => format!("{wrong}; its CONFIGURATION.md lists them"),
+        None => format!("{wrong}; librdkafka's CONFIGURATION.md lists all properties"),
     }
 }
 
@@ -214,8 +214,7 @@ pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
     (!properties.contains_key(PROTOCOL)).then(|| {
         format!(
-            "{set} is not used, because {PROTOCOL} is not set: the connections to Kafka are plain text without a \
-             login. Set it to sasl_ssl, or to sasl_plaintext without encryption"
+            "{set} is ignored, because {PROTOCOL} is not set, so walpost connects to Kafka without encryption or authentication. Set {PROTOCOL} to sasl_ssl, or to sasl_plaintext for authentication without encryption"
         )
     })
 }
@@ -230,7 +229,7 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
         return None;
     }
     match get("sasl.mechanism") {
-        None => Some(("sasl.mechanism", format!("is not set, and {protocol} needs it: {mechanisms}"))),
+        None => Some(("sasl.mechanism", format!("is not set, but {protocol} requires it; choose {mechanisms}"))),
         Some("OAUTHBEARER") => {
             if get("enable.sasl.oauthbearer.unsecure.jwt") == Some("true")
                 || get("sasl.oauthbearer.metadata.authentication.type").is_some_and(|kind| kind != "none")
@@ -238,9 +237,7 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
                 return None;
             }
             if get("sasl.oauthbearer.method") != Some("oidc") {
-                let text = "is not set, and nothing else gives tokens to OAUTHBEARER: set kafka.token_file, \
-                    kafka.token_command or kafka.aws_iam; or set it to oidc, with sasl.oauthbearer.token.endpoint.url, \
-                    sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
+                let text = "is not set, and OAUTHBEARER has no other source of tokens; set kafka.token_file, kafka.token_command or kafka.aws_iam, or set this property to oidc together with sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
                 return Some(("sasl.oauthbearer.method", text.to_owned()));
             }
             let mut needed = vec![TOKEN_ENDPOINT];
@@ -248,11 +245,11 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
                 needed.extend(["sasl.oauthbearer.client.id", "sasl.oauthbearer.client.secret"]);
             }
             let missing = needed.into_iter().find(|name| get(name).is_none())?;
-            Some((missing, "is not set, and sasl.oauthbearer.method = oidc needs it".to_owned()))
+            Some((missing, "is not set, but sasl.oauthbearer.method = oidc requires it".to_owned()))
         }
         Some(mechanism) => {
             let missing = ["sasl.username", "sasl.password"].into_iter().find(|name| get(name).is_none())?;
-            Some((missing, format!("is not set, and {mechanism} needs it")))
+            Some((missing, format!("is not set, but {mechanism} requires it")))
         }
     }
 }
@@ -317,8 +314,8 @@ mod tests {
             ("transactional.id", "x", "transactions"),
             ("bootstrap.servers", "h:9092", "kafka.brokers"),
             ("metadata.broker.list", "h:9092", "kafka.brokers"),
-            ("group.id", "x", "consumers"),
-            ("isolation.level", "read_committed", "consumers"),
+            ("group.id", "x", "consumer property"),
+            ("isolation.level", "read_committed", "consumer property"),
             ("enable.auto.commit", "false", "consumers"),
             ("dr_msg_cb", "x", "program"),
             ("opaque", "x", "program"),

@@ -189,10 +189,10 @@ fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
     for entry in entries {
         if let Some(first) = seen.insert((entry.source.layer(), entry.target.subject()), entry) {
             let other = match &first.source {
-                SettingSource::File { line: Some(line), .. } => format!("{} in line {line}", first.target.key()),
+                SettingSource::File { line: Some(line), .. } => format!("{} on line {line}", first.target.key()),
                 source => source.to_string(),
             };
-            let text = format!("{} is given twice, here and by {other}: keep one", entry.target.subject());
+            let text = format!("{} is specified twice, here and by {other}; remove one of them", entry.target.subject());
             problems.push(Problem::at(&entry.source, entry.target.key(), text));
         }
     }
@@ -293,7 +293,7 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
         && config.kafka.properties.get(kafka::PROTOCOL) != Some(&by_brokers)
     {
         let by_brokers = by_brokers.expose();
-        let text = format!("contradicts kafka.brokers, where {by_brokers}:// stands before a broker: leave that out");
+        let text = format!("contradicts the prefix {by_brokers}:// in kafka.brokers; remove that prefix");
         problems.push(Problem::at(&protocol.source, protocol.key.clone(), text));
     }
     effective.into_values().collect()
@@ -320,13 +320,11 @@ fn missing(config: &Config, environment: &Environment, needs: RequiredServers, p
         }
     };
     if needs.postgres && config.postgres.url.is_none() && !environment::names_a_database(environment) {
-        let text = "no database is named: give --database-url, WALPOST_DATABASE_URL (or _FILE), DATABASE_URL, libpq's \
-                    PGHOST and so on, or the file's postgres.url";
+        let text = "no database is configured; set --database-url, WALPOST_DATABASE_URL (or _FILE), DATABASE_URL, libpq's variables such as PGHOST, or postgres.url in the configuration file";
         missing("postgres.url", text);
     }
     if needs.kafka && config.kafka.brokers.is_none() {
-        let text = "no Kafka broker is named: give --brokers, WALPOST_BROKERS, KAFKA_BOOTSTRAP_SERVERS, or the file's \
-                    kafka.brokers, such as localhost:9092";
+        let text = "no Kafka broker is configured; set --brokers, WALPOST_BROKERS, KAFKA_BOOTSTRAP_SERVERS, or kafka.brokers in the configuration file, for example to localhost:9092";
         missing("kafka.brokers", text);
     }
 }
@@ -335,23 +333,20 @@ fn warnings(given: &CommandLineSettings, config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     let address = given.settings.iter().find(|(key, _, _)| *key == "postgres.url");
     if address.is_some_and(|(_, _, address)| values::holds_password(address.expose())) {
-        let text = "--database-url holds a password that other users of this machine can see in its list of processes; \
-                    WALPOST_DATABASE_URL, or WALPOST_POSTGRES_PASSWORD_FILE, keep it to this process";
+        let text = "--database-url contains a password, which other users of this machine can see in the process list; use WALPOST_DATABASE_URL or WALPOST_POSTGRES_PASSWORD_FILE instead";
         warnings.push(text.to_owned());
     }
     let secrets = given.properties.iter().filter_map(|(name, _)| kafka::canonical(name));
     for name in secrets.filter(|name| kafka::is_secret(name)) {
         let variable = kafka::variable(name);
         warnings.push(format!(
-            "--kafka {name} holds a secret that other users of this machine can see in its list of processes; \
-             {variable}, or {variable}_FILE, keep it to this process"
+            "--kafka {name} contains a secret, which other users of this machine can see in the process list; use {variable} or {variable}_FILE instead"
         ));
     }
     warnings.extend(kafka::unused_login(&config.kafka.properties));
     if config.feedback.interval > FEEDBACK_INTERVAL_WARN {
         warnings.push(format!(
-            "feedback.interval is {}: Postgres ends a connection that is silent for wal_sender_timeout (60s unless the \
-             server says otherwise), so keep it well below",
+            "feedback.interval is {}; keep it well below wal_sender_timeout (60s by default), after which Postgres closes a silent connection",
             amounts::duration_text(config.feedback.interval)
         ));
     }

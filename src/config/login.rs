@@ -53,10 +53,10 @@ impl TokenSettings {
     pub(super) fn set_command(&mut self, text: &str) -> Result<String, String> {
         let words = shlex::split(text).ok_or("has an unterminated quote, or ends with a backslash")?;
         if words.is_empty() {
-            return Err("names no program".to_owned());
+            return Err("does not name a program".to_owned());
         }
         if words.iter().any(|word| ["|", "||", "&&", ";", ">"].contains(&word.as_str())) {
-            return Err("contains a shell operator, but is run without a shell: write sh -c '...'".to_owned());
+            return Err("contains a shell operator, but is run without a shell; use sh -c '...'".to_owned());
         }
         self.command = Some(words.into_iter().map(Secret::new).collect());
         Ok(HIDDEN.to_owned())
@@ -73,18 +73,17 @@ pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], pr
     for (section, settings) in [("postgres", &config.postgres.token), ("kafka", &config.kafka.token)] {
         match Vec::from_iter(settings.methods()).as_slice() {
             [first, second, ..] => {
-                refuse(section, second, format!("cannot be combined with {section}.{}: keep one", first.key()));
+                refuse(section, second, format!("cannot be combined with {section}.{}; remove one of them", first.key()));
             }
             [method @ TokenMethod::AwsIam] if !cfg!(feature = "aws") => {
-                let text = "is not available, because this walpost was built without the Cargo feature `aws`: use a \
-                            released binary, or build with the default features";
+                let text = "is not available, because this binary was built without the Cargo feature `aws`; use a released binary, or build with the default features";
                 refuse(section, method, text.to_owned());
             }
             _ => {}
         }
     }
     if let (Some(method), Some(_)) = (config.postgres.token.method(), &config.postgres.password) {
-        refuse("postgres", &method, "cannot be combined with postgres.password: keep one".to_owned());
+        refuse("postgres", &method, "cannot be combined with postgres.password; remove one of them".to_owned());
     }
     let Some(method) = config.kafka.token.method() else { return };
     let properties = &mut config.kafka.properties;
@@ -98,7 +97,7 @@ pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], pr
     ];
     for (name, allowed) in allowed {
         if let Some(value) = properties.get(name).map(Secret::expose).filter(|value| !allowed.contains(value)) {
-            refuse("kafka", &method, format!("cannot be combined with {name} = {value}: remove that property"));
+            refuse("kafka", &method, format!("cannot be combined with {name} = {value}; remove that property"));
         }
     }
 }

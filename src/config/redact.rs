@@ -75,7 +75,7 @@ pub fn path(path: &Path) -> String {
     let exists = |folder: &&Path| folder.exists() && folder.components().any(|part| part != Component::RootDir);
     let shown = path.ancestors().skip(1).find(exists).map(Path::to_path_buf).unwrap_or_default();
     let rest: PathBuf = path.strip_prefix(&shown).unwrap_or(path).to_path_buf();
-    let hidden = format!("({}, not shown, as it may be the secret itself)", length(&rest.to_string_lossy()));
+    let hidden = format!("({}, not shown, because it may be the secret itself)", length(&rest.to_string_lossy()));
     if shown.as_os_str().is_empty() { hidden } else { format!("{}/{hidden}", shown.display()) }
 }
 

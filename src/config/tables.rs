@@ -26,9 +26,9 @@ fn with_variables(template: &str, environment: &Environment) -> Result<String, S
         && let Some((name, after)) = after.split_once('}')
     {
         let value =
-            environment.get_foreign(name).ok_or_else(|| format!("needs the variable {name}, which is not set"))?;
+            environment.get_foreign(name).ok_or_else(|| format!("uses the variable {name}, which is not set"))?;
         if value.contains(['{', '}']) {
-            return Err(format!("needs the variable {name}, whose value has a brace, which no topic name can have"));
+            return Err(format!("uses the variable {name}, whose value contains a brace, which is not allowed in a topic name"));
         }
         text.extend([before, value.trim()]);
         rest = after;
@@ -46,6 +46,6 @@ mod tests {
         let topic = |template| with_variables(template, &environment);
         assert_eq!(topic("{env:STAGE}.{aggregate_type}.{env:STAGE}").unwrap(), "dev.{aggregate_type}.dev");
         assert!(topic("{env:OTHER}").unwrap_err().contains("OTHER, which is not set"));
-        assert!(topic("{env:ODD}").unwrap_err().contains("has a brace"));
+        assert!(topic("{env:ODD}").unwrap_err().contains("contains a brace"));
     }
 }

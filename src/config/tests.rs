@@ -261,7 +261,7 @@ fn all_problems_are_reported_at_once_each_with_its_place() {
         ("walpost.toml:5: window.messages: ", "1 to 10000000"),
         ("walpost.toml:7: kafka.properties.acks: ", "in-sync"),
         ("walpost.toml:8: kafka.properties.max.request.size: ", "message.max.bytes"),
-        ("--slot: ", "1 to 63 of a-z, 0-9 and _"),
+        ("--slot: ", "1 to 63 lowercase letters"),
         ("--kafka: ", "did you mean linger.ms?"),
         ("WALPOST_FEEDBACK_INTERVAL: ", "5s or 5ms"),
         ("WALPOST_SLOTT: ", "did you mean WALPOST_SLOT?"),
@@ -382,7 +382,7 @@ fn one_layer_may_say_a_thing_only_once() {
         problems(from_file("[kafka.properties]\n\"linger.ms\" = 1\n\"queue.buffering.max.ms\" = 2")),
     ];
     for problems in twice {
-        assert!(matches!(problems.as_slice(), [one] if one.contains("given twice")), "{problems:?}");
+        assert!(matches!(problems.as_slice(), [one] if one.contains("specified twice")), "{problems:?}");
     }
     // Different layers do not contradict each other, and a file that does not count need not exist.
     let file =

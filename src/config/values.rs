@@ -78,13 +78,13 @@ pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
             _ => return Err(none_of(&name, "partitions or replication", ["partitions", "replication"].into_iter())),
         };
         if is_repeated {
-            return Err(format!("{name} is given twice"));
+            return Err(format!("{name} is specified twice"));
         }
     }
     match (partitions, replication) {
         (Some(partitions), Some(replication)) => Ok(TopicsCreate::Create { partitions, replication }),
-        (None, _) => Err("partitions is missing: write both, partitions=6,replication=3".to_owned()),
-        (_, None) => Err("replication is missing: write both, partitions=6,replication=3".to_owned()),
+        (None, _) => Err("partitions is missing; specify both numbers, as in partitions=6,replication=3".to_owned()),
+        (_, None) => Err("replication is missing; specify both numbers, as in partitions=6,replication=3".to_owned()),
     }
 }
 
@@ -93,8 +93,8 @@ pub fn slot_name(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
     if !(1..=63).contains(&text.len()) || !text.bytes().all(legal) {
         let wrong = redact::first(text, |c| !c.is_ascii() || !legal(c as u8));
-        let wrong = wrong.map(|wrong| format!("; it has {wrong}")).unwrap_or_default();
-        return Err(format!("{} cannot be a slot's name: 1 to 63 of a-z, 0-9 and _{wrong}", redact::value(text)));
+        let wrong = wrong.map(|wrong| format!(", but it has {wrong}")).unwrap_or_default();
+        return Err(format!("{} is not a valid slot name: it must consist of 1 to 63 lowercase letters, digits and underscores{wrong}", redact::value(text)));
     }
     Ok(())
 }
@@ -102,7 +102,7 @@ pub fn slot_name(text: &str) -> Result<(), String> {
 /// A name of SQL, unquoted: Postgres keeps 63 bytes and would cut the rest off silently.
 pub fn sql_name(text: &str) -> Result<(), String> {
     if !(1..=63).contains(&text.len()) || text.contains('\0') {
-        return Err(format!("{} cannot be a name in Postgres: 1 to 63 bytes", redact::value(text)));
+        return Err(format!("{} is not a valid Postgres name: it must have 1 to 63 bytes", redact::value(text)));
     }
     Ok(())
 }
@@ -113,7 +113,7 @@ pub fn table_name(text: &str) -> Result<String, String> {
     match TableName::parse(text) {
         Err(error) => Err(error.to_string()),
         Ok(TableName { schema: None, name }) if name.contains('.') => {
-            Err(format!("{text} is one name with a dot in it: write {name}, or its schema before it"))
+            Err(format!("{text} is a single name that contains a dot; write {name} without quotes, or put the schema in front of it"))
         }
         // Quotes without need.
         Ok(table) if text.starts_with('"') && !table.to_string().contains('"') => Ok(table.to_string()),
@@ -126,7 +126,7 @@ pub fn web_address(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest {
         Some(rest) if !rest.starts_with(['/', ':']) && !rest.is_empty() => printable(text),
-        _ => Err(format!("{} is not the address of a web server: write http://host:port", redact::value(text))),
+        _ => Err(format!("{} is not an HTTP URL; write http://host:port", redact::value(text))),
     }
 }
 
@@ -135,7 +135,7 @@ pub fn printable(text: &str) -> Result<(), String> {
         return Err("is empty".to_owned());
     }
     if text.chars().any(char::is_control) {
-        return Err(format!("{} holds a control character", redact::value(text)));
+        return Err(format!("{} contains a control character", redact::value(text)));
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ pub fn log_filter(text: &str) -> Result<String, String> {
         };
         if !LEVELS.contains(&level) {
             let levels = alternatives(LEVELS);
-            let expected = format!("a level ({levels}), nor target=level such as walpost=debug,info");
+            let expected = format!("a level ({levels}) or a list of directives such as walpost=debug,info");
             return Err(none_of(level, &expected, LEVELS.into_iter()));
         }
         directives.push(format!("{target}{level}"));
@@ -232,7 +232,7 @@ mod tests {
     fn names_follow_the_rules_of_postgres() {
         assert!(slot_name(&"a".repeat(63)).is_ok() && slot_name("walpost_2").is_ok());
         for wrong in ["", "Walpost", "wal-post", "wal post", "é", &"a".repeat(64)] {
-            assert!(slot_name(wrong).unwrap_err().contains("1 to 63 of a-z, 0-9 and _"), "{wrong}");
+            assert!(slot_name(wrong).unwrap_err().contains("1 to 63 lowercase letters"), "{wrong}");
         }
         assert!(sql_name("Odd Name").is_ok());
         assert!(table_name("app.\"Odd Name\"").is_ok());

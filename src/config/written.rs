@@ -50,21 +50,21 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
         return Ok(inside);
     }
     if text.contains(['\n', '\r']) {
-        return Err("has a line break in it: a secret is one line");
+        return Err("contains a line break, but a secret must be a single line");
     }
     if text.contains("://") {
         return Ok(without_comment(text));
     }
     if serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
-        return Err("is a JSON object: write the one value of it that is the secret");
+        return Err("is a JSON object; use only the field that contains the secret");
     }
     if let [_, port, _, _, _] = text.split(':').collect::<Vec<_>>().as_slice()
         && (*port == "*" || port.parse::<u16>().is_ok())
     {
-        return Err("is a line of a .pgpass file: write the password alone, or name that file with PGPASSFILE");
+        return Err("is a line of a .pgpass file; use only the password, or set PGPASSFILE to that file");
     }
     match text.contains(" # ") {
-        true => Err("holds ` # `: remove the comment, or put the value in quotes where that is a part of the secret"),
+        true => Err("contains ` # `; remove the comment, or put the value in quotes if these characters are part of the secret"),
         false => Ok(text),
     }
 }
@@ -105,7 +105,7 @@ pub fn members(text: &str) -> Result<Vec<(String, String)>, String> {
     let text = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
     let member = |(index, item): (usize, &String)| match item.split_once('=') {
         Some((name, value)) => Ok((clean(name).to_owned(), clean(value).to_owned())),
-        None => Err(format!("part {} is not name=value", index + 1)),
+        None => Err(format!("item {} is not of the form name=value", index + 1)),
     };
     items(text, &[]).iter().enumerate().map(member).collect()
 }
@@ -130,17 +130,17 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes[2..].as_chunks::<2>();
         let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-        text.ok().filter(|_| rest.is_empty()).ok_or_else(|| wrong("the file begins as UTF-16, but is none".to_owned()))
+        text.ok().filter(|_| rest.is_empty()).ok_or_else(|| wrong("the file has a UTF-16 byte order mark, but is not valid UTF-16".to_owned()))
     };
     match bytes.as_slice() {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => Err(wrong("the file is UTF-16 without its mark: save it as UTF-8".to_owned())),
+        [first, 0, ..] if *first != 0 => Err(wrong("the file is UTF-16 without a byte order mark; save it as UTF-8".to_owned())),
         _ => {
             let text = String::from_utf8(bytes).map_err(|error| {
                 let valid = error.utf8_error().valid_up_to();
                 let line = error.as_bytes()[..valid].iter().filter(|byte| **byte == b'\n').count() + 1;
-                wrong(format!("line {line} is not UTF-8: save the file as UTF-8"))
+                wrong(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
             })?;
             Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
         }
@@ -224,7 +224,7 @@ mod tests {
         let header = [("type".to_owned(), "text/html; charset=utf-8".to_owned()), ("b".to_owned(), "c".to_owned())];
         assert_eq!(members("type=text/html; charset=utf-8, b='c'").unwrap(), header);
         assert_eq!(members("{\"b\": \"c\"}").unwrap(), header[1..]);
-        assert!(members("a=b,hunter2").unwrap_err().contains("part 2"));
+        assert!(members("a=b,hunter2").unwrap_err().contains("item 2"));
     }
 
     #[test]
@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(read(&little.collect::<Vec<_>>()).unwrap(), "é\r\n");
         assert_eq!(read(&big.collect::<Vec<_>>()).unwrap(), "é\r\n");
         assert_eq!(read("\u{feff}é".as_bytes()).unwrap(), "é");
-        assert!(read(b"a\nb\xe9").unwrap_err().to_string().contains("line 2 is not UTF-8"));
+        assert!(read(b"a\nb\xe9").unwrap_err().to_string().contains("line 2 is not valid UTF-8"));
         assert!(read(&[0xff, 0xfe, 0x41]).is_err());
     }
 }

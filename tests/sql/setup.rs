@@ -13,8 +13,8 @@ async fn setup_makes_everything_once_and_says_from_where_the_slot_streams() {
     let database = TestDatabase::new("setup").await;
     let said = database.setup(create_table()).await;
     let at = database.slot_at().await.unwrap();
-    assert!(said.contains(&format!("streams what commits from {at} on")), "{said}");
-    assert!(said.contains("already are not published"), "{said}");
+    assert!(said.contains(&format!("streams the rows that commit after {at}")), "{said}");
+    assert!(said.contains("Existing rows of"), "{said}");
     let record = database.record().await;
     assert_eq!(
         (record.confirmed_lsn, record.relay_name.as_str(), record.state),
@@ -103,7 +103,7 @@ async fn a_slot_without_a_checkpoint_is_taken_over_unchanged() {
     let at = slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
     database.insert().await;
     let said = database.setup(SetupArgs::default()).await;
-    assert!(said.contains(&format!("taken over as it is; it streams from {at}")), "{said}");
+    assert!(said.contains(&format!("adopted unchanged; it streams from {at}")), "{said}");
     assert!(said.contains("also publishes update, delete, truncate"), "{said}");
     assert_eq!(database.record().await.confirmed_lsn, at);
     database.clean_up().await;
@@ -137,7 +137,7 @@ async fn a_lost_slot_is_never_recreated_silently() {
     assert!(error.to_string().contains("--accept-gap"), "{error}");
     assert_eq!(database.slot_at().await, None);
     let said = database.setup(accept_gap()).await;
-    assert!(said.contains("of the rows that are in public.outbox_messages now, at most 2"), "{said}");
+    assert!(said.contains("at most 2 of the rows that are in public.outbox_messages now"), "{said}");
     assert!(said.contains(&record.confirmed_lsn.to_string()), "{said}");
     let after = database.record().await;
     assert!(after.epoch > record.epoch && after.confirmed_lsn > record.confirmed_lsn);

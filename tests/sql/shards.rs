@@ -146,7 +146,7 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     let divide = |count| SetupArgs { shards: Some(count), ..SetupArgs::default() };
     if database.version < COLUMN_LISTS {
         let error = database.setup_fails(divide(2)).await;
-        assert!(error.exit_code() == 78 && error.to_string().contains("has no row filters"), "{error:?}");
+        assert!(error.exit_code() == 78 && error.to_string().contains("does not support row filters"), "{error:?}");
         return database.clean_up().await;
     }
     let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) \
@@ -187,7 +187,7 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     walpost::store::checkpoint::end(&database.client, &database.slot).await.unwrap();
     assert!(shard_layout::closed(&database.client, &database.slot).await.unwrap());
     let said = database.setup(divide(2)).await;
-    assert!(said.contains("publication walpost: dropped") && said.contains("2 shards already"), "{said}");
+    assert!(said.contains("publication walpost: dropped") && said.contains("already has 2 shards"), "{said}");
     for shard in division.in_state(ShardState::Open) {
         slot::drop(&database.client, &shard.slot).await.unwrap();
     }

@@ -53,7 +53,7 @@ async fn teardown_keeps_a_publication_that_serves_others() {
         .await;
     let (result, said) = database.teardown(true, None).await;
     result.unwrap();
-    assert!(said.contains("kept, because it serves slot shard_2 too"), "{said}");
+    assert!(said.contains("kept, because slot shard_2 also uses it"), "{said}");
     database
         .sql("DELETE FROM walpost.checkpoint; CREATE TABLE other (id int); ALTER PUBLICATION walpost ADD TABLE other")
         .await;

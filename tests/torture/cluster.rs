@@ -40,7 +40,7 @@ const SHUTDOWN_MAX: Duration = seconds(30);
 const STOP_MAX: Duration = seconds(30);
 
 /// walpost logs this after it has installed its signal handlers. Until then it dies of SIGTERM like any other process.
-const HANDLES_SIGNALS: &str = "walpost starts";
+const HANDLES_SIGNALS: &str = "walpost is starting";
 
 pub struct Relay {
     /// `a` or `b`.

@@ -55,7 +55,7 @@ impl LoadGenerator<'_> {
                 ("key_count", &keys.to_string()),
                 ("text_bytes", &self.text_bytes().to_string()),
             ];
-            query::write(&session, "the scratch table").batch(&fill(statement!(bench, backlog), &words)).await?;
+            query::write(&session, "the temporary table").batch(&fill(statement!(bench, backlog), &words)).await?;
             progress(last.into());
         }
         Ok(end_of_wal().await?.bytes_since(before))
@@ -72,7 +72,7 @@ impl LoadGenerator<'_> {
         let (started, rows, keys) = (Instant::now(), &AtomicU64::new(0), i64::from(self.args.keys));
         let every = Duration::from_secs(1) * writers / self.args.rate;
         let tasks = (0..).zip(sessions).map(|(index, session)| async move {
-            let failed = |error| query::write(&session, "the scratch table").failed(error);
+            let failed = |error| query::write(&session, "the temporary table").failed(error);
             let insert = session.prepare(statement).await.map_err(failed)?;
             // Staggered: all at once would be a burst.
             let mut pace = interval_at(started + every * index / writers, every);

@@ -114,13 +114,11 @@ impl Bottleneck {
     fn meaning(self) -> &'static str {
         match self {
             Bottleneck::Postgres => {
-                "Postgres: walpost waited for its walsender, which decodes and sends on one core; fewer and larger \
-                 transactions cost it less a row"
+                "Postgres: walpost waited for the WAL sender, which decodes on one core; fewer and larger transactions are cheaper per row"
             }
-            Bottleneck::Walpost => "walpost: its loop was busy, on one core",
+            Bottleneck::Walpost => "walpost: the relay's main loop, which runs on one core, was busy",
             Bottleneck::Kafka => {
-                "Kafka: the window was full of records that no broker had acknowledged; more partitions, brokers that \
-                 are nearer, linger.ms and compression.type are what to try"
+                "Kafka: the window was full of unacknowledged records; try more partitions, closer brokers, linger.ms or compression.type"
             }
         }
     }
@@ -194,29 +192,29 @@ impl fmt::Display for BenchReport {
             let count = |value: f64| human_count(value.round() as u64);
             writeln!(
                 f,
-                "\nbacklog of {} rows of about {} bytes, {} a commit ({} of log)",
+                "\nbacklog of {} rows of about {} bytes, {} per commit ({} of WAL)",
                 human_count(backlog.rows),
                 self.payload_bytes,
                 human_count(backlog.rows_per_commit.into()),
                 human_bytes(backlog.wal_bytes)
             )?;
-            writeln!(f, "  first row   {:.2} s after the relay was started", backlog.first_after.as_secs_f64())?;
+            writeln!(f, "  first row   {:.2} s after the relay started", backlog.first_after.as_secs_f64())?;
             writeln!(
                 f,
                 "  drained     {} rows/s, {}/s of keys, values and headers",
                 count(backlog.rows_a_second()),
                 human_bytes(backlog.bytes_a_second().round() as u64)
             )?;
-            writeln!(f, "  its loop    {}", backlog.shares)?;
-            writeln!(f, "  the limit   {}", Bottleneck::of(backlog.shares).meaning())?;
+            writeln!(f, "  main loop   {}", backlog.shares)?;
+            writeln!(f, "  bottleneck  {}", Bottleneck::of(backlog.shares).meaning())?;
         }
         if let Some(steady) = &self.steady {
             let millis = |share| format!("{:.1}", steady.latencies.quantile(share).as_secs_f64() * 1e3);
-            writeln!(f, "\n{} commits/s of one row for {} s", human_count(steady.asked.into()), steady.seconds)?;
+            writeln!(f, "\n{} single-row commits/s for {} s", human_count(steady.asked.into()), steady.seconds)?;
             writeln!(f, "  written     {:.0} commits/s; acknowledged {:.0} rows/s", steady.reached, steady.published)?;
             writeln!(
                 f,
-                "  latency     p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {:.1} ms: from commit to acknowledgement",
+                "  latency     p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {:.1} ms, from commit to acknowledgement",
                 millis(0.5),
                 millis(0.9),
                 millis(0.99),
@@ -226,13 +224,13 @@ impl fmt::Display for BenchReport {
             if let Some(skew) = steady.clock_skew.filter(|skew| skew.abs() >= 0.001) {
                 writeln!(
                     f,
-                    "  clocks      Postgres' is {:.1} ms ahead of this machine's, and the latencies are too small by that",
+                    "  clock skew  the Postgres clock is {:.1} ms ahead of this machine, so the latencies are too low by that amount",
                     skew * 1e3
                 )?;
             }
-            writeln!(f, "  its loop    {}", steady.shares)?;
+            writeln!(f, "  main loop   {}", steady.shares)?;
             if !steady.kept_up() {
-                writeln!(f, "  the limit   Postgres: the writers did not reach the rate")?;
+                writeln!(f, "  bottleneck  Postgres: the writers did not reach the rate")?;
             }
         }
         Ok(())

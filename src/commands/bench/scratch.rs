@@ -38,8 +38,7 @@ impl ScratchOutbox {
         for slot in query::read(&session, "the slots").all::<String>(statement!(bench, left), &[]).await? {
             // Not a warning: those are hidden during the measurement.
             tracing::error!(
-                "slot {slot} belongs to a measurement, is unused, and retains WAL: unless another measurement is starting, one was \
-                 killed. Remove it with SELECT pg_drop_replication_slot('{slot}'), then the table and the publication of the same name"
+                "slot {slot} belongs to a benchmark, is inactive, and retains WAL. Unless another benchmark is starting, it was left by one that was killed. Remove it with SELECT pg_drop_replication_slot('{slot}'), and then drop the table and the publication of the same name"
             );
         }
         let schema_existed = query::read(&session, "the schemas").one(statement!(bench, schema), &[]).await?;
@@ -77,7 +76,7 @@ impl ScratchOutbox {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
         let created = Setup { client: &session, args, out: &mut std::io::stderr() }.one_slot(&self.config, None).await;
-        created.map_err(|error| error.context("the scratch table, slot and publication could not be created"))
+        created.map_err(|error| error.context("the temporary table, slot and publication could not be created"))
     }
 
     /// Deletes whatever was created: the slot first, because it holds the log.
@@ -85,8 +84,8 @@ impl ScratchOutbox {
         let name = self.name();
         let session = connector.sql("walpost bench").await.map_err(|error| {
             CommandError::from(error)
-                .context(format!("the scratch slot, publication, table and topic {name} are left"))
-                .with_remedy("drop them by hand once Postgres is reachable, the slot first: it retains WAL")
+                .context(format!("the temporary slot, publication, table and topic {name} could not be removed"))
+                .with_remedy("drop them manually once Postgres is reachable, starting with the slot, which retains WAL")
         })?;
         let client = &session.client;
         let teardown = self.tear_down(client).await;
@@ -94,22 +93,22 @@ impl ScratchOutbox {
         if !self.schema_existed {
             // Where it is not there, or not ours to drop, nothing was made in it.
             if let Err(error) = client.batch_execute(statement!(bench, schema_drop)).await {
-                tracing::debug!(%error, "schema walpost stays");
+                tracing::debug!(%error, "the schema walpost was not dropped");
             }
         }
         let (config, topic) = (self.config.clone(), self.name().to_owned());
         let deleted =
             tokio::task::spawn_blocking(move || AdminClient::alone(&config).map(|admin| admin.delete(&topic))).await;
         if let Ok(Ok(Err(error))) = deleted {
-            tracing::error!("the scratch topic {} could not be deleted: {error}; delete it by hand", self.name());
+            tracing::error!("the temporary topic {} could not be deleted: {error}; delete it manually", self.name());
         }
         teardown.map_err(|error| {
             error
-                .context(format!("the scratch slot and publication {name} could not be dropped"))
-                .with_remedy("drop them by hand, or the slot retains WAL")
+                .context(format!("the temporary slot and publication {name} could not be dropped"))
+                .with_remedy("drop them manually, because the slot retains WAL")
         })?;
         dropped.map_err(|error| {
-            CommandError::from(error).context(format!("the scratch table {name} must be dropped by hand"))
+            CommandError::from(error).context(format!("the temporary table {name} must be dropped manually"))
         })
     }
 

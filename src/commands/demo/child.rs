@@ -70,7 +70,7 @@ impl Child {
 
     /// Fails if it is no longer running.
     pub fn check(&mut self) -> CommandResult {
-        self.ended().map_or(Ok(()), |status| Err(self.failure(&format!("ended ({status})"))))
+        self.ended().map_or(Ok(()), |status| Err(self.failure(&format!("exited ({status})"))))
     }
 
     /// Waits until it exits with 0.
@@ -83,7 +83,7 @@ impl Child {
                 None => tokio::time::sleep(POLL_EVERY).await,
             }
         }
-        Err(self.failure(&format!("did not end within {WAIT_AT_MOST:?}")))
+        Err(self.failure(&format!("did not exit within {WAIT_AT_MOST:?}")))
     }
 
     /// Waits until `not_ready` has no more reason to give, and shows that reason meanwhile.

@@ -177,14 +177,14 @@ impl DeliveryReport {
     pub fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         if self.committed == 0 {
-            differences.push("nothing was committed, so nothing was shown".to_owned());
+            differences.push("no transaction was committed".to_owned());
         }
         let counts = [
-            (self.lost, "committed and did not arrive"),
-            (self.out_of_order, "arrived after a later one of their key"),
-            (self.rolled_back_arrived, "rolled back and arrived"),
-            (self.unknown, "arrived and were never written"),
-            (self.wrong_key, "arrived with another key than their row's"),
+            (self.lost, "were committed but did not arrive"),
+            (self.out_of_order, "arrived after a later message with the same key"),
+            (self.rolled_back_arrived, "were rolled back but arrived"),
+            (self.unknown, "arrived but were never written"),
+            (self.wrong_key, "arrived with the wrong key"),
         ];
         differences.extend(
             counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("messages that {what}: {count}")),

@@ -35,15 +35,14 @@ pub struct KafkaPrograms {
 impl PostgresPrograms {
     pub fn find() -> CommandResult<PostgresPrograms> {
         let unusable = |reason: String| {
-            let remedy = "run `make demo` in walpost's repository, which finds or fetches a Postgres and a Kafka, or install Postgres 14 \
-                          or newer (Debian, Ubuntu: apt-get install postgresql) and set PG_BINDIR to the folder with its programs";
+            let remedy = "run `make demo` in walpost's repository, which finds or downloads Postgres and Kafka; or install Postgres 14 or later (Debian, Ubuntu: apt-get install postgresql), and set PG_BINDIR to the directory that contains its programs";
             CommandError::new(exit::UNREACHABLE, reason, remedy)
         };
-        let not_found = "no Postgres was found on the PATH or in /usr/lib/postgresql/*/bin, and PG_BINDIR is not set";
+        let not_found = "Postgres was not found on the PATH or in /usr/lib/postgresql/*/bin, and PG_BINDIR is not set";
         let bindir = match env_value("PG_BINDIR").map(PathBuf::from) {
             Some(named) if has_postgres(&named) => named,
             Some(named) => {
-                return Err(unusable(format!("PG_BINDIR is {}, which lacks `postgres` or `initdb`", named.display())));
+                return Err(unusable(format!("PG_BINDIR is {}, which does not contain `postgres` and `initdb`", named.display())));
             }
             None => on_path("postgres")
                 // A link in a folder of links says little; the programs lie beside each other where it points to.
@@ -68,16 +67,16 @@ impl KafkaPrograms {
     /// Finds them, or says why there are none.
     pub fn find() -> Result<KafkaPrograms, String> {
         let classpath = env_value("KAFKA_CLASSPATH")
-            .ok_or("KAFKA_CLASSPATH does not name the jars of a broker (`make demo` fetches them)")?;
+            .ok_or("KAFKA_CLASSPATH does not name the jars of a broker (`make demo` downloads them)")?;
         let java =
             env_value("JAVA_HOME").map(|home| PathBuf::from(home).join("bin/java")).filter(|java| java.is_file());
-        let java = java.or_else(|| on_path("java")).ok_or("there is no Java on the PATH (`make deps` installs it)")?;
+        let java = java.or_else(|| on_path("java")).ok_or("Java is not on the PATH (`make deps` installs it)")?;
         let output = output_limited(Command::new(&java).arg("-version"));
-        let output = output.map_err(|error| format!("{} does not run: {error}", java.display()))?;
+        let output = output.map_err(|error| format!("cannot start {}: {error}", java.display()))?;
         // Java tells its version on standard error.
         match java_major(&String::from_utf8_lossy(&output.stderr)) {
             Some(major) if major < JAVA_MIN => {
-                return Err(format!("Java {major} is here, and Kafka 4 needs {JAVA_MIN} (`make deps` installs it)"));
+                return Err(format!("Java {major} is installed, but Kafka 4 needs Java {JAVA_MIN} (`make deps` installs it)"));
             }
             _ => {}
         }

@@ -63,7 +63,7 @@ impl Postgres {
     /// Makes a database cluster and starts it; returns when it takes connections.
     pub async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> CommandResult<Postgres> {
         let version = &programs.version;
-        screen.step(&format!("Postgres {version}: making a database (initdb)"))?;
+        screen.step(&format!("Postgres {version}: creating a database cluster (initdb)"))?;
         let owner = SystemUser::of_servers();
         let home = folder.path().join("postgres");
         let data = home.join("data");
@@ -92,7 +92,7 @@ impl Postgres {
             (state.lines().nth(7).map(str::trim) != Some("ready")).then(|| "still starting".to_owned())
         };
         child.wait_ready(screen, not_ready).await?;
-        screen.step(&format!("Postgres {version} is up at 127.0.0.1:{port}, with wal_level = logical"))?;
+        screen.step(&format!("Postgres {version} is running at 127.0.0.1:{port}, with wal_level = logical"))?;
         Ok(Postgres { url: format!("postgres://postgres@127.0.0.1:{port}/postgres"), password, _child: child })
     }
 }
@@ -115,12 +115,9 @@ impl Broker {
             Err(why) => {
                 let stand_in = MockBroker::start().map_err(failed("cannot start a broker"))?;
                 screen.warning(&format!(
-                    "This is NOT Apache Kafka: {why}.\n\
-                     Records go to a stand-in, the broker that the client library carries for its own tests. It shows\n\
-                     what walpost does, but no promise is tested on it. It leaves some questions unanswered, so a first\n\
-                     message and one after a restart take 10 s longer."
+                    "This is NOT Apache Kafka: {why}.\nRecords go to the mock broker of the Kafka client library instead. It shows what walpost does, but\nproves no guarantee. The mock broker ignores some requests, so the first message and the first\nmessage after a restart take 10 s longer."
                 ))?;
-                screen.step(&format!("the stand-in (not a Kafka) is up at {}", stand_in.brokers()))?;
+                screen.step(&format!("the mock broker (not Kafka) is running at {}", stand_in.brokers()))?;
                 Ok(Broker::StandIn(stand_in))
             }
         }
@@ -131,7 +128,7 @@ impl Broker {
             Some(version) => format!("Apache Kafka {version}"),
             None => "Apache Kafka".to_owned(),
         };
-        screen.step(&format!("{name}: formatting its storage and starting one broker (Java takes some seconds)"))?;
+        screen.step(&format!("{name}: formatting the storage and starting one broker, which takes a few seconds"))?;
         let (port, controller) = (free_port()?, free_port()?);
         let home = folder.path().join("kafka");
         let file = home.join("server.properties");
@@ -162,7 +159,7 @@ impl Broker {
             (!answers).then(|| "still starting".to_owned())
         };
         child.wait_ready(screen, not_ready).await?;
-        screen.step(&format!("{name} is up at {brokers}, with 3 partitions for a new topic"))?;
+        screen.step(&format!("{name} is running at {brokers}, and creates topics with 3 partitions"))?;
         Ok(Broker::Kafka { port, _child: child })
     }
 
@@ -244,8 +241,8 @@ fn spawn(
     Child::spawn(name, command, folder.path().join(format!("{name}.log")), stop).map_err(|error| match owner {
         Some(owner) if error.kind() == io::ErrorKind::PermissionDenied => {
             let what =
-                format!("cannot start {name} as {}, the user that Postgres runs as in place of root", owner.name);
-            let remedy = "its folder must be accessible to that user: run `make demo`, or run the demo as another user";
+                format!("cannot start {name} as the user {}, which the demo uses because Postgres refuses to run as root", owner.name);
+            let remedy = "make the program's directory accessible to that user, run `make demo`, or run the demo as another user";
             failed(what)(error).with_remedy(remedy)
         }
         _ => failed(format!("cannot start {name}"))(error),

@@ -17,12 +17,12 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
         return None;
     }
     Some(match check_modes(session, config, &modes).await {
-        Ok(table) => Check::ok(NAME, format!("published rows of {table} can be marked or deleted as the settings ask")),
+        Ok(table) => Check::ok(NAME, format!("published rows of {table} can be marked or deleted as configured")),
         Err(saw) => Check::fail(
             NAME,
             saw,
-            "rows that are in Kafka stay as they are, so unmarked rows pile up",
-            "fix what it names; rights: walpost setup --grants ROLE, as the owner and with the same settings",
+            "published rows are not marked or deleted, so they accumulate",
+            "fix the problem above; to grant missing privileges, run `walpost setup --grants ROLE` as the owner, with the same settings",
         ),
     })
 }
@@ -34,7 +34,7 @@ async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) 
         let cleaner = outbox::usable_cleaner(session, config, *mode).await.map_err(|error| error.to_string())?;
         table = cleaner.outbox.table.sql();
         if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
-            return Err(format!("the role may not {} {table}", mode.verb()));
+            return Err(format!("the role lacks the privilege to {} {table}", mode.verb()));
         }
     }
     // Constraints and triggers show only when rows are written, so the running relay is asked as well.

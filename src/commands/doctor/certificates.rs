@@ -17,7 +17,7 @@ pub(super) fn checks(config: &Config) -> Vec<Check> {
     let late: Vec<Check> =
         known.iter().filter_map(|(certificate, left)| Some(late(name, certificate, (*left)?))).collect();
     if late.is_empty() && !known.is_empty() {
-        return vec![Check::ok(name, format!("{} shown, none of which expires soon", known.len()))];
+        return vec![Check::ok(name, format!("{} configured, and none expires soon", known.len()))];
     }
     late
 }
@@ -27,30 +27,30 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
         Pem::File(path) => path.display().to_string(),
         Pem::Text(_) | Pem::InUse(_) => "ssl.certificate.pem".to_owned(),
     };
-    let in_place = "replace it; the next connection uses the new one";
+    let in_place = "replace the certificate; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {
         CertificatePeer::Http => {
-            ("clients of the admin server", "clients that verify it then get no metrics and no status", in_place)
+            ("clients of the admin server", "clients that verify an expired certificate cannot read the metrics or the status", in_place)
         }
         CertificatePeer::Postgres => {
-            ("Postgres", "the server then refuses new connections, and nothing is read", in_place)
+            ("Postgres", "Postgres rejects new connections with an expired certificate, so no rows can be read", in_place)
         }
         CertificatePeer::Kafka => (
             "Kafka",
-            "the brokers then refuse new connections, and nothing is published",
+            "the brokers reject new connections with an expired certificate, so no rows can be published",
             match certificate.pem {
-                Pem::File(_) => "replace it; a relay reads the file again automatically",
-                _ => "replace it, and restart the relay",
+                Pem::File(_) => "replace the certificate; the relay reloads the file automatically",
+                _ => "replace the certificate, and restart the relay",
             },
         ),
     };
     if left <= 0.0 {
         return Check::fail(
             name,
-            format!("{place}, shown to {whom}, expired {} ago", human_estimate(-left)),
+            format!("{place}, which walpost presents to {whom}, expired {} ago", human_estimate(-left)),
             why,
             remedy,
         );
     }
-    Check::warn(name, format!("{place}, shown to {whom}, expires in {}", human_estimate(left)), why, remedy)
+    Check::warn(name, format!("{place}, which walpost presents to {whom}, expires in {}", human_estimate(left)), why, remedy)
 }

@@ -29,7 +29,7 @@ pub fn failed(address: &str, error: &ConnectError, replication: &Replication) ->
     let mut checks = vec![Check::fail(
         "connection.sql",
         format!("{address}: {}", error.text()),
-        "walpost reads the catalog and keeps its checkpoint over an SQL session",
+        "walpost needs a SQL connection to read the catalog and to store its checkpoint",
         error.remedy(),
     )];
     checks.push(match replication {
@@ -47,7 +47,7 @@ pub fn checks(
     identity: &DatabaseIdentity,
     replication: &Replication,
 ) -> Vec<Check> {
-    let mut checks = vec![Check::ok("connection.sql", format!("{address}, reached as {target}"))];
+    let mut checks = vec![Check::ok("connection.sql", format!("{address}, connected to {target}"))];
     let walsender = match replication {
         Ok(walsender) => walsender,
         Err(error) => {
@@ -66,14 +66,14 @@ pub fn checks(
         Check::fail(
             "connection.replication",
             format!(
-                "replication reaches cluster {} (database {}), SQL reaches cluster {} (database {})",
+                "the replication connection reaches cluster {} (database {}), but the SQL connection reaches cluster {} (database {})",
                 theirs.system_identifier, theirs.dbname, identity.system_identifier, identity.database
             ),
-            "the checkpoint would be kept in another database than the one that is read",
-            "give one address that leads to one primary",
+            "the checkpoint would not be stored in the database that walpost reads from",
+            "use a connection string that always leads to the same primary",
         )
     } else {
-        Check::ok("connection.replication", format!("connected as a walsender, to {}", walsender.target))
+        Check::ok("connection.replication", format!("connected to a WAL sender at {}", walsender.target))
     });
     checks.push(encryption(link, Some(walsender.tls)));
     checks
@@ -85,17 +85,17 @@ fn no_replication(error: &ConnectError) -> Check {
         ErrorKind::Pooler => Check::fail(
             name,
             error.text(),
-            "a pooler stands between: it passes SQL on, and no replication",
-            "use the address of Postgres itself (the host's \"direct\" or \"session\" endpoint, port 5432)",
+            "the connection goes through a pooler, which forwards SQL but not replication",
+            "connect directly to Postgres (the provider's \"direct\" or \"session\" endpoint, usually on port 5432)",
         ),
         // It may pass: what was asked for is allowed, and somebody else has it now.
         ErrorKind::TooManyConnections => {
-            Check::warn(name, error.text(), "there was no walsender left for this try", error.remedy())
+            Check::warn(name, error.text(), "no WAL sender was available for this check", error.remedy())
         }
         _ => Check::fail(
             name,
             error.text(),
-            "rows come over a replication connection, and over nothing else",
+            "walpost needs a replication connection to receive rows",
             error.remedy(),
         ),
     }
@@ -107,16 +107,16 @@ fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> Check {
         (Some(version), Some(true) | None) => Check::ok(name, version.clone()),
         (Some(version), Some(false)) => Check::fail(
             name,
-            format!("SQL uses {version}, replication is unencrypted"),
-            "every row of the outbox crosses the network readable",
-            "set sslmode=verify-full in the address, and report this: both should have the same settings",
+            format!("the SQL connection uses {version}, but the replication connection is not encrypted"),
+            "the rows of the outbox cross the network in plain text",
+            "set sslmode=verify-full in the connection string, and report this as a bug, because both connections should use the same settings",
         ),
-        (None, _) if link.local => Check::ok(name, "not encrypted, and local to this machine"),
+        (None, _) if link.local => Check::ok(name, "not encrypted, but local to this machine"),
         (None, _) => Check::warn(
             name,
             "not encrypted",
-            "the rows of the outbox cross the network readable, and nothing proves that this is your server",
-            "set sslmode=verify-full and sslrootcert in the address",
+            "the rows of the outbox cross the network in plain text, and the server's identity is not verified",
+            "set sslmode=verify-full and sslrootcert in the connection string",
         ),
     }
 }

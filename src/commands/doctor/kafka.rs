@@ -46,18 +46,17 @@ fn check_cluster(config: &Config) -> Findings {
         Ok(cluster) => cluster,
         Err(error) => {
             admin.close_in_background();
-            let why = "rows wait in Postgres, and hold its write-ahead log, until a broker answers";
+            let why = "Postgres retains the rows and their WAL until a broker responds";
             let check = match error.remedy.is_empty() {
                 true => Check::fail(
                     "kafka.reach",
-                    format!("no broker of {brokers} answers: {}", error.reason),
+                    format!("no broker at {brokers} responds: {}", error.reason),
                     why,
-                    "start the brokers, or fix kafka.brokers (--brokers); security.protocol, sasl.* and ssl.* are set with \
-                     --kafka name=value or in [kafka.properties]",
+                    "start the brokers, or correct kafka.brokers (--brokers); set security.protocol, sasl.* and ssl.* with --kafka name=value or in [kafka.properties]",
                 ),
                 false => Check::fail("kafka.reach", error.reason, why, error.remedy),
             };
-            return vec![check, Check::skip("kafka.topics", "no broker answers")].into();
+            return vec![check, Check::skip("kafka.topics", "no broker responds")].into();
         }
     };
     let mut checks = vec![Check::ok(
@@ -68,11 +67,11 @@ fn check_cluster(config: &Config) -> Findings {
         checks.push(Check::fail(
             "kafka.advertised",
             format!(
-                "{brokers} answers, but advertises addresses that are unreachable from here: {}",
+                "{brokers} responds, but advertises addresses that are unreachable from this host: {}",
                 cluster.unreachable.join("; ")
             ),
-            "records go to the address that the leader of their partition advertises; rows for these brokers wait",
-            "fix advertised.listeners of these brokers, or make them reachable from here",
+            "each record is sent to the advertised address of its partition's leader, so rows for these brokers are blocked",
+            "correct advertised.listeners on these brokers, or make them reachable from this host",
         ));
     }
     checks.extend(topics(config, &cluster.topics, &admin));
@@ -90,10 +89,10 @@ pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option
     Some(Check::fail(
         name,
         format!(
-            "the slot {slot} publishes to Kafka cluster {recorded}, and these brokers belong to cluster {answering}"
+            "the slot {slot} publishes to Kafka cluster {recorded}, but these brokers belong to cluster {answering}"
         ),
-        "what was published so far is in the other cluster; `walpost run` refuses to continue",
-        "fix kafka.brokers (--brokers); or, if the old cluster is retired: walpost setup --adopt",
+        "the earlier records are in the other cluster, so `walpost run` refuses to continue",
+        "correct kafka.brokers (--brokers), or run `walpost setup --adopt` if the old cluster is retired",
     ))
 }
 
@@ -141,7 +140,7 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
             return vec![check];
         }
         let saw = match prefix {
-            "" => format!("the topics of {template} depend on the rows alone, and cannot be checked"),
+            "" => format!("the topics of {template} depend only on the rows, so they cannot be checked"),
             _ => format!("no topic that walpost's principal can see matches {template} yet"),
         };
         return vec![match config.topics.create {
@@ -155,15 +154,14 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
             TopicsCreate::Broker => Check::warn(
                 "kafka.topics",
                 saw,
-                "a missing topic is created by the broker with its defaults, if it allows that (auto.create.topics.enable); \
-                 otherwise its rows wait",
-                "create the topics, or let walpost do it: topics.create = { partitions = 6, replication = 3 }",
+                "the broker creates a missing topic with its defaults if auto.create.topics.enable allows it; otherwise, the topic's rows are blocked",
+                "create the topics, or let walpost create them: topics.create = { partitions = 6, replication = 3 }",
             ),
             TopicsCreate::Never => Check::warn(
                 "kafka.topics",
                 saw,
-                "rows for a missing topic wait, and every row behind them",
-                "create the topics before the first row",
+                "a row for a missing topic is blocked, and eventually blocks all later rows",
+                "create the topics before the application writes the first row",
             ),
         }];
     }
@@ -179,7 +177,7 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
             Err(problem) => checks.push(Check::fail(
                 "kafka.topic",
                 format!("{topic}: {}", problem.text),
-                "its rows wait, and every row behind them",
+                "the topic's rows are blocked, and eventually block all later rows",
                 format!(
                     "make sure that all partitions of {topic} have a leader (kafka-topics.sh --describe --topic {topic})"
                 ),
@@ -210,25 +208,25 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
         // Event Hubs lists no replicas.
         _ if info.replication == 0 => return Check::ok("kafka.topic", saw),
         Some(min) if min > info.replication => (
-            "it has fewer replicas than min.insync.replicas: brokers before Kafka 3.7 refuse every record",
+            "the topic has fewer replicas than min.insync.replicas, so brokers before Kafka 3.7 reject every record",
             format!(
-                "raise its replication above {min} (kafka-reassign-partitions.sh), or: {}",
+                "raise the replication factor above {min} (kafka-reassign-partitions.sh), or run: {}",
                 commands.set(topic, &format!("min.insync.replicas={}", info.replication.saturating_sub(1).max(1)))
             ),
         ),
         _ if info.replication < 2 => (
-            "with a single replica, a disk failure loses confirmed records",
+            "with a single replica, a disk failure loses acknowledged records",
             format!(
-                "give {topic} replication 3 and min.insync.replicas 2 (kafka-reassign-partitions.sh, kafka-configs.sh)"
+                "give {topic} a replication factor of 3 and min.insync.replicas=2 (kafka-reassign-partitions.sh, kafka-configs.sh)"
             ),
         ),
         Some(..2) => (
-            "with min.insync.replicas 1 a record counts as confirmed while a single broker has it",
+            "with min.insync.replicas=1, a record can be acknowledged while only one broker has it",
             commands.set(topic, "min.insync.replicas=2"),
         ),
         Some(min) if min == info.replication => (
-            "min.insync.replicas equals the replication: nothing can be published while one broker is down",
-            format!("raise the replication of {topic} above its min.insync.replicas"),
+            "min.insync.replicas equals the replication factor, so nothing can be published while one broker is down",
+            format!("raise the replication factor of {topic} above its min.insync.replicas"),
         ),
         _ => return Check::ok("kafka.topic", saw),
     };

@@ -7,11 +7,11 @@ const NAME: &str = "slot.leader";
 
 pub(super) fn check(leader: &LeaderStatus) -> Check {
     if leader.blocked_state().is_some() {
-        let remedy = leader.remedy.clone().unwrap_or_else(|| format!("run `walpost status` at {}", leader.name));
+        let remedy = leader.remedy.clone().unwrap_or_else(|| format!("run `walpost status` on the host of {}", leader.name));
         return Check::fail(
             NAME,
             leader.to_string(),
-            "rows are not published, and a standby does not take over",
+            "no rows are published, and a standby does not take over",
             remedy,
         );
     }
@@ -20,7 +20,7 @@ pub(super) fn check(leader: &LeaderStatus) -> Check {
         None => Check::skip(
             NAME,
             format!(
-                "{leader}: it has just started, is of an earlier release, or `walpost setup` has not run since the upgrade"
+                "{leader}: the relay has just started or runs an earlier release, or `walpost setup` has not been run since the upgrade"
             ),
         ),
     }

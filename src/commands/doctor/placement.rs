@@ -7,7 +7,7 @@ use crate::kafka::sample::TopicSample;
 use crate::relay::continuity::{self, Finding, Severity, compare};
 use crate::store::definition;
 
-const WHY: &str = "consumers may notice the change of the producer";
+const WHY: &str = "consumers may notice that the producer has changed";
 
 /// Checks the partitions of a topic that only its name connects with the outbox. None if the sample is too small.
 pub(super) fn check(config: &Config, topic: &str, sample: &TopicSample) -> Option<Check> {

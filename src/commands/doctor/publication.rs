@@ -31,13 +31,13 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
         return vec![Check::fail(
             "publication.exists",
             format!("there is no publication {name}"),
-            "Postgres sends only what is published; up to 17 the stream breaks off, on 18 it stays silent",
-            remedy(input, "walpost setup"),
+            "Postgres sends only the rows that a publication includes; without one, the stream fails up to version 17, and is empty from version 18",
+            remedy(input, "run `walpost setup`"),
         )];
     };
     let mut checks = vec![Check::ok("publication.exists", format!("{name}, owner {}", publication.owner))];
     let Some(table) = input.table else {
-        checks.push(Check::skip("publication.table", "there is no table to look for in it"));
+        checks.push(Check::skip("publication.table", "there is no table to look for in the publication"));
         return checks;
     };
     checks.push(covers(input, publication, table, &name));
@@ -57,10 +57,10 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
 fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
     match (input.script.as_str(), input.is_changed) {
         ("", _) => otherwise.to_owned(),
-        (script, false) => format!("walpost setup, or:\n{script}"),
+        (script, false) => format!("run `walpost setup`, or this SQL:\n{script}"),
         (script, true) => {
             format!(
-                "as the owner of the table run this, and then walpost recover, for the rows that were missed:\n{script}"
+                "run this SQL as the owner of the table, and then run `walpost recover` to publish the rows that were missed:\n{script}"
             )
         }
     }
@@ -69,38 +69,37 @@ fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
 fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.table";
     if publication.covers() {
-        return Check::ok(check, format!("carries {}", table.sql()));
+        return Check::ok(check, format!("includes {}", table.sql()));
     }
     let carried: Vec<String> = publication.tables.iter().map(|table| table.sql()).collect();
-    let remedy = remedy(input, "walpost setup");
+    let remedy = remedy(input, "run `walpost setup`");
     let (saw, remedy) = match carried.join(", ") {
         none if none.is_empty() => ("no table".to_owned(), remedy),
         saw => {
-            let own = "a publication and a slot of its own (postgres.publication, postgres.slot)";
-            (saw.clone(), format!("if {saw} is another outbox, give {} {own}; else: {remedy}", table.sql()))
+            let own = "its own publication and slot (postgres.publication, postgres.slot)";
+            (saw.clone(), format!("if {saw} is another outbox, give {} {own}; otherwise, {remedy}", table.sql()))
         }
     };
     Check::fail(
         check,
-        format!("{name} does not carry {}; it carries {saw}", table.sql()),
-        "no row of the outbox is sent, and no error says so; a table that was renamed or replaced stays published \
-        under its new name",
+        format!("{name} does not include {}; it includes {saw}", table.sql()),
+        "Postgres sends no rows of the outbox, and reports no error; a table that was renamed or replaced stays in the publication under its new name",
         remedy,
     )
 }
 
 fn columns(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {
     let check = "publication.columns";
-    let Some(mapped) = input.columns else { return Check::skip(check, "the mapping is not known") };
+    let Some(mapped) = input.columns else { return Check::skip(check, "the column mapping is unknown") };
     let missing = publication.without(mapped);
     if missing.is_empty() {
-        return Check::ok(check, "every mapped column");
+        return Check::ok(check, "includes every mapped column");
     }
     Check::fail(
         check,
-        format!("{name} leaves out {}", missing.join(", ")),
-        "the rows come without them",
-        remedy(input, "add them to the column list of the publication"),
+        format!("{name} omits {}", missing.join(", ")),
+        "Postgres sends the rows without these columns",
+        remedy(input, "add the columns to the publication's column list"),
     )
 }
 
@@ -109,18 +108,18 @@ fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, tabl
     match publication.row_filter() {
         None if input.is_shard => Check::fail(
             check,
-            format!("{name} passes the rows of all shards"),
-            "each of them is published by its own shard, too: twice, and out of order",
-            "stop the relays, then reshard the outbox: walpost setup --shards",
+            format!("{name} includes the rows of all shards"),
+            "the other shards publish the same rows, so the rows arrive twice and out of order",
+            "stop the relays, and then reshard the outbox with `walpost setup --shards`",
         ),
-        None => Check::ok(check, "none: every row"),
-        Some(filter) if reopened(filter) != filter => Check::ok(check, "no row any more: new shards have taken over"),
+        None => Check::ok(check, "none, so every row is published"),
+        Some(filter) if reopened(filter) != filter => Check::ok(check, "excludes every row, because new shards have taken over"),
         Some(filter) if input.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
         Some(filter) if input.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
         Some(filter) => Check::warn(
             check,
             format!("only rows for which {filter}"),
-            "all others never reach Kafka; right for a shard, a loss otherwise",
+            "all other rows never reach Kafka, and are lost unless another relay publishes them",
             alter_locked(name, &table.sql(), &["DROP", "ADD"].map(|verb| format!("{verb} TABLE {}", table.sql()))),
         ),
     }
@@ -132,10 +131,10 @@ fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> C
         (RelationKind::Partitioned, false) => Check::warn(
             check,
             "publish_via_partition_root = false",
-            "each partition is sent under its own name: it works, as long as the publication carries the outbox alone",
+            "each partition is sent under its own name, which works only if the publication includes no other table",
             altered_by_hand(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)")),
         ),
-        (RelationKind::Partitioned, true) => Check::ok(check, "partitions are sent as the table itself"),
+        (RelationKind::Partitioned, true) => Check::ok(check, "partitions are sent under the name of the table"),
         _ => Check::ok(check, "the table is not partitioned"),
     }
 }
@@ -144,8 +143,8 @@ fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> C
 fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check> {
     let (check, count) = ("publication.children", counted(table.children.len() as u64, "table"));
     match publication.unpublished_children(table) {
-        Some(missing) => Some(Check::of(Outcome::Fail, check, "rows that land in them are not sent", missing)),
-        None => (!table.children.is_empty()).then(|| Check::ok(check, format!("all that inherit from it: {count}"))),
+        Some(missing) => Some(Check::of(Outcome::Fail, check, "Postgres does not send the rows of these child tables", missing)),
+        None => (!table.children.is_empty()).then(|| Check::ok(check, format!("includes all child tables: {count}"))),
     }
 }
 
@@ -167,8 +166,8 @@ fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
     Check::fail(
         check,
         format!("{name} publishes no inserts"),
-        "new rows are not sent, and no error says so",
-        remedy(input, "walpost setup"),
+        "Postgres sends no new rows, and reports no error",
+        remedy(input, "run `walpost setup`"),
     )
 }
 
@@ -180,7 +179,7 @@ fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Che
         return Check::of(Outcome::Fail, check, "walpost does not stream from such a publication", problem);
     }
     if surplus.is_empty() {
-        return Check::ok(check, "inserts alone");
+        return Check::ok(check, "publishes only inserts");
     }
     let no_identity = match table.replica_identity.as_str() {
         "n" => true,
@@ -189,13 +188,13 @@ fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Che
     };
     let identity = no_identity && (publication.other_operations.updates || publication.other_operations.deletes);
     let why = if identity {
-        format!("{} has no replica identity, so UPDATE and DELETE on it fail for the application", table.sql())
+        format!("{} has no replica identity, so the application's UPDATE and DELETE statements on it fail", table.sql())
     } else {
-        "walpost relays inserts only; the rest is sent to be thrown away".to_owned()
+        "walpost relays only inserts, so Postgres sends the other changes needlessly".to_owned()
     };
     let saw = format!("{name} also publishes {}", surplus.join(", "));
     let statement = altered_by_hand(&format!("ALTER PUBLICATION {name} SET (publish = 'insert')"));
-    let remedy = format!("if nobody else reads it: {statement}");
+    let remedy = format!("if no other subscriber uses the publication, run: {statement}");
     if identity { Check::fail(check, saw, why, remedy) } else { Check::warn(check, saw, why, remedy) }
 }
 

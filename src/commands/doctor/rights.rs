@@ -28,16 +28,16 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
     let name = "rights.replication";
     let sql = quote_ident(&role.name);
     let attributes = if role.superuser {
-        "a superuser"
+        "superuser"
     } else if role.replication {
         "has REPLICATION"
     } else if role.replication_member {
-        "member of the host's replication role"
+        "member of the provider's replication role"
     } else {
-        "has no REPLICATION"
+        "lacks REPLICATION"
     };
     let error = match replication {
-        Ok(_) => return Check::ok(name, format!("role {} may replicate ({attributes}; tried)", role.name)),
+        Ok(_) => return Check::ok(name, format!("role {} opened a replication connection ({attributes})", role.name)),
         Err(error) => error,
     };
     if !matches!(error.kind(), ErrorKind::NotPermitted | ErrorKind::Auth) {
@@ -46,9 +46,9 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
     Check::fail(
         name,
         format!("role {} ({attributes}): {}", role.name, error.text()),
-        "rows come over a replication connection, and over nothing else",
+        "walpost needs a replication connection to receive rows",
         if role.replication || role.superuser || role.replication_member {
-            "the role has the right, so pg_hba.conf must refuse it: it needs a line for this database, role and address"
+            "the role has the privilege, so pg_hba.conf probably rejects it; add a line for this database, role and client address"
                 .to_owned()
         } else {
             provider.replication_right(&sql)
@@ -70,44 +70,44 @@ fn read_table(role: &RoleFacts) -> Option<Check> {
     };
     Some(Check::warn(
         name,
-        format!("no {missing}"),
-        "streaming works without; only commands that read the table need it",
-        format!("`walpost setup --grants {}`, as the owner of the table", quote_ident(&role.name)),
+        format!("the role lacks {missing}"),
+        "streaming works without this privilege, but the commands that read the table need it",
+        format!("run `walpost setup --grants {}` as the owner of the table", quote_ident(&role.name)),
     ))
 }
 
 fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check {
     let name = "rights.checkpoint";
     let off = "without the checkpoint, gap detection is off";
-    let why = "the relay does not start";
-    let grants = format!("`walpost setup --grants {}`, as the owner of schema walpost", quote_ident(&role.name));
+    let why = "the relay will not start";
+    let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
     match checkpoint_error {
         None => match role.checkpoint_missing.as_deref() {
             None | Some([]) => Check::ok(name, "walpost.checkpoint can be read and written"),
-            Some(missing) => Check::warn(name, format!("no {} on walpost.checkpoint", missing.join(", ")), off, grants),
+            Some(missing) => Check::warn(name, format!("the role lacks {} on walpost.checkpoint", missing.join(", ")), off, grants),
         },
-        Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "`walpost setup`"),
+        Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "run `walpost setup`"),
         Some(error @ QueryError::NotPermitted { .. }) => Check::warn(
             name,
             error.text(),
             off,
-            format!("{grants}. If the relay has already run: stop it, and add `--accept-gap`"),
+            format!("{grants}. If the relay has already run, stop it first, and add `--accept-gap`"),
         ),
-        Some(error @ QueryError::Unversioned) => Check::fail(name, error.text(), why, "`walpost setup`"),
-        Some(error) => Check::fail(name, error.text(), why, "see the error"),
+        Some(error @ QueryError::Unversioned) => Check::fail(name, error.text(), why, "run `walpost setup`"),
+        Some(error) => Check::fail(name, error.text(), why, "fix the error above"),
     }
 }
 
 fn park(role: &RoleFacts) -> Check {
     let name = "rights.parked";
     let off = "a message that cannot be sent stops the relay, because it cannot be parked";
-    let grants = format!("`walpost setup --grants {}`, as the owner of schema walpost", quote_ident(&role.name));
+    let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
     match role.parked_missing.as_deref() {
         Some([]) => Check::ok(name, "walpost.parked_messages can be read and written"),
         Some(missing) => {
-            Check::warn(name, format!("no {} on walpost.parked_messages", missing.join(", ")), off, grants)
+            Check::warn(name, format!("the role lacks {} on walpost.parked_messages", missing.join(", ")), off, grants)
         }
-        None => Check::warn(name, "there is no table walpost.parked_messages", off, "`walpost setup`"),
+        None => Check::warn(name, "there is no table walpost.parked_messages", off, "run `walpost setup`"),
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
         let missing = RoleFacts { checkpoint_missing: Some(vec!["UPDATE".into()]), ..role() };
         let (outcome_, text) = outcome(&missing, "rights.checkpoint");
         assert_eq!(outcome_, Outcome::Warn);
-        assert!(text.contains("no UPDATE"), "{text}");
+        assert!(text.contains("lacks UPDATE"), "{text}");
         assert_eq!(outcome(&role(), "rights.checkpoint").0, Outcome::Ok);
         assert_eq!(outcome(&role(), "rights.parked").0, Outcome::Ok);
         for (missing, word) in [(Some(vec!["INSERT".into()]), "no INSERT"), (None, "there is no table")] {

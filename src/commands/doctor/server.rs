@@ -51,13 +51,13 @@ fn version(server: &ServerFacts) -> Check {
     if server.version >= OLDEST_VERSION {
         return Check::ok("server.version", saw);
     }
-    Check::fail("server.version", saw, "walpost reads what 14 and later send", "upgrade the server to 14 or later")
+    Check::fail("server.version", saw, "walpost requires PostgreSQL 14 or later", "upgrade the server to 14 or later")
 }
 
 /// Where its remedies come from.
 fn provider(server: &ServerFacts) -> Option<Check> {
     let name = server.provider().name()?;
-    Some(Check::ok("server.provider", format!("{name}, by the roles and settings that it adds")))
+    Some(Check::ok("server.provider", format!("{name}, detected from its roles and settings")))
 }
 
 fn recovery(server: &ServerFacts) -> Check {
@@ -67,14 +67,14 @@ fn recovery(server: &ServerFacts) -> Check {
     Check::fail(
         "server.recovery",
         "a standby (in recovery)",
-        "walpost keeps its checkpoint in the database, and a standby cannot be written",
-        "connect to the primary: name all hosts and target_session_attrs=read-write in the address",
+        "walpost stores its checkpoint in the database, and a standby is read-only",
+        "connect to the primary, for example by listing all hosts and target_session_attrs=read-write in the connection string",
     )
 }
 
 fn wal_level(input: &ServerInput<'_>) -> Check {
     let name = "server.wal_level";
-    let Some(setting) = input.server.settings.get("wal_level") else { return Check::skip(name, "it is not shown") };
+    let Some(setting) = input.server.settings.get("wal_level") else { return Check::skip(name, "the server does not show this setting") };
     let decodes_now = input.server.decodes_at(&setting.setting);
     let decodes_after_restart = input.wal_level_pending.is_some_and(|pending| input.server.decodes_at(pending));
     if decodes_now && (!setting.pending_restart || decodes_after_restart) {
@@ -83,20 +83,20 @@ fn wal_level(input: &ServerInput<'_>) -> Check {
     }
     let after = match (setting.pending_restart, input.wal_level_pending) {
         (true, Some(pending)) => format!("; {pending} after the next restart"),
-        (true, None) => "; another value after the next restart".to_owned(),
+        (true, None) => "; a different value after the next restart".to_owned(),
         (false, _) => String::new(),
     };
     let saw = format!("wal_level = {}{after}", setting.setting);
     if decodes_now {
-        let why = "after the next restart rows could not be decoded any more, and the slot would be refused";
+        let why = "after the next restart, logical decoding will be unavailable and the slot will be unusable";
         return Check::warn(name, saw, why, input.server.provider().logical_decoding());
     }
     let remedy = if decodes_after_restart {
-        "restart the server: the setting is changed, but not yet in effect".to_owned()
+        "restart the server, because the setting was changed but is not in effect yet".to_owned()
     } else {
         input.server.provider().logical_decoding().to_owned()
     };
-    Check::fail(name, saw, "without it the log does not say what was inserted", remedy)
+    Check::fail(name, saw, "at this level, the WAL lacks the information that logical decoding needs", remedy)
 }
 
 fn slots(input: &ServerInput<'_>) -> Check {
@@ -113,12 +113,12 @@ fn slots(input: &ServerInput<'_>) -> Check {
         input.server.slots.iter().filter(|slot| !slot.active).map(|slot| slot.name.as_str()).collect();
     let drop = match idle.is_empty() {
         true => String::new(),
-        false => format!("drop one whose reader is gone for good ({}), or ", drops(&idle)),
+        false => format!("drop a slot that is no longer needed ({}), or ", drops(&idle)),
     };
     Check::fail(
         name,
         format!("{saw}: {}", holders.join(", ")),
-        "there is none left for walpost",
+        "no slot is available for walpost",
         format!("{drop}raise max_replication_slots and restart the server"),
     )
 }
@@ -127,7 +127,7 @@ fn senders(input: &ServerInput<'_>) -> Check {
     let name = "server.senders";
     let server = input.server;
     let (used, limit) = (i64::from(server.senders_used), server.number("max_wal_senders").unwrap_or(0));
-    let saw = format!("{used} of {limit} walsenders in use");
+    let saw = format!("{used} of {limit} WAL senders in use");
     // A relay that streams has the one it needs.
     if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
         return Check::ok(name, saw);
@@ -135,8 +135,8 @@ fn senders(input: &ServerInput<'_>) -> Check {
     Check::fail(
         name,
         saw,
-        "each replication connection needs one; SELECT * FROM pg_stat_replication shows who has them",
-        "raise max_wal_senders and restart, or stop one of the others",
+        "each replication connection needs a WAL sender; SELECT * FROM pg_stat_replication lists the current connections",
+        "raise max_wal_senders and restart the server, or stop another replication client",
     )
 }
 
@@ -147,8 +147,8 @@ fn encoding(server: &ServerFacts) -> Check {
         "SQL_ASCII" => Check::warn(
             name,
             "SQL_ASCII",
-            "this database checks no text, so rows may hold bytes that are not UTF-8; they reach Kafka as they are",
-            "make sure that producers write UTF-8, or move to a database with encoding UTF8",
+            "this database does not validate text, so rows can contain invalid UTF-8, which reaches Kafka unchanged",
+            "make sure that applications write UTF-8, or move to a database with the encoding UTF8",
         ),
         // Every byte of these has a character in Unicode.
         other @ ("LATIN1" | "LATIN2" | "LATIN4" | "LATIN5" | "LATIN6" | "LATIN7" | "LATIN8" | "LATIN9" | "LATIN10"
@@ -158,9 +158,8 @@ fn encoding(server: &ServerFacts) -> Check {
         other => Check::warn(
             name,
             format!("{other}, converted to UTF-8 by the server"),
-            "this encoding accepts bytes that have no character in UTF-8; Postgres cannot send a row with such a byte, and all later \
-             rows wait behind it",
-            "make sure that every writer declares its real client_encoding, or move to a database with encoding UTF8",
+            "this encoding accepts bytes that have no equivalent in UTF-8; Postgres cannot send a row with such a byte, which blocks all later rows",
+            "make sure that every application declares its actual client_encoding, or move to a database with the encoding UTF8",
         ),
     }
 }
@@ -174,24 +173,22 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
         .collect();
     let lost_now = match behind.is_empty() {
         true => String::new(),
-        false => format!(", as {} would be now", behind.join(", ")),
+        false => format!(", which currently applies to {}", behind.join(", ")),
     };
     match server.slot_wal_limit_bytes() {
         Some(limit) => Check::ok(
             name,
             format!(
-                "max_slot_wal_keep_size: a slot that is {} behind is invalidated, and its rows must be recovered from the \
-                table",
+                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows must then be recovered from the table",
                 human_bytes(limit)
             ),
         ),
         None => Check::warn(
             name,
-            "max_slot_wal_keep_size = -1: no bound",
-            "while Kafka or the relay is down, WAL grows until the database's disk is full",
+            "max_slot_wal_keep_size = -1: no limit",
+            "while Kafka or the relay is down, WAL accumulates until the database's disk is full",
             format!(
-                "{} (well below the free space), and alarm on walpost_slot_safe_wal_bytes. It bounds every slot of the server, those of \
-                 standbys and of other programs, too: one that is further behind is lost at the next checkpoint{lost_now}",
+                "{} (well below the free space), and alert on walpost_slot_safe_wal_bytes. The limit applies to every slot on the server, including those of standbys and other programs. A slot that is further behind is invalidated at the next checkpoint{lost_now}",
                 server.provider().setting("max_slot_wal_keep_size", PROPOSED.0)
             ),
         ),
@@ -200,10 +197,10 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
 
 fn sender_timeout(server: &ServerFacts) -> Check {
     let name = "server.sender_timeout";
-    let Some(ms) = server.number("wal_sender_timeout") else { return Check::skip(name, "it is not shown") };
+    let Some(ms) = server.number("wal_sender_timeout") else { return Check::skip(name, "the server does not show this setting") };
     let why = match ms {
-        0 => "the server never notices a relay that vanished, and its slot stays taken until TCP gives up",
-        1..SENDER_TIMEOUT_MS => "a pause of that length, on either side, ends the session",
+        0 => "the server does not detect that a relay has vanished, so the slot stays in use until the TCP connection times out",
+        1..SENDER_TIMEOUT_MS => "a pause of this length on either side closes the replication connection",
         _ => return Check::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
     };
     let remedy = server.provider().setting("wal_sender_timeout", "60s");
@@ -216,13 +213,13 @@ fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
     let Some(seconds) = server.idle_slot_timeout_seconds() else {
         return Some(Check::ok(name, "idle_replication_slot_timeout = 0: never"));
     };
-    let saw = format!("a slot that nobody reads for {} is invalidated", human_estimate(seconds as f64));
+    let saw = format!("a slot that is inactive for {} is invalidated", human_estimate(seconds as f64));
     if seconds >= IDLE_TIMEOUT_SECONDS {
         return Some(Check::ok(name, saw));
     }
     let never = server.provider().setting("idle_replication_slot_timeout", "0");
-    let remedy = format!("{never}, or longer than your longest maintenance window");
-    Some(Check::warn(name, saw, "a relay that is stopped for longer finds its slot invalidated", remedy))
+    let remedy = format!("{never}, or choose a value above your longest maintenance window");
+    Some(Check::warn(name, saw, "if the relay is stopped for longer, its slot is invalidated", remedy))
 }
 
 /// Where the server waits for standbys before it sends to us, a standby that is down looks like silence.
@@ -241,9 +238,8 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
         Check::warn(
             name,
             format!("{saw}; no standby reads {}", absent.join(", ")),
-            "the server sends nothing to walpost that those standbys have not received: rows wait, and no error says \
-            so",
-            "bring the standbys back, or take them out of synchronized_standby_slots, which takes a reload",
+            "Postgres sends walpost only the WAL that these standbys have received, so rows are blocked without an error",
+            "restart the standbys, or remove them from synchronized_standby_slots and reload the configuration",
         )
     })
 }
@@ -261,8 +257,7 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
         return Some(Check::warn(
             name,
             saw,
-            "it counts every WAL reader as a standby: commits may wait for a reader that is not one, and count as safe without a \
-             standby; walpost itself never counts as one",
+            "this value treats every WAL reader as a standby, so a commit can wait for another reader, or return although no standby has it; walpost itself never acts as a synchronous standby",
             standbys.remedy(server.provider()),
         ));
     }
@@ -274,14 +269,14 @@ fn foreign_slots(input: &ServerInput<'_>) -> Option<Check> {
     let (names, heavy): (Vec<&str>, Vec<String>) = (input.server.slots.iter())
         .filter(|slot| !slot.active && slot.name != input.slot)
         .filter_map(|slot| Some((slot.name.as_str(), slot.retained_bytes.filter(|bytes| *bytes >= FOREIGN_RETAINED)?)))
-        .map(|(name, bytes)| (name, format!("{name} holds {}", human_bytes(bytes.unsigned_abs()))))
+        .map(|(name, bytes)| (name, format!("{name} retains {}", human_bytes(bytes.unsigned_abs()))))
         .unzip();
     (!heavy.is_empty()).then(|| {
         Check::warn(
             "server.other_slots",
-            format!("slots that nobody reads: {}", heavy.join(", ")),
-            "their WAL fills the same disk",
-            format!("drop each whose reader is gone for good: {}", drops(&names)),
+            format!("inactive slots: {}", heavy.join(", ")),
+            "the WAL that these slots retain fills the same disk",
+            format!("drop each slot that is no longer needed: {}", drops(&names)),
         )
     })
 }
@@ -293,12 +288,12 @@ fn drops(slots: &[&str]) -> String {
 
 fn clock(input: &ServerInput<'_>) -> Check {
     let name = "server.clock";
-    let saw = format!("the server's clock is {:+.1} s from ours", input.skew_seconds);
+    let saw = format!("the server's clock differs from this machine's by {:+.1} s", input.skew_seconds);
     if input.skew_seconds.abs() - input.skew_error_seconds < SKEW_SECONDS {
         return Check::ok(name, saw);
     }
-    let why = "latencies are measured from the server's commit time, and will be wrong by as much";
-    Check::warn(name, saw, why, "synchronise both machines' clocks (chrony, systemd-timesyncd)")
+    let why = "latencies are measured from the server's commit time, so they will be wrong by the same amount";
+    Check::warn(name, saw, why, "synchronize the clocks of both machines (chrony, systemd-timesyncd)")
 }
 
 #[cfg(test)]
@@ -404,7 +399,7 @@ mod tests {
         case("server.wal_cap", Warn, "max_slot_wal_keep_size", |s| {
             set(s, "max_slot_wal_keep_size", "-1", Some("MB"), false);
         });
-        case("server.wal_cap", Warn, "as other would be now", |s| {
+        case("server.wal_cap", Warn, "currently applies to other", |s| {
             set(s, "max_slot_wal_keep_size", "-1", Some("MB"), false);
             s.slots = vec![slot("other", true, 51 << 30)];
         });
@@ -419,7 +414,7 @@ mod tests {
         case("server.synchronized_standby_slots", Warn, "standby_1", |s| {
             set(s, "synchronized_standby_slots", "other, standby_1", None, false);
         });
-        case("server.other_slots", Warn, "idle holds 2.0 GiB", |s| {
+        case("server.other_slots", Warn, "idle retains 2.0 GiB", |s| {
             set(s, "max_replication_slots", "5", None, false);
             s.slots.push(slot("idle", false, 2 << 30));
         });

@@ -33,10 +33,10 @@ fn history(seen: &SlotHistory<'_>) -> Check {
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
-            CheckpointState::Streaming => "a relay streams, or did not stop gracefully",
+            CheckpointState::Streaming => "a relay is streaming, or did not stop gracefully",
             CheckpointState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
             CheckpointState::SignedOff => "the last relay stopped gracefully",
-            CheckpointState::Recovering => "being recovered",
+            CheckpointState::Recovering => "a recovery is in progress",
         };
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
     });
@@ -44,28 +44,28 @@ fn history(seen: &SlotHistory<'_>) -> Check {
     let fail = |why, diagnosis| Check::of(Outcome::Fail, name, why, diagnosis);
     match judge(seen) {
         ResumeVerdict::Resume { start_lsn } => {
-            Check::ok(name, format!("slot {slot_name} streams on from {start_lsn}{record}"))
+            Check::ok(name, format!("slot {slot_name} continues from {start_lsn}{record}"))
         }
         ResumeVerdict::NewEpoch { why } => Check::warn(
             name,
             format!("slot {slot_name}{record}; {why}"),
-            "the next run begins a new epoch where the slot stands; rows since then may be published again",
-            "nothing, if the failover or restore was intended",
+            "the next run starts a new epoch at the slot's position, and may publish the rows after that position again",
+            "no action is needed if the failover or restore was intended",
         ),
         ResumeVerdict::FirstUse { streams_from } => Check::ok(
             name,
             format!(
-                "slot {slot_name} has no checkpoint yet; the first run takes it over, and streams from {streams_from}"
+                "slot {slot_name} has no checkpoint yet; the first run will adopt it and stream from {streams_from}"
             ),
         ),
-        ResumeVerdict::NotSetUp(diagnosis) => fail("there is nothing to stream from", diagnosis),
+        ResumeVerdict::NotSetUp(diagnosis) => fail("the relay has no slot to stream from", diagnosis),
         ResumeVerdict::Lost(diagnosis)
         | ResumeVerdict::Gap { diagnosis, .. }
         | ResumeVerdict::PublicationChanged(diagnosis) => {
-            fail("manual decision required: run stays up and streams nothing", diagnosis)
+            fail("manual decision required: the relay keeps running, but publishes nothing", diagnosis)
         }
-        ResumeVerdict::Recovering(diagnosis) => fail("nothing may stream meanwhile", diagnosis),
-        ResumeVerdict::Refused(diagnosis) => fail("walpost does not touch what is not its own", diagnosis),
+        ResumeVerdict::Recovering(diagnosis) => fail("no relay can stream until the recovery has finished", diagnosis),
+        ResumeVerdict::Refused(diagnosis) => fail("walpost does not use a slot that belongs to another relay or program", diagnosis),
     }
 }
 
@@ -80,17 +80,17 @@ fn holder(slot: &SlotFacts) -> Check {
             Check::warn(
                 name,
                 format!("read by {holder}"),
-                "a slot has one reader: two would each miss what the other confirms",
-                "stop that reader, or give each relay a slot of its own (postgres.slot)",
+                "a slot supports only one reader, because each reader would miss the rows that the other confirms",
+                "stop that reader, or give each relay its own slot (postgres.slot)",
             )
         }
         (None, Some(seconds)) if seconds > IDLE_SECONDS => Check::warn(
             name,
-            format!("nobody has read it for {}", human_estimate(seconds)),
-            "it holds WAL until somebody does",
-            "start the relay, or `walpost teardown` if it is no longer used",
+            format!("inactive for {}", human_estimate(seconds)),
+            "an inactive slot retains WAL",
+            "start the relay, or run `walpost teardown` if the slot is no longer needed",
         ),
-        (None, _) => Check::ok(name, "nobody reads it now"),
+        (None, _) => Check::ok(name, "inactive"),
     }
 }
 
@@ -103,30 +103,30 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let room = match (cap, left) {
         (Some(_), Some(left)) => format!(", {} until it is invalidated", human_bytes(left)),
         (Some(_), None) => String::new(),
-        (None, _) => ", nothing bounds it".to_owned(),
+        (None, _) => ", no limit".to_owned(),
     };
-    let saw = format!("holds {} of WAL ({status}), {} unconfirmed{room}", human_bytes(retained), human_bytes(lag));
-    let advice = "start the relay, or see why it does not confirm: `walpost status`";
+    let saw = format!("retains {} of WAL ({status}), {} unconfirmed{room}", human_bytes(retained), human_bytes(lag));
+    let advice = "start the relay, or run `walpost status` to see why it does not confirm its position";
     if slot.wal_status == Some(WalStatus::Unreserved) {
-        let why = "it is above the cap: the next checkpoint may remove WAL that it needs, and it is lost";
+        let why = "the slot exceeds max_slot_wal_keep_size, so the next checkpoint may invalidate it";
         // Above the cap it holds more than that already.
         let more = format!("{}MB", cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20));
         let setting = server.provider().setting("max_slot_wal_keep_size", &more);
         let then = if slot.held_by().is_some() {
-            "see why the relay does not confirm: `walpost status`"
+            "run `walpost status` to see why the relay does not confirm its position"
         } else {
             "start the relay"
         };
-        let remedy = format!("at once, if the disk has room: {setting}; then {then}");
+        let remedy = format!("raise the limit immediately if the disk has enough free space: {setting}; then {then}");
         return Check::fail(name, saw, why, remedy);
     }
     if let (Some(cap), Some(left)) = (cap, left)
         && left < cap / LEFT_SHARE
     {
-        return Check::warn(name, saw, "a burst of writes can cost the slot", advice);
+        return Check::warn(name, saw, "a burst of writes can invalidate the slot", advice);
     }
     if retained > RETAINED_BYTES {
-        return Check::warn(name, saw, "it fills the database's disk", advice);
+        return Check::warn(name, saw, "the retained WAL fills the database's disk", advice);
     }
     Check::ok(name, saw)
 }
@@ -139,18 +139,18 @@ fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
         Check::warn(
             "slot.restart",
             format!(
-                "{} of WAL are held and only {} are unconfirmed; the oldest transaction is {oldest}",
+                "the slot retains {} of WAL, although only {} is unconfirmed; the oldest transaction is {oldest}",
                 human_bytes(retained),
                 human_bytes(lag)
             ),
-            "a slot cannot let go of WAL that was written since the oldest open transaction began, in any database",
+            "a slot retains all WAL since the start of the oldest open transaction in any database",
             match (&oldest.prepared, oldest.pid) {
                 (Some(name), _) => {
                     let name = crate::names::quote_literal(name);
-                    format!("`COMMIT PREPARED {name}` or `ROLLBACK PREPARED {name}`")
+                    format!("run `COMMIT PREPARED {name}` or `ROLLBACK PREPARED {name}`")
                 }
-                (None, Some(pid)) => format!("end it: `SELECT pg_terminate_backend({pid})`"),
-                (None, None) => "end it".to_owned(),
+                (None, Some(pid)) => format!("end the transaction: `SELECT pg_terminate_backend({pid})`"),
+                (None, None) => "end the transaction".to_owned(),
             },
         )
     })
@@ -160,9 +160,9 @@ fn catalog(slot: &SlotFacts) -> Option<Check> {
     let transactions = slot.health.catalog_xmin_age.filter(|age| *age > XMIN_AGE)?;
     Some(Check::warn(
         "slot.catalog",
-        format!("its catalog_xmin is {transactions} transactions old"),
-        "vacuum cannot clean the system catalogs behind it, so they grow",
-        "start the relay; end transactions that are open for long",
+        format!("the slot's catalog_xmin is {transactions} transactions old"),
+        "VACUUM cannot remove newer dead rows from the system catalogs, so the catalogs grow",
+        "start the relay, and end long-running transactions",
     ))
 }
 

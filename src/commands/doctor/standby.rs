@@ -34,23 +34,23 @@ fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Ch
     let names = names(standbys)?;
     Some(Check::warn(
         "slot.failover",
-        format!("PostgreSQL {} copies no logical slot to its standbys ({names})", server.version_text),
-        "after a failover the slot does not exist, and the relay stops in state lost",
-        "then recover it from the table, on the new primary: `walpost recover`. From 17 on the slot is copied",
+        format!("PostgreSQL {} does not synchronize logical slots to its standbys ({names})", server.version_text),
+        "after a failover, the slot does not exist, and the relay stops in the state lost",
+        "after a failover, run `walpost recover` on the new primary; PostgreSQL 17 and later can synchronize the slot",
     ))
 }
 
 fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
     let name = "slot.failover";
     if seen.slot.failover {
-        return Some(Check::ok(name, "marked to be copied to standbys (where they have sync_replication_slots = on)"));
+        return Some(Check::ok(name, "failover is enabled, so standbys with sync_replication_slots = on synchronize the slot"));
     }
     (!seen.followers.is_empty()).then(|| {
         Check::warn(
             name,
-            "not marked to be copied to standbys",
-            "after a failover it does not exist, and the rows at risk must be recovered from the table (walpost recover)",
-            "stop the relay, run `walpost setup --failover`, and start it again",
+            "failover is not enabled, so standbys do not synchronize the slot",
+            "after a failover, the slot does not exist, and you must recover the rows at risk from the table (`walpost recover`)",
+            "stop the relay, run `walpost setup --failover`, and start the relay again",
         )
     })
 }
@@ -61,7 +61,7 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     let who = label(standby);
     let mut lacks = Vec::new();
     if standby.slot.is_none() {
-        lacks.push("has no physical slot here (primary_slot_name)");
+        lacks.push("has no physical slot on the primary (primary_slot_name)");
     }
     if !standby.feedback {
         lacks.push("sends no feedback (hot_standby_feedback)");
@@ -69,7 +69,7 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     // Without these two nothing is copied; with them, it follows within seconds.
     if lacks.is_empty() && seen.slot.failover && !standby.has_logical_slots {
         lacks.push(
-            "has no copy of a logical slot yet (wal_level = logical there before PostgreSQL 19, sync_replication_slots, and a dbname in primary_conninfo)",
+            "has not synchronized a logical slot yet (it needs sync_replication_slots, a dbname in primary_conninfo, and before PostgreSQL 19, wal_level = logical)",
         );
     }
     if lacks.is_empty() {
@@ -78,14 +78,14 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     }
     let (made, slot) = match &standby.slot {
         Some(slot) => ("", slot.as_str()),
-        None => ("`SELECT pg_create_physical_replication_slot('standby_1')` here; ", "standby_1"),
+        None => ("run `SELECT pg_create_physical_replication_slot('standby_1')` on the primary; ", "standby_1"),
     };
     let settings = seen.server.provider().standby_settings(slot).unwrap_or_default();
     Check::warn(
         name,
         format!("standby {who} {}", lacks.join(" and ")),
-        "the slot is not copied to it: if it were promoted, the relay would stop in state lost",
-        format!("{made}for the standby:\n{settings}"),
+        "this standby does not synchronize the slot, so after its promotion the relay would stop in the state lost",
+        format!("{made}configure the standby with:\n{settings}"),
     )
 }
 
@@ -94,7 +94,7 @@ fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
     hidden.then(|| {
         Check::skip(
             "standby.hidden",
-            "a client replicates from this server, and this role may not see whether it is a standby: GRANT pg_read_all_stats",
+            "a client replicates from this server, but this role cannot see whether it is a standby; grant it pg_read_all_stats",
         )
     })
 }
@@ -106,10 +106,10 @@ fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check>
     (listed.trim().is_empty() && !slots.is_empty()).then(|| {
         Check::warn(
             "server.synchronized_standby_slots",
-            "empty, and standbys follow",
-            "rows may be published that a standby has not received: if it were promoted, Kafka would hold events that never happened",
+            "empty, although standbys are connected",
+            "walpost can publish rows that a standby has not received, so after a failover, Kafka could contain events that the database has lost",
             format!(
-                "{}, with those that may be promoted. Rows then wait while one of them is down",
+                "{}, listing the standbys that can be promoted. Rows are then blocked while one of them is down",
                 server.provider().setting("synchronized_standby_slots", &slots.join(","))
             ),
         )

@@ -10,7 +10,7 @@ use crate::names::{TableName, quote_ident};
 use crate::units::counted;
 
 pub fn name(setting: &str) -> Result<TableName, Check> {
-    let invalid = |saw| Check::fail("table.name", saw, "no such table can exist", "fix postgres.table");
+    let invalid = |saw| Check::fail("table.name", saw, "the table name is invalid", "correct postgres.table");
     TableName::parse(setting).map_err(|error| invalid(error.text()))
 }
 
@@ -21,33 +21,33 @@ pub fn checks(
     role: &RoleFacts,
     version: u32,
 ) -> Vec<Check> {
-    let why = "its rows do not reach the write-ahead log";
+    let why = "walpost cannot read the table's rows from the WAL";
     let table = match usable(name, lookup) {
         Ok(table) => table,
         Err(problem) => return vec![Check::of(Outcome::Fail, "table.exists", why, problem.diagnosis)],
     };
     let rows = match table.estimated_rows {
         rows if rows >= 0 => format!("about {}", counted(rows.unsigned_abs(), "row")),
-        _ => "never counted".to_owned(),
+        _ => "no row estimate".to_owned(),
     };
     let mut checks = vec![Check::ok("table.exists", format!("{}, owner {}, {rows}", table.sql(), table.owner))];
     match mapped {
         Some(Ok(columns)) => {
             checks.push(Check::ok("table.mapping", format!("mapped columns: {}", columns.join(", "))));
             checks.extend(generated(table, columns, version));
-            let why = "consumers get such an event twice, after later ones of its key";
+            let why = "consumers receive such an event a second time, after later events with the same key";
             let moves = [row_moves::unmarked_moves(table, columns), row_moves::default_partition(table)];
             checks.extend(
                 moves.into_iter().flatten().map(|moves| Check::of(Outcome::Warn, "table.partitions", why, moves)),
             );
         }
         Some(Err(ColumnsError::LargeObject(problem))) => {
-            checks.push(Check::of(Outcome::Fail, "table.mapping", "the events would not be in Kafka", problem.clone()));
+            checks.push(Check::of(Outcome::Fail, "table.mapping", "the events would not reach Kafka", problem.clone()));
         }
         Some(Err(error)) => checks.push(Check::fail(
             "table.mapping",
             error.text(),
-            "walpost would not know what to publish",
+            "walpost cannot determine which columns to publish",
             "name the columns under [columns], or set preset",
         )),
         None => {}
@@ -64,9 +64,9 @@ pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
         Check::warn(
             "table.updates",
-            format!("the statistics of {} count {updated} updates for {inserted} inserts", table.sql()),
+            format!("the statistics of {} show {updated} updates for {inserted} inserts", table.sql()),
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
-            "have the application insert each event complete; nothing, if the updates leave the event's columns alone",
+            "make the application insert each event in its final form; no action is needed if the updates do not change the event's columns",
         )
     })
 }
@@ -77,8 +77,8 @@ fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Chec
     (!unpublished.is_empty()).then(|| {
         Check::fail(
             name,
-            format!("mapped, and generated: {}", unpublished.join(", ")),
-            "Postgres does not send such columns (stored ones from 18 on), so the rows come without them",
+            format!("these mapped columns are generated: {}", unpublished.join(", ")),
+            "Postgres does not replicate generated columns, except stored ones from version 18, so the rows arrive without them",
             columns::PLAIN_COLUMN,
         )
     })
@@ -90,9 +90,9 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
     hidden.then(|| {
         Check::warn(
             "table.row_security",
-            format!("row security is on for {}", table.sql()),
-            "streaming is not affected, but recover and backfill refuse to work on the table, and so do replay and clean-up unless a policy passes every row",
-            format!("ALTER ROLE {} BYPASSRLS, or run those as the owner of the table", quote_ident(&role.name)),
+            format!("row security is enabled for {}", table.sql()),
+            "streaming is not affected, but recover and backfill refuse to read the table, as do replay and cleanup unless a policy allows every row",
+            format!("run ALTER ROLE {} BYPASSRLS, or run these commands as the owner of the table", quote_ident(&role.name)),
         )
     })
 }

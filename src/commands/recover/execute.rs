@@ -120,10 +120,10 @@ impl Recovery<'_> {
     async fn reset_first_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let (client, outbox) = (&self.control, self.config.postgres.outbox());
         let forgotten = first_rows::forget(client, outbox, None).await;
-        forgotten.map_err(|error| CommandError::from(error).with_remedy("run this as the owner of schema walpost"))?;
+        forgotten.map_err(|error| CommandError::from(error).with_remedy("run this command as the owner of the schema walpost"))?;
         for rows in plan.tables() {
             if let Err(error) = first_rows::record(client, outbox, &rows.table, &rows.mapping).await {
-                tracing::warn!("clean-up of {} will depend on receipts alone: {}", rows.table.sql(), error.text());
+                tracing::warn!("cleanup of {} will rely only on receipts: {}", rows.table.sql(), error.text());
             }
         }
         Ok(())
@@ -161,18 +161,18 @@ impl Recovery<'_> {
             wait_for_creation(name, reader.create_slot(name), Some(control), pid, CREATION_TIMEOUT, report).await?;
         let lsn = created.map_err(replication_failed)?;
         tracing::info!(
-            "slot {name} is created: rows that committed before {lsn} come from the table, later ones will stream"
+            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be streamed"
         );
         for (rows, before) in storages {
             log_lock_wait("the table", rows.open(reader)).await?;
             // A table that was rewritten between the snapshot and the lock looks empty in the snapshot.
             if recovery::rewritten(&before, &recovery::storage(control, rows.table.oid).await?) {
                 let (table, by) = (rows.table.sql(), "ALTER TABLE, VACUUM FULL, CLUSTER or TRUNCATE");
-                return try_again(format!("table {table} was rewritten (by {by}) while the slot was created"));
+                return try_again(format!("table {table} was rewritten (by {by}) while the slot was being created"));
             }
         }
         if plan.checkpoint.state != CheckpointState::SignedOff && Instant::now() < takeover_at {
-            tracing::info!("waiting for requests of the slot's last holder, at most {} s", TAKEOVER_DELAY.as_secs());
+            tracing::info!("waiting up to {} s for requests that the previous relay may have left in flight", TAKEOVER_DELAY.as_secs());
             sleep_until(takeover_at).await;
         }
         Ok(lsn)
@@ -191,7 +191,7 @@ impl Recovery<'_> {
                     // undefined_object is fine: the slot of a recovery that is killed while creating it disappears.
                     Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
                     _ => {
-                        tracing::info!("slot {name}: the old one is dropped");
+                        tracing::info!("slot {name}: dropped the old slot");
                         break;
                     }
                 },
@@ -215,10 +215,10 @@ impl Recovery<'_> {
         let fault = match slot.as_ref().map(|slot| (slot.lost(), slot.confirmed_flush_lsn)) {
             None => "dropped",
             Some((Some(why), _)) => &format!("invalidated by Postgres ({why}: {})", slot::invalidation_advice(why)),
-            Some((None, lsn)) if lsn != Some(consistent_point) => "moved or recreated by another process",
+            Some((None, lsn)) if lsn != Some(consistent_point) => "advanced or recreated by another process",
             Some(_) => return Ok(()),
         };
-        try_again(format!("the new slot {name} was {fault} while rows were published"))
+        try_again(format!("the new slot {name} was {fault} while rows were being published"))
     }
 
     /// Writes the new slot's checkpoint.
@@ -228,7 +228,7 @@ impl Recovery<'_> {
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let change = fingerprint::difference(&database.fingerprint, &current);
-            return try_again(format!("the publication or the table was changed while rows were published ({change})"));
+            return try_again(format!("the publication or the table was changed while rows were being published ({change})"));
         }
         self.check_slot(consistent_point).await?;
         let new = RecoveredSlot {
@@ -245,7 +245,7 @@ impl Recovery<'_> {
 }
 
 fn try_again<T>(reason: impl Into<String>) -> CommandResult<T> {
-    Err(CommandError::new(exit::TEMPORARY, reason, "run this again"))
+    Err(CommandError::new(exit::TEMPORARY, reason, "run this command again"))
 }
 
 /// Postgres is silent while a statement waits for a lock.

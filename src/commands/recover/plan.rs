@@ -62,7 +62,7 @@ impl Recovery<'_> {
         {
             return refuse(
                 format!("slot {slot} has been divided into shards, and still has rows to send"),
-                "backfill first: `walpost teardown`, `walpost setup`, this, `walpost run`, and then `walpost setup --shards`",
+                "the backfill must come before sharding: run `walpost teardown`, `walpost setup`, this command, `walpost run`, and then `walpost setup --shards`",
             );
         }
         let (deadline, mut is_logged) = (Instant::now() + RELEASE_TIMEOUT, false);
@@ -84,7 +84,7 @@ impl Recovery<'_> {
                 return Err(held.into());
             }
             if !std::mem::replace(&mut is_logged, true) {
-                tracing::info!("{held}: waiting at most {} s for its release", RELEASE_TIMEOUT.as_secs());
+                tracing::info!("{held}: waiting up to {} s for its release", RELEASE_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(500)).await;
         }
@@ -122,18 +122,18 @@ impl Recovery<'_> {
                 format!(
                     "slot {slot}, at {streams_from}, has no checkpoint, so it is unknown which rows were published"
                 ),
-                "run `walpost setup` first, which takes it over or says what it lacks",
+                "first run `walpost setup`, which adopts the slot or reports what is missing",
             ),
             // A recovery would miss what the polling relay left before the slot was created.
             ResumeVerdict::Recovering(diagnosis) if is_backfill(database) => {
                 refuse(diagnosis.reason, format!("run `{BACKFILL} --where-unpublished` again"))
             }
             ResumeVerdict::Resume { start_lsn } => {
-                let reader = database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} reads it"));
+                let reader = database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
                 Ok(RecoveryAction::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
             }
             ResumeVerdict::NewEpoch { why } => Ok(RecoveryAction::Nothing(format!(
-                "slot {slot} is healthy; the next run begins a new epoch, because {why}"
+                "slot {slot} is healthy; the next run starts a new epoch, because {why}"
             ))),
             ResumeVerdict::Lost(diagnosis)
             | ResumeVerdict::Gap { diagnosis, .. }
@@ -154,18 +154,18 @@ impl Recovery<'_> {
                 refuse(diagnosis.reason, "run `walpost recover` again")
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_backfill(database) => {
-                Ok(RecoveryAction::Nothing(format!("slot {slot} is backfilled; `walpost run` continues from there")))
+                Ok(RecoveryAction::Nothing(format!("the backfill of slot {slot} is complete; `walpost run` continues from there")))
             }
             ResumeVerdict::Lost(diagnosis)
             | ResumeVerdict::Gap { diagnosis, .. }
             | ResumeVerdict::PublicationChanged(diagnosis)
                 if is_backfill(database) =>
             {
-                refuse(diagnosis.reason, "the backfill is already done, so run `walpost recover`")
+                refuse(diagnosis.reason, "the backfill is already complete, so run `walpost recover`")
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
                 Ok(RecoveryAction::Publish(format!(
-                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages of their keys"
+                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages with the same keys"
                 )))
             }
             // The slot's state does not matter: it is recreated, and the marks say what is missing.
@@ -174,8 +174,8 @@ impl Recovery<'_> {
             )),
             // walpost marks its own rows later, if at all (`after_publish`).
             _ => refuse(
-                format!("walpost has already streamed from slot {slot}, so {MARK} no longer tells what is unpublished"),
-                "to start over, and repeat all that walpost has published: `walpost teardown`, `walpost setup`, and this",
+                format!("walpost has already streamed from slot {slot}, so {MARK} no longer identifies the unpublished rows"),
+                "to start over and duplicate everything that walpost has published, run `walpost teardown`, `walpost setup`, and this command",
             ),
         }
     }
@@ -201,7 +201,7 @@ impl Recovery<'_> {
                 "tables that inherit from the outbox are {}, so their new rows would be missed too",
                 children.reason
             );
-            return refuse(reason, format!("as their owner run this, and then recover: {}", children.remedy));
+            return refuse(reason, format!("run this SQL as their owner, and then recover: {}", children.remedy));
         }
         let is_late = self.is_late_backfill(&database).await?;
         let at_risk = if self.args.all_rows {
@@ -218,9 +218,8 @@ impl Recovery<'_> {
             let table = other.usable_table()?;
             if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
                 return refuse(
-                    format!("{} is not a table of the checkpoint, so its rows at risk are unknown", table.sql()),
-                    "`walpost recover --all-rows` publishes every row of all tables; or remove its section from the \
-                     settings, recover, and add it again",
+                    format!("the checkpoint does not include {}, so its rows at risk are unknown", table.sql()),
+                    "run `walpost recover --all-rows` to publish every row of all tables; or remove the table's section from the settings, recover, and add the section again",
                 );
             }
             others.push(self.table_rows(config, &other, at_risk, is_late).await?);
@@ -237,10 +236,9 @@ fn is_backfill(database: &Inspection) -> bool {
 }
 
 fn rows_unknown(reason: &str, cause: &RiskUnknown) -> CommandError {
-    let upgrade = "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise ";
+    let upgrade = "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
     let remedy = format!(
-        "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, \
-         `walpost setup --accept-gap` continues without them",
+        "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, and `walpost setup --accept-gap` continues without recovering",
         if matches!(cause, RiskUnknown::Cluster { .. }) { upgrade } else { "" }
     );
     CommandError::new(exit::DECISION, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)

@@ -73,13 +73,13 @@ impl Recovery<'_> {
         writeln!(out, "  {}", plan.first.select)?;
         if let Some(first) = &tally.first_unsendable {
             let effect = match self.config.on_poison {
-                OnPoison::Park => "be parked, with later rows of the same topic and key (on_poison = \"park\")",
+                OnPoison::Park => "be parked, together with later rows that have the same topic and key (on_poison = \"park\")",
                 OnPoison::DeadLetter => "go to the dead-letter topic (on_poison = \"dead_letter\")",
-                OnPoison::Stop => "stop the recovery until corrected in the table (on_poison = \"stop\")",
-                OnPoison::Skip => "be logged and left out (on_poison = \"skip\")",
+                OnPoison::Stop => "stop the recovery until you correct the table (on_poison = \"stop\")",
+                OnPoison::Skip => "be logged and skipped (on_poison = \"skip\")",
             };
             let rows = counted(tally.unsendable, "row");
-            writeln!(out, "{rows} cannot be published unchanged, and will {effect}; the first one: {first}")?;
+            writeln!(out, "{rows} cannot be sent, and will {effect}; the first is: {first}")?;
         }
         self.print_notes(plan, tally, out)
     }
@@ -100,13 +100,13 @@ impl Recovery<'_> {
         self.print_notes(plan, tally, out)?;
         let (slot, relay) = (&self.config.postgres.slot, &self.config.name);
         if let Some(EpochStart { epoch, confirmed_lsn, .. }) = new_epoch {
-            writeln!(out, "slot {slot}: recreated; it streams what commits from {confirmed_lsn} on, in epoch {epoch}")?;
+            writeln!(out, "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}, in epoch {epoch}")?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;
         }
         Ok(writeln!(
             out,
-            "{done}: start the relay {relay:?} with `walpost run`; a running one continues automatically"
+            "{done}: start the relay {relay:?} with `walpost run`; a relay that is already running continues automatically"
         )?)
     }
 
@@ -131,15 +131,15 @@ impl Recovery<'_> {
 
     fn print_notes(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let counts = [
-            (tally.skipped, "left out, as the settings ask"),
+            (tally.skipped, "skipped, as configured"),
             (
                 plan.given_up(),
-                "left out, because the message was discarded or given up earlier (walpost.unsent_messages)",
+                "skipped, because the message was discarded or skipped earlier (walpost.unsent_messages)",
             ),
-            (tally.parked, "parked already, and left there"),
-            (tally.waiting, "queued behind a parked message of the same topic and key (walpost parked list)"),
-            (tally.set_aside, "not publishable unchanged, and parked or sent to the dead-letter topic"),
-            (tally.marked, "marked (published_at is set); if only a relay sets that, --unmarked-only skips such rows"),
+            (tally.parked, "already parked"),
+            (tally.waiting, "queued behind a parked message with the same topic and key (see `walpost parked list`)"),
+            (tally.set_aside, "unsendable, and parked or sent to the dead-letter topic"),
+            (tally.marked, "already marked as published; if only a relay sets that mark, --unmarked-only skips such rows"),
         ];
         for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
             writeln!(out, "note: {} {what}", counted(count, "row"))?;
@@ -147,32 +147,29 @@ impl Recovery<'_> {
         if tally.early > 0 {
             writeln!(
                 out,
-                "warning: available_at lies in the future for {}, and walpost publishes such rows at once; to hold them back, \
-                 move them to another table first and insert them when they are due",
+                "warning: available_at is in the future for {}, but walpost publishes such rows immediately; to delay them, move them to another table first, and insert them when they are due",
                 counted(tally.early, "row")
             )?;
         }
         if self.args.backfill {
             writeln!(
                 out,
-                "note: clean-up can reach the rows that the backfill sends. Rows that the polling relay has marked stay in the \
-                 table; `walpost prune --include-earlier` counts and deletes them"
+                "note: cleanup applies to the rows that the backfill publishes. Rows that the polling relay has marked stay in the table until you delete them with `walpost prune --include-earlier`"
             )?;
         }
         if let Some(filter) =
             plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRows::Publish))
         {
-            writeln!(out, "note: the publication leaves out every row for which {filter} is not true; so does this")?;
+            writeln!(out, "note: like the publication, this command skips every row for which {filter} is not true")?;
         }
         if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(
                 out,
-                "note: the earlier publication may have left out older rows, so after_publish and `walpost prune` skip \
-                 the rows that are in the table now, unless they have a receipt (prune --include-earlier does not)"
+                "note: the earlier publication may have omitted older rows, so after_publish and `walpost prune` skip the rows that are in the table now, unless they have a receipt or you pass --include-earlier"
             )?;
         }
         let caveat = match self.args.backfill {
-            true => "a row is repeated if the polling relay published it and stopped before marking it",
+            true => "a row is duplicated if the polling relay published it but stopped before marking it",
             false => "rows that were already deleted from the table cannot be recovered",
         };
         Ok(writeln!(out, "note: {caveat}")?)

@@ -41,7 +41,7 @@ impl TableRows<'_> {
         let table = self.table.sql();
         let reason = format!("the role may not read all rows of {table}: {failure}");
         let remedy = format!(
-            "as its owner run GRANT SELECT ON {table} TO the role, and with row security, as a superuser ALTER ROLE ... BYPASSRLS"
+            "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also run ALTER ROLE ... BYPASSRLS as a superuser"
         );
         Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy))
     }
@@ -60,7 +60,7 @@ impl Recovery<'_> {
         if self.args.unmarked_only && mapping.mark().is_none() {
             let reason =
                 "the table has no column published_at, so it is unknown which rows another relay has published";
-            return Err(CommandError::new(exit::USAGE, reason, "set columns.published_at to the column that it marks"));
+            return Err(CommandError::new(exit::USAGE, reason, "set columns.published_at to the column that the other relay marks"));
         }
         let columns = recovery::columns(&self.control, table.oid).await?;
         let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, database.version));
@@ -142,7 +142,7 @@ impl Recovery<'_> {
         Err(CommandError::new(
             exit::DECISION,
             format!(
-                "the row filter {own} excludes {rows} at risk in {name}, but they may have passed it before an UPDATE of {changing}"
+                "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE of {changing}"
             ),
             format!(
                 "manual decision required: if {changing} is never updated, add `--filtered-rows skip`; to publish these rows too, \
@@ -163,7 +163,7 @@ pub(super) fn working_publication<'a>(
         return refuse_if(publication.unusable()).map(|()| publication);
     }
     let (name, table) = (&config.postgres.publication, database.usable_table()?.sql());
-    let mut remedy = format!("as the owner of the table run: {}", database.publication_script(config));
+    let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(config));
     if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
         let own = "its own slot and publication (postgres.slot, postgres.publication)";
         let (other, name) = (other.sql(), quote_ident(name));
@@ -171,5 +171,5 @@ pub(super) fn working_publication<'a>(
             "if {other} is another outbox, give {table} {own}; otherwise, {remedy}\nALTER PUBLICATION {name} DROP TABLE {other};"
         );
     }
-    refuse(format!("the publication {name} does not carry the inserts into {table}, so nothing would stream"), remedy)
+    refuse(format!("the publication {name} does not include the inserts into {table}, so no rows would be streamed"), remedy)
 }

@@ -52,9 +52,9 @@ impl SlotLock {
             };
             let parked = parked::size(session, slot).await?.messages;
             if parked > 0 {
-                let reason = format!("{parked} messages are parked, and what waits behind them is not in Kafka");
+                let reason = format!("{parked} messages are parked, and the messages that are queued behind them are not in Kafka");
                 let remedy =
-                    "publish or discard them first (`walpost parked list`), or publish to another topic with --to";
+                    "first retry or discard them (see `walpost parked list`), or publish to another topic with --to";
                 return Err(CommandError::new(exit::DECISION, reason, remedy));
             }
             held.push((config, stream));
@@ -76,7 +76,7 @@ impl SlotLock {
         }
         if !signed_off {
             tracing::info!(
-                "waiting {} s for what the last relay, which did not sign off, may still send",
+                "waiting {} s for requests that the last relay may have left in flight, because it did not stop gracefully",
                 TAKEOVER_DELAY.as_secs()
             );
             sleep(TAKEOVER_DELAY).await;
@@ -111,7 +111,7 @@ async fn keep_alive(streams: &mut [Stream]) {
         for stream in &mut *streams {
             let silent = StandbyStatusUpdate::new(Lsn::INVALID, Lsn::INVALID);
             if let Err(error) = stream.send_status(&silent).await {
-                tracing::warn!("a slot is no longer held: {error}");
+                tracing::warn!("the connection that held a slot was lost: {error}");
                 return;
             }
         }
@@ -120,7 +120,7 @@ async fn keep_alive(streams: &mut [Stream]) {
 }
 
 fn in_use(slot: &str) -> CommandError {
-    let reason = format!("slot {slot} is in use: a key's old records would be mixed with new ones");
-    let remedy = "stop the relay, run this, and start it again (rows wait in the WAL meanwhile), or publish to another topic with --to";
+    let reason = format!("slot {slot} is in use, so old records would be mixed with new records that have the same key");
+    let remedy = "stop the relay, run this command, and start the relay again (Postgres retains new rows in the meantime); or publish to another topic with --to";
     CommandError::new(exit::TEMPORARY, reason, remedy)
 }

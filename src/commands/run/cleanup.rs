@@ -169,7 +169,7 @@ impl CleanupWorker {
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
         self.status.swept.set_failure(&self.config.postgres.table, Some(text.clone()));
         if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
-            tracing::warn!("published rows are not marked or deleted now (retrying): {text}");
+            tracing::warn!("cannot mark or delete published rows (retrying): {text}");
             self.warned = Some((error.exit_code(), Instant::now()));
         }
     }
@@ -231,7 +231,7 @@ impl CleanupWorker {
                 self.status.swept.set_failure(name, None);
             }
             if self.warned.take().is_some() {
-                tracing::info!("published rows are marked or deleted again");
+                tracing::info!("marking or deleting published rows has resumed");
             }
             if is_last_pass {
                 return Ok(WorkerEnd::Done);
@@ -266,13 +266,12 @@ impl CleanupWorker {
         }
         match days::create_ahead(session, &table).await.map_err(|error| error.text()) {
             Ok(created) if created.is_empty() => {}
-            Ok(created) => tracing::info!("partitions created for the next days: {}", created.join(", ")),
+            Ok(created) => tracing::info!("created partitions for the coming days: {}", created.join(", ")),
             Err(error) => {
                 // The owner may create them on a schedule.
                 if !days::missing(session, &table, DAYS_NEEDED).await?.is_empty() {
                     tracing::warn!(
-                        "a partition for the next days is missing, and without it inserts will fail: {error}; run `walpost prune --yes` \
-                         daily as the table's owner, or grant the owner's role to the relay's"
+                        "a partition for the coming days is missing, and inserts will fail without it: {error}; run `walpost prune --yes` daily as the table's owner, or grant the owner's role to the relay's role"
                     );
                 }
                 return Ok(DAYS_RETRY_AFTER);

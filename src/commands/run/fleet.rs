@@ -54,7 +54,7 @@ async fn shards(
 ) -> CommandResult<bool> {
     let places = division.served_by(config.shard);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
-    tracing::info!("the outbox is divided: this process relays the slots {}", names.join(", "));
+    tracing::info!("the outbox is sharded; this process relays the slots {}", names.join(", "));
     // A relay that fails stops the others.
     let (stop, stopped) = watch::channel(false);
     let mut relays = Vec::new();

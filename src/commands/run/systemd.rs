@@ -48,7 +48,7 @@ async fn notify_loop(process: &ProcessStatus, mut shutdown: Shutdown) {
 
 fn send(updates: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(updates) {
-        tracing::debug!("systemd cannot be notified: {error}");
+        tracing::debug!("cannot notify systemd: {error}");
     }
 }
 

@@ -22,9 +22,9 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
         return Err(CommandError::new(
             exit::USAGE,
             format!(
-                "--to-stdout is for use without Kafka, and kafka.brokers names {brokers}, which would miss these records"
+                "--to-stdout is for use without Kafka, but kafka.brokers is set to {brokers}, which would not receive these records"
             ),
-            "unset the brokers (also KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or leave out --to-stdout",
+            "unset the brokers (including KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or omit --to-stdout",
         ));
     }
     let broker = MockBroker::start().map_err(|error| CommandError::caused_by(exit::BUG, error))?;

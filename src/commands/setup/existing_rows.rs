@@ -40,7 +40,7 @@ impl Setup<'_> {
             match days::create_ahead(client, &table).await.as_deref() {
                 Ok([]) => {}
                 Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
-                Err(error) => writeln!(out, "warning: the partitions of the next days are missing: {}", error.text())?,
+                Err(error) => writeln!(out, "warning: the partitions for the coming days are missing: {}", error.text())?,
             }
         }
         if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
@@ -55,7 +55,7 @@ impl Setup<'_> {
             if is_needed { first_rows::record(client, outbox, &table, &mapping).await } else { Ok(()) }
         };
         if let Err(error) = record.await {
-            writeln!(out, "note: clean-up of {} will depend on receipts alone: {}", table.sql(), error.text())?;
+            writeln!(out, "note: cleanup of {} will rely only on receipts: {}", table.sql(), error.text())?;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl Setup<'_> {
         if let Some(mark) = backlog::mark(config, &table) {
             writeln!(out, "warning: {}; {}", backlog::description(&table, &mark, rows), backlog::REMEDY)?;
         } else {
-            writeln!(out, "note: rows of {name} that are older than the slot, and not published: {rows}")?;
+            writeln!(out, "note: rows of {name} that are older than the slot and will not be published: {rows}")?;
         }
         Ok(())
     }

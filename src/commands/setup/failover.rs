@@ -17,7 +17,7 @@ impl Setup<'_> {
         let (client, out) = (self.client, &mut *self.out);
         let server = server::server(client).await?;
         if server.version < FAILOVER_SLOTS {
-            let reason = format!("PostgreSQL {} copies no logical slot to standbys (17+ does)", server.version_text);
+            let reason = format!("PostgreSQL {} cannot synchronize logical slots to standbys; this requires version 17 or later", server.version_text);
             return refuse(reason, "after a failover, run `walpost recover` on the new primary");
         }
         let followers = server::followers(client).await?;
@@ -31,7 +31,7 @@ impl Setup<'_> {
                 connection.simple_query(&mark_for_failover(&slot.name)).await?;
                 slot.failover = true;
             }
-            writeln!(out, "slot {}: is copied to standbys that ask for it", slot.name)?;
+            writeln!(out, "slot {}: failover is enabled, so standbys can synchronize the slot", slot.name)?;
             for check in standby::checks(&standby::StandbyInput { server: &server, slot: &slot, followers: &followers })
             {
                 if check.outcome != Outcome::Ok && !checks.contains(&check) {
@@ -42,22 +42,20 @@ impl Setup<'_> {
         let provider = server.provider();
         let name = provider.name().unwrap_or("the provider");
         match provider.standby_settings("standby_1") {
-            None => writeln!(out, "failover is managed by {name}; docs/providers.md says what happens to slots")?,
+            None => writeln!(out, "failover is managed by {name}; docs/install.md#managed-postgres describes what happens to slots")?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
                 if checks.is_empty() {
-                    writeln!(out, "the standbys have what they need, as far as the primary can tell")?;
+                    writeln!(out, "the standbys are configured correctly, as far as the primary can tell")?;
                 }
             }
             Some(settings) if provider.name().is_none() => writeln!(
                 out,
-                "no standby follows this server now. A standby needs a slot here:\n  SELECT \
-                pg_create_physical_replication_slot('standby_1');\nthese settings there:\n  {}\nand, once it \
-                follows, this, so that only rows it has received are published (rows then wait while it is down):\n  {};",
+                "no standby is connected to this server. A standby needs a slot on the primary:\n  SELECT pg_create_physical_replication_slot('standby_1');\nIt also needs these settings:\n  {}\nOnce it is connected, run the following on the primary, so that walpost publishes only rows that the standby has received. Rows are then blocked while the standby is down.\n  {};",
                 settings.replace('\n', "\n  "),
                 set_and_reload("synchronized_standby_slots", "standby_1").join(";\n  ")
             )?,
             Some(settings) => {
-                writeln!(out, "no standby follows this server now. With {name}, a standby needs:\n  {settings}")?;
+                writeln!(out, "no standby is connected to this server. With {name}, a standby needs:\n  {settings}")?;
             }
         }
         Ok(Report { checks }.lines(out)?)

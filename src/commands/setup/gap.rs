@@ -87,13 +87,13 @@ impl Setup<'_> {
         let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
             return writeln!(
                 out,
-                "  they cannot be identified in {name}: the checkpoint is of another table or database"
+                "  these rows cannot be identified in {name}, because the checkpoint belongs to another table or database"
             );
         };
         let select = format!("SELECT * FROM {name} WHERE {}", recovery::written_since(horizon));
         match catalog::rows_at_risk(self.client, table, horizon).await {
-            Ok(count) => writeln!(out, "  of the rows that are in {name} now, at most {count}: {select}"),
-            Err(error) => writeln!(out, "  they could not be counted in {name}: {}", error.text()),
+            Ok(count) => writeln!(out, "  at most {count} of the rows that are in {name} now are affected: {select}"),
+            Err(error) => writeln!(out, "  these rows could not be counted in {name}: {}", error.text()),
         }
     }
 }

@@ -33,15 +33,15 @@ impl Installable {
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
             (Installable::Record, _) if preset != Preset::Walpost => refuse(
-                format!("walpost.record() writes walpost's own columns, and {table} has those of {}", preset.as_str()),
-                "insert the rows as you do now, or write your own function based on sql/120_record.sql",
+                format!("walpost.record() requires walpost's own columns, but {table} has the layout {}", preset.as_str()),
+                "keep inserting rows directly, or write your own function based on sql/120_record.sql",
             ),
             (Installable::Record, _) => {
                 step("function walpost.record()", fill(include_str!("../../../sql/120_record.sql"), &[outbox]))
             }
             (Installable::Emit, None) => refuse(
-                "walpost.emit() needs the prefix by which the relay recognises its messages",
-                "set messages.prefix, for the relay as well",
+                "walpost.emit() requires the prefix by which the relay recognizes its messages",
+                "set messages.prefix, both for this command and for the relay",
             ),
             (Installable::Emit, Some(prefix)) => {
                 let sql = fill(include_str!("../../../sql/123_emit.sql"), &[outbox]);
@@ -50,14 +50,14 @@ impl Installable {
             (Installable::PayloadLimit, _) => {
                 let Some(payload) = payload else {
                     return refuse(
-                        format!("the payload of {table} is not a plain column, so walpost cannot write a check for it"),
+                        format!("the payload of {table} is not a plain column, so walpost cannot create a constraint for it"),
                         "add your own constraint, based on sql/121_payload_limit.sql",
                     );
                 };
                 // The text form of a bytea is twice as long.
                 let measured_as = if payload.type_name == "bytea" { "bytea" } else { "text" };
                 let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
-                step("a limit for payloads", fill(include_str!("../../../sql/121_payload_limit.sql"), &words))
+                step("payload size limit", fill(include_str!("../../../sql/121_payload_limit.sql"), &words))
             }
         }
     }
@@ -109,8 +109,7 @@ impl Setup<'_> {
             Installable::Record if client.batch_execute(&setup_plan::sequence_rights(table)).await.is_err() => {
                 writeln!(
                     out,
-                    "warning: this role may not grant rights on the sequences of {table}; callers of walpost.record() need USAGE \
-                 on them: GRANT USAGE ON SEQUENCE ... TO your_application, as their owner"
+                    "warning: this role may not grant privileges on the sequences of {table}, on which callers of walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
                 )?
             }
             Installable::Record | Installable::PayloadLimit => {}
@@ -119,8 +118,7 @@ impl Setup<'_> {
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {
                     Ok(()) => writeln!(
                         out,
-                        "note: publishing this way requires a grant: GRANT EXECUTE ON FUNCTION \
-                         pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
+                        "note: a role that calls walpost.emit() requires a grant: GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
                     )?,
                     Err(_) => writeln!(
                         out,

@@ -35,7 +35,7 @@ impl SetupArgs {
     pub fn print_offline(&self, config: &Config, out: &mut dyn Write) -> CommandResult {
         let table = TableName::parse(&config.postgres.table)?;
         let empty = CurrentState { version: OLDEST_VERSION, current_schema: "public", ..CurrentState::default() };
-        comment(out, "walpost setup, for an empty database of PostgreSQL 14 or later: no server was inspected")?;
+        comment(out, "walpost setup, for an empty database on PostgreSQL 14 or later; no server was inspected")?;
         write_plan(&setup_plan::plan(&self.wanted(config, &table), &empty), out)
     }
 }
@@ -51,13 +51,13 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
         if step.kind == StepKind::Slot {
             comment(
                 out,
-                "Run this after the above has committed: a transaction that has written cannot create a slot.",
+                "Run this after the statements above have committed, because a transaction that has written cannot create a slot.",
             )?;
             comment(
                 out,
-                "Then run `walpost setup` as the relay's role. It creates nothing more, but writes the slot's checkpoint,",
+                "Then run `walpost setup` as the relay's role. It only writes the slot's checkpoint, which",
             )?;
-            comment(out, "which `walpost backfill` needs. Without a backfill, the first `walpost run` does that too.")?;
+            comment(out, "`walpost backfill` needs. If you do not backfill, the first `walpost run` also writes it.")?;
         }
         writeln!(out, "{}", step.script())?;
         if step.kind == StepKind::Table && step.sql.contains("PARTITION BY") {

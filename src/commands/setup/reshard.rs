@@ -72,11 +72,11 @@ impl Setup<'_> {
     pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
         let (client, outbox) = (self.client, &config.postgres.slot);
         let table = self.prepare_schema(config).await?;
-        lock(client, outbox, "divided or recovered").await?;
+        lock(client, outbox, "resharded or recovered").await?;
         let division = shard_layout::read(client, outbox).await?;
         if let Some(closing) = division.in_state(ShardState::Closing).next() {
-            let reason = format!("the last resharding is not finished: slot {} still has rows to send", closing.slot);
-            let remedy = "start its relay, or see `walpost status` and `walpost parked list`";
+            let reason = format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
+            let remedy = "start the relay for that slot, or see `walpost status` and `walpost parked list`";
             return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
         }
         self.remove_leftovers(config).await?;
@@ -84,7 +84,7 @@ impl Setup<'_> {
         let mut old: Vec<ShardSlot> = division.in_state(ShardState::Open).cloned().collect();
         if old.len().max(1) == count as usize {
             self.each_shard(config).await?;
-            return Ok(writeln!(self.out, "the outbox has {shards} already")?);
+            return Ok(writeln!(self.out, "the outbox already has {shards}")?);
         }
         let database = inspect(client, config).await?;
         if old.is_empty() && (database.slot.is_some() || database.checkpoint.is_some()) {
@@ -122,7 +122,7 @@ impl Setup<'_> {
         };
         if let Err(error) = switched.await {
             if let Err(error) = self.remove_leftovers(config).await {
-                let warning = "new slots are left and retain WAL; run `walpost setup` again to remove them";
+                let warning = "the new slots could not be removed, and retain WAL; run `walpost setup` again to remove them";
                 let _ = writeln!(self.out, "warning: {warning} ({error})");
             }
             return Err(error);
@@ -134,13 +134,13 @@ impl Setup<'_> {
     /// Creates the outbox table if asked to, schema `walpost`, and its table of shards.
     async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
         if !config.further.is_empty() {
-            let reason = "the slot carries several tables ([tables] in the settings), and only one can be divided";
-            return refuse(reason, "give the busy one its own relay and slot");
+            let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table can be sharded";
+            return refuse(reason, "give the busiest table its own relay and slot");
         }
         let mut database = inspect(self.client, config).await?;
         if database.version < COLUMN_LISTS {
-            let reason = format!("PostgreSQL {} has no row filters", database.version / 10_000);
-            return refuse(reason, "shards need 15 or later");
+            let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);
+            return refuse(reason, "shards require PostgreSQL 15 or later");
         }
         let table = self.ensure_table(config, &mut database).await?;
         for step in self.args.plan(config, &database, None)?.steps.iter().filter(|step| step.kind == StepKind::Schema) {
@@ -183,7 +183,7 @@ impl Setup<'_> {
                 if database.slot.is_some() {
                     require_free(database.slot.as_ref())?;
                     slot::drop(client, &shard.slot).await?;
-                    writeln!(out, "slot {}: removed; it was left by a resharding that failed", shard.slot)?;
+                    writeln!(out, "slot {}: dropped, because a failed resharding had left it behind", shard.slot)?;
                 }
                 checkpoint::end(client, &shard.slot).await?;
             }
@@ -212,7 +212,7 @@ impl Setup<'_> {
             if !has_relay || Instant::now() >= deadline {
                 return Ok(writeln!(
                     self.out,
-                    "the new shards start when slot {} is drained: {}. `walpost setup` then drops the old publication",
+                    "the new shards start once slot {} is drained: {}. After that, `walpost setup` drops the old publication",
                     closing.join(", "),
                     if has_relay { "the relays are draining it" } else { "start the relays" }
                 )?);
@@ -241,8 +241,8 @@ async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &
         let current = fingerprint::read(client, version, &shard.publication, &table.schema, &table.name).await?;
         // The checkpoint follows this change, and must not hide one made by someone else.
         let Some(checkpoint) = checkpoint.filter(|checkpoint| checkpoint.fingerprint == current) else {
-            let reason = format!("publication {} or its checkpoint was changed meanwhile", shard.publication);
-            return refuse(reason, "see `walpost doctor`, then try again");
+            let reason = format!("publication {} or its checkpoint was changed in the meantime", shard.publication);
+            return refuse(reason, "run `walpost doctor`, and then try again");
         };
         handover.pass(following(&checkpoint, &shard.publication, table, version), filter.as_deref()).await?;
         if shard.generation == 0 {
@@ -271,7 +271,7 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
         // This fails: a row filter cannot look into JSON.
         None => {
             let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
-            shard.row_filter(&name.unwrap_or_default(), 0, "a member of JSON")?
+            shard.row_filter(&name.unwrap_or_default(), 0, "a JSON field")?
         }
     };
     Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
@@ -312,24 +312,24 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     }
     let ShardSlot { slot, publication, .. } = shard;
     if parked::size(client, slot).await?.messages > 0 {
-        let reason = format!("messages are parked for slot {slot}, and later ones of their keys wait behind them");
-        return refuse(reason, "publish or discard them first: `walpost parked list`, `walpost parked retry --all`");
+        let reason = format!("messages are parked for slot {slot}, and later messages with the same keys are queued behind them");
+        return refuse(reason, "first retry or discard them; see `walpost parked list` and `walpost parked retry --all`");
     }
     // Without the setting, the new shards would pass rows that the old ones have left out.
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
     if let Some(filter) = filter.filter(|_| shard.count > 1 && config.route.row_filter.is_empty()) {
-        let reason = format!("the shards pass only rows for which {filter}, but route.row_filter is not set");
+        let reason = format!("the shards include only rows for which {filter}, but route.row_filter is not set");
         return refuse(reason, "set route.row_filter as it was when the shards were created");
     }
     refuse_if(database.row_filter_mismatch(client, &config).await?)?;
     let own = database.publication.filter(|found| found.in_itself && found.is_only_for(&database.table_name));
     let Some(own) = own else {
-        let reason = format!("publication {publication} cannot be divided: it has other tables");
-        return refuse(reason, "give walpost its own publication, for the outbox only");
+        let reason = format!("publication {publication} cannot be sharded, because it includes other tables");
+        return refuse(reason, "give walpost its own publication that includes only the outbox");
     };
     if shard.count == 1 && own.row_filter().is_some() {
-        let reason = format!("publication {publication} cannot be divided: it has its own row filter");
-        return refuse(reason, "an outbox with route.row_filter gets shards only if its first setup has --shards");
+        let reason = format!("publication {publication} cannot be sharded, because it has its own row filter");
+        return refuse(reason, "an outbox with route.row_filter can be sharded only if you pass --shards to its first `walpost setup`");
     }
     Ok(())
 }
@@ -342,6 +342,6 @@ async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlo
         (Some(_), _) => format!("publication {}", shard.publication),
         (None, Some(_)) => format!("slot {}", shard.slot),
     };
-    let remedy = "drop it if it is not needed, or choose another postgres.slot and postgres.publication";
-    refuse(format!("{taken} exists, and is not one of the outbox's shards"), remedy)
+    let remedy = "drop it if it is not needed, or choose other names for postgres.slot and postgres.publication";
+    refuse(format!("{taken} already exists, but is not one of the outbox's shards"), remedy)
 }

@@ -26,13 +26,13 @@ impl Setup<'_> {
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();
-                let state = if is_foreign { "taken over as it is" } else { "exists" };
+                let state = if is_foreign { "adopted unchanged" } else { "exists" };
                 let lsn = existing.confirmed_flush_lsn.unwrap_or_default();
                 writeln!(out, "slot {name}: {state}; it streams from {lsn}")?;
                 return Ok(None);
             }
             slot::drop(client, name).await?;
-            writeln!(out, "slot {name}: dropped, because it cannot send what is missing")?;
+            writeln!(out, "slot {name}: dropped, because it cannot send the missing rows")?;
         }
         let connector = Connector::new(&config.postgres)?;
         let creation = async {
@@ -57,11 +57,11 @@ impl Setup<'_> {
         };
         writeln!(
             out,
-            "slot {name}: created; it streams what commits from {lsn} on. Rows that are in {table} already are not published"
+            "slot {name}: created; it streams the rows that commit after {lsn}. Existing rows of {table} are not published"
         )?;
         let limit = match server.slot_wal_limit_bytes() {
             None => "without a limit (max_slot_wal_keep_size = -1)".to_owned(),
-            Some(bytes) => format!("and is invalidated when it is {} MiB behind (max_slot_wal_keep_size)", bytes >> 20),
+            Some(bytes) => format!("and is invalidated if it falls {} MiB behind (max_slot_wal_keep_size)", bytes >> 20),
         };
         writeln!(out, "note: while the relay or Kafka is down, the slot retains WAL, {limit}")?;
         Ok(backlog)

@@ -16,8 +16,7 @@ use crate::units::counted;
 /// A relay that streams while a table is added would mistake its rows for those of the first table.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{table} cannot be added while {holder} reads the slot and does not know the table; stop the relay and its replicas, run \
-     this, and start them with the new settings: Postgres keeps their rows meanwhile"
+    "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its replicas, run this command, and restart them with the new settings (Postgres retains new rows in the meantime)"
 )]
 pub struct TableUnknownToRelay {
     table: String,
@@ -51,7 +50,7 @@ impl Setup<'_> {
             let not_sent = columns::not_sent(&table, &columns::mapped_columns(config, &table)?, server.version);
             if !not_sent.is_empty() {
                 let (version, names) = (&server.version_text, not_sent.join(", "));
-                let reason = format!("Postgres {version} computes {names} of {} and does not send it", table.sql());
+                let reason = format!("Postgres {version} does not replicate generated columns, such as {names} of {}", table.sql());
                 return refuse(reason, columns::PLAIN_COLUMN);
             }
             refuse_if(columns::without_own_ids(config, &table).filter(|_| shares_slot))?;
@@ -95,7 +94,7 @@ impl Setup<'_> {
             }
         }
         if !config.further.is_empty() {
-            writeln!(self.out, "{}: in the same slot", counted(config.further.len() as u64, "additional table"))?;
+            writeln!(self.out, "{}: added to the same slot", counted(config.further.len() as u64, "additional table"))?;
         }
         Ok(())
     }

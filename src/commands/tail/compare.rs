@@ -64,7 +64,7 @@ impl Comparison {
         is_optional: bool,
     ) -> CommandResult<Option<Comparison>> {
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
-        let reason = format!("there is nothing to compare with: table {} lacks the column published_at", table.sql());
+        let reason = format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
         let no_mark =
             CommandError::new(exit::CONFIGURATION, reason, "add --records to compare with the records in Kafka");
         let Some(marks) = PollerMarks::of(table, &mapping) else {
@@ -140,7 +140,7 @@ impl ComparisonReport {
         };
         let count = human_count;
         let mut lines = vec![
-            format!("{} in the log", counted(self.in_the_log, "message")),
+            format!("{} in the WAL", counted(self.in_the_log, "message")),
             format!("  {} marked as published by the polling relay", count(self.marked)),
             format!(
                 "  {} not marked after {} s{}",
@@ -148,22 +148,22 @@ impl ComparisonReport {
                 GRACE_PERIOD.as_secs(),
                 named(&self.first_unmarked)
             ),
-            format!("  {} too recent to tell", count(self.too_recent)),
+            format!("  {} too recent to compare", count(self.too_recent)),
         ];
         if self.not_looked_at > 0 {
-            lines.push(format!("  {} not looked at, because they were too many", count(self.not_looked_at)));
+            lines.push(format!("  {} not compared, because there were too many messages", count(self.not_looked_at)));
         }
         if let Some(first) = &self.first_unsendable {
-            lines.push(format!("{} that walpost cannot send as they are; the first: {first}", count(self.unsendable)));
+            lines.push(format!("{} that walpost cannot send; the first is: {first}", count(self.unsendable)));
         }
         lines.push(match self.marked_and_not_in_the_log {
             Some(missed) => {
-                format!("{} marked by it and not in the log{}", count(missed), named(&self.first_not_in_the_log))
+                format!("{} marked by the polling relay but not in the WAL{}", count(missed), named(&self.first_not_in_the_log))
             }
-            None => "whether it marked some that are not in the log is unknown".to_owned(),
+            None => "it is unknown whether the polling relay marked rows that are not in the WAL".to_owned(),
         });
         if self.marked == 0 && self.unmarked == 0 && self.too_recent > 0 {
-            lines.push("nothing could be compared yet: run it for longer (--seconds)".to_owned());
+            lines.push("nothing could be compared yet; run this command for longer (--seconds)".to_owned());
         }
         lines.push(String::new());
         lines.join("\n")

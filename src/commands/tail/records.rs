@@ -148,14 +148,14 @@ impl RecordReport {
         let mut lines = vec![
             format!("{} compared with the records of the old relay", counted(rows, "message")),
             format!("  {} with the same record", human_count(self.same)),
-            format!("  {} with the same JSON in other bytes", human_count(self.same_json)),
+            format!("  {} with equivalent JSON but different bytes", human_count(self.same_json)),
             format!("  {} with a different record", human_count(self.different)),
             format!("  {} without a record after {} s", human_count(self.without_record), GRACE_PERIOD.as_secs()),
-            format!("  {} too recent to tell", human_count(self.too_recent)),
+            format!("  {} too recent to compare", human_count(self.too_recent)),
         ];
         if self.not_looked_at > 0 {
             lines.push(format!(
-                "{} earlier ones were not compared, because they were too many",
+                "{} earlier messages were not compared, because there were too many",
                 human_count(self.not_looked_at)
             ));
         }
@@ -166,15 +166,15 @@ impl RecordReport {
         lines.extend(self.first_difference.iter().map(ToString::to_string));
         if let Some(first) = &self.first_without_record {
             lines.push(format!(
-                "No record was found for message {first}. Check route.topic, and that the old relay is running."
+                "No record was found for message {first}. Check route.topic, and make sure that the old relay is running."
             ));
         }
         if let Some(first) = &self.first_unsendable {
-            lines.push(format!("walpost cannot send {}. The first: {first}", counted(self.unsendable, "message")));
+            lines.push(format!("walpost cannot send {}. The first is: {first}", counted(self.unsendable, "message")));
         }
         if rows == self.too_recent {
             lines.push(
-                "Nothing could be compared. Run this for longer (--seconds), while the application writes.".to_owned(),
+                "Nothing could be compared. Run this command for longer (--seconds) while the application is writing.".to_owned(),
             );
         }
         lines.join("\n") + "\n"

@@ -70,7 +70,7 @@ impl Previewer {
             self.router.bind(&row.relation, &mapping)?;
             self.table = Some((row.relation.clone(), mapping));
         }
-        let Some((_, mapping)) = &self.table else { unreachable!("set above") };
+        let Some((_, mapping)) = &self.table else { unreachable!("the table was bound above") };
         let place = *place;
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
         let message = match mapping.message(row) {
@@ -117,7 +117,7 @@ impl RowPreview {
                 let partition = self.partition.map(|partition| format!(" [{partition}]")).unwrap_or_default();
                 format!("{topic}{partition}  {key}  {}  {value}\n", headers.join(" "))
             }
-            RoutingOutcome::Skip { reason, row } => format!("(left out: {reason})  {row}\n"),
+            RoutingOutcome::Skip { reason, row } => format!("(skipped: {reason})  {row}\n"),
             RoutingOutcome::Poison { poison, row } => format!("(cannot be sent: {poison})  {row}\n"),
         }
     }

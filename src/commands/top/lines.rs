@@ -39,17 +39,17 @@ const CHART_WIDTH: usize = 60;
 pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
     let mut page = Page { terminal, lines: Vec::new() };
     match latest {
-        None => page.add(LineStyle::Heading, "walpost: asking the relay"),
+        None => page.add(LineStyle::Heading, "walpost: connecting to the relay"),
         Some(Ok(answer)) => page.relay(&answer.status, &answer.from),
         Some(Err(silence)) => {
-            page.add(LineStyle::Bad, "No relay answers");
+            page.add(LineStyle::Bad, "No relay responds");
             page.wrapped(&silence.to_string());
             page.add(LineStyle::Plain, "");
-            page.wrapped("It is asked again each second. `walpost status` says what Postgres knows of the slot.");
+            page.wrapped("walpost retries every second. `walpost status` shows the state of the slot in Postgres.");
         }
     }
     page.lines.truncate(terminal.height.saturating_sub(1));
-    page.add(LineStyle::Plain, "q ends this");
+    page.add(LineStyle::Plain, "Press q to quit");
     page.lines.truncate(terminal.height.max(1));
     page.lines
 }
@@ -263,7 +263,7 @@ mod tests {
     fn says_plainly_that_no_relay_answers() {
         let text = shown(Some(&Err(RequestError::Off)), 80, 24, true).join("\n");
         assert!(
-            text.starts_with("No relay answers\ncannot query the relay") && text.ends_with("q ends this"),
+            text.starts_with("No relay responds\ncannot query the relay") && text.ends_with("Press q to quit"),
             "{text}"
         );
     }

@@ -67,7 +67,7 @@ impl Import<'_> {
                 ("ActivateTracingSpan", _) => self.note_tracing(&type_key),
                 (class, _) => {
                     let why = format!(
-                        "the transformation {} changes or drops records in a way that walpost cannot",
+                        "walpost cannot reproduce how the transformation {} changes or drops records",
                         word(class)
                     );
                     self.refuse(&type_key, why);
@@ -80,7 +80,7 @@ impl Import<'_> {
         }
         if routing.is_none() && !transforms.is_empty() {
             let why = format!(
-                "the rows of {table} pass no EventRouter, so they are change events; name the outbox with --table"
+                "no EventRouter applies to the rows of {table}, so they are published as change events; name the outbox table with --table"
             );
             self.refuse("transforms", why);
         }
@@ -116,7 +116,7 @@ impl Import<'_> {
             _ => None,
         };
         if holds.is_none() {
-            self.refuse(&key, "its result depends on the row, and walpost treats all rows of a table alike");
+            self.refuse(&key, "its result depends on the row, but walpost treats all rows of a table in the same way");
         }
         holds.map(|holds| holds != is_negated)
     }
@@ -159,7 +159,7 @@ impl Import<'_> {
                 || text.starts_with(|first: char| first.is_alphabetic() || "/_".contains(first)) && text != "null"
         };
         if !header.as_ref().is_some_and(|(_, value)| is_kept(value)) {
-            self.refuse(&key, "Kafka Connect rewrites such a value; remove the transformation, and set headers.fixed to what a record has");
+            self.refuse(&key, "Kafka Connect rewrites such a value; remove the transformation, and set headers.fixed to the value that the records actually have");
         }
         header
     }
@@ -167,8 +167,7 @@ impl Import<'_> {
     pub(super) fn note_tracing(&mut self, key: &str) {
         self.options.take(key);
         self.out.differs(format!(
-            "{}: walpost adds no tracing header of its own. Publish a traceparent column through headers.columns, and set \
-             traces.endpoint for spans.",
+            "{}: walpost does not add a tracing header. Publish a traceparent column with headers.columns, and set traces.endpoint to export spans.",
             self.options.name(key)
         ));
     }

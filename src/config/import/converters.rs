@@ -4,8 +4,7 @@ use super::Import;
 use super::output::word;
 use crate::config::Converter;
 
-const NO_REGISTRY: &str = "which walpost does not write. If the application stores the encoded bytes in a bytea column, see \
-                           columns.schema_id";
+const NO_REGISTRY: &str = "which walpost does not support. If the application stores the encoded bytes in a bytea column, see columns.schema_id";
 
 /// The converters that the routing depends on.
 pub(super) struct Formats {
@@ -22,7 +21,7 @@ impl Import<'_> {
                 false => self.connect_converter(part, has_envelope, &mut origins),
             };
             if part == "header" && converter == Converter::Bytes {
-                self.refuse("header.converter", "it cannot write the header id, which is not binary");
+                self.refuse("header.converter", "this converter cannot write the header id, which is not binary");
             }
             self.set(
                 &format!("connect.{setting}"),
@@ -55,7 +54,7 @@ impl Import<'_> {
             for option in self.options.remaining(&key) {
                 self.not_needed(
                     &option,
-                    "Kafka Connect ignores this, because the connector leaves the converter to the worker",
+                    "Kafka Connect ignores this, because the connector uses the worker's converter",
                 );
                 self.options.remove(&option);
             }
@@ -63,8 +62,7 @@ impl Import<'_> {
                 Some(worker) => self.options.inherit(worker, &key, &key),
                 None if part == "header" => {}
                 None => self.out.assume(format!(
-                    "The connector leaves {key} to its worker. JsonConverter with schemas is assumed, as Kafka Connect ships it. If \
-                     the worker has another, the records differ: import again with --worker FILE."
+                    "The connector uses its worker's {key}. walpost assumes JsonConverter with schemas, which is the default of Kafka Connect. If the worker uses another converter, the records will differ, so import again with --worker FILE."
                 )),
             }
         }
@@ -148,7 +146,7 @@ impl Import<'_> {
         let why = match formats.iter().find(|(part, _)| class.to_lowercase().contains(part)) {
             Some((_, format)) => format!("{} writes {format} through a schema registry, {NO_REGISTRY}", word(class)),
             None => format!(
-                "walpost cannot write what {} writes; it knows the string, byte array and JSON converters",
+                "walpost cannot reproduce the format of {}; it supports the string, byte array and JSON converters",
                 word(class)
             ),
         };

@@ -34,7 +34,7 @@ pub(super) fn read(path: &Path, parse: fn(&str) -> Result<Properties, String>) -
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
         let mut bytes = Vec::new();
         if input.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-            return Err(io::Error::other("it is larger than 1 MiB, which no connector's configuration is"));
+            return Err(io::Error::other("it is larger than 1 MiB, so it cannot be a connector's configuration"));
         }
         written::decode(bytes)
     };
@@ -53,11 +53,10 @@ pub(super) fn connector(text: &str) -> Result<Properties, String> {
             options.values().any(|value| value.as_str().is_some_and(|it| it.ends_with("EventRouter")))
         });
         if found.len() != 1 {
-            return Err("it defines several connectors; put the one for the outbox into a file of its own".to_owned());
+            return Err("it defines several connectors; put the outbox connector into a separate file".to_owned());
         }
     }
-    let expected = "it has no option connector.class; the file must be a connector in Kafka Connect's JSON or properties format, a \
-                    KafkaConnector of Strimzi, or the application.properties of Debezium Server";
+    let expected = "it has no option connector.class; the file must be a connector in the JSON or properties format of Kafka Connect, a Strimzi KafkaConnector, or the application.properties of Debezium Server";
     flatten(found.pop().ok_or(expected)?)
 }
 
@@ -80,8 +79,7 @@ pub(super) fn worker(text: &str) -> Result<Properties, String> {
             return flatten(options);
         }
     }
-    Err("it has neither bootstrap.servers nor a converter, or it is a connector's file; --worker takes the properties of a Kafka \
-         Connect worker or a KafkaConnect of Strimzi"
+    Err("it has neither bootstrap.servers nor a converter, or it is a connector's file; --worker expects the properties of a Kafka Connect worker or a Strimzi KafkaConnect"
         .to_owned())
 }
 

@@ -84,7 +84,7 @@ impl Import<'_> {
                 _ if !self.options.has(&key) => self.out.not_needed(name, "the value is empty"),
                 (Some((_, why)), _) => self.refuse(&key, *why),
                 (None, Some((why, _))) => self.out.not_needed(name, why),
-                (None, None) => self.out.not_needed(name, "Debezium 3.6 has no such option, and ignores it"),
+                (None, None) => self.out.not_needed(name, "Debezium 3.6 does not have this option, and ignores it"),
             }
         }
     }
@@ -95,7 +95,7 @@ impl Import<'_> {
             import.options.peek(key).is_some_and(|it| it.eq_ignore_ascii_case(wanted))
         };
         if self.options.peek("skipped.operations").is_some_and(|list| list.split(',').any(|it| it.trim() == "c")) {
-            self.refuse("skipped.operations", "the connector skips inserts, which are all that walpost publishes");
+            self.refuse("skipped.operations", "the connector skips inserts, but walpost publishes only inserts");
         }
         if is(self, "snapshot.mode", "initial_only") {
             self.refuse("snapshot.mode", "the connector only takes a snapshot and does not stream");
@@ -115,9 +115,9 @@ impl Import<'_> {
         differs(
             "provide.transaction.metadata",
             Some("true"),
-            "walpost does not write the topic of transaction boundaries.",
+            "walpost does not publish transaction boundaries to a topic.",
         );
-        differs("include.schema.comments", Some("true"), "a schema does not contain the comment of its column.");
+        differs("include.schema.comments", Some("true"), "walpost does not add column comments to schemas.");
         differs(
             "errors.tolerance",
             Some("all"),

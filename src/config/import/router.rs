@@ -115,7 +115,7 @@ impl Import<'_> {
         let matched = literal_around_group(&regex)
             .and_then(|(before, name, after)| Some((name, topic.strip_prefix(&before)?.strip_suffix(&after)?)));
         let Some((group_name, group)) = matched else {
-            let remedy = "write the topic into a column, and name that with columns.topic";
+            let remedy = "write the topic into a column, and name that column in columns.topic";
             self.refuse(
                 &keys[0],
                 format!("walpost builds a topic from whole columns, not from parts of their values; {remedy}"),
@@ -147,14 +147,14 @@ impl Import<'_> {
                 ValuePart::Text(text) => {
                     let text = text.replace('\\', "");
                     if !text.chars().all(|it| it.is_ascii_alphanumeric() || "._-".contains(it)) {
-                        self.refuse(key, "it has a character that no topic name can have");
+                        self.refuse(key, "it contains a character that is not allowed in a topic name");
                     }
                     template += &text;
                 }
                 ValuePart::Reference(reference) => match &reference.variable {
                     Some(variable) => {
                         self.out.step(format!(
-                            "Set the variable {variable} as it is set for the connector. The topic contains it."
+                            "Set the variable {variable} to the value that it has for the connector, because the topic name contains it."
                         ));
                         template += &format!("{{env:{variable}}}");
                     }
@@ -214,7 +214,7 @@ impl Import<'_> {
             if names.contains(&name.as_str()) {
                 self.refuse(
                     origins[0],
-                    format!("the header {} is written twice, and walpost writes each name once", word(name)),
+                    format!("the header {} is written twice, but walpost writes each header name only once", word(name)),
                 );
             }
             names.push(name);
@@ -246,7 +246,7 @@ impl Import<'_> {
             if formats.headers == Converter::JsonWithSchema {
                 self.refuse(
                     "header.converter",
-                    "walpost writes no schema for an inserted header; set headers.fixed to what a record has",
+                    "walpost does not write a schema for an inserted header; set headers.fixed to the value that the records actually have",
                 );
             }
             let fixed = routing.fixed_headers.iter().map(|(name, text)| (name.clone(), Value::from(value(text))));
@@ -260,18 +260,18 @@ impl Import<'_> {
         if names_schema && let Some(prefix) = self.topic_prefix() {
             self.options.take("topic.prefix");
             self.set("connect.schema_prefix", prefix, &["topic.prefix"]);
-            let text = "The name of the envelope's schema has each row's own aggregate type. Debezium reuses that of an earlier row.";
+            let text = "The name of the envelope's schema contains each row's own aggregate type, whereas Debezium reuses the name from an earlier row.";
             self.out.differs(text.to_owned());
         }
         for option in [key("table.field.event.schema.version"), "schema.name.adjustment.mode".to_owned()] {
             if names_schema && self.options.peek(&option).is_some_and(|value| value != "none") {
-                self.refuse(&option, "it changes the envelope's schema in a way that walpost cannot");
+                self.refuse(&option, "walpost cannot reproduce how it changes the envelope's schema");
             }
             self.not_needed(&option, "this affects only the schema of an envelope, which these records do not have");
         }
         let adjustment = key("field.name.adjustment.mode");
         if routing.expands_json && self.options.peek(&adjustment).is_some_and(|value| value != "none") {
-            self.refuse(&adjustment, "walpost does not rename the members of a payload");
+            self.refuse(&adjustment, "walpost does not rename the fields of a payload");
         }
         self.not_needed(&key("table.op.invalid.behavior"), "walpost publishes inserts and ignores updates");
         self.not_needed(&key("table.field.additional.missing"), "`walpost setup` reports a column that is missing");

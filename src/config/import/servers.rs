@@ -60,7 +60,7 @@ impl Import<'_> {
         } else {
             let origins = Vec::from_iter(origins.iter().map(|key| self.options.name(key))).join(", ");
             let form = if origins.is_empty() { String::new() } else { format!(", in the form {url} ({origins})") };
-            self.out.step(format!("Set WALPOST_DATABASE_URL to the address of the database{form}."));
+            self.out.step(format!("Set WALPOST_DATABASE_URL to the connection string of the database{form}."));
         }
         self.password();
         if self.options.has("database.sslkey") {
@@ -69,7 +69,7 @@ impl Import<'_> {
             );
         }
         if self.options.take("database.sslpassword").is_some() {
-            self.out.step("Add sslpassword to the address in WALPOST_DATABASE_URL (database.sslpassword).".to_owned());
+            self.out.step("Add sslpassword to the connection string in WALPOST_DATABASE_URL (database.sslpassword).".to_owned());
         }
         let slot = self.options.take("slot.name").unwrap_or_else(|| "debezium".to_owned());
         let slot = if references::first(&slot).is_some() { "SLOT" } else { word(&slot) };
@@ -150,26 +150,26 @@ impl Import<'_> {
             "partitioner.class" if !value.ends_with(".DefaultPartitioner") => {
                 self.refuse(
                     key,
-                    "walpost cannot run a Java partitioner; remove the option if route.partitioner has the same hash",
+                    "walpost cannot run a Java partitioner; remove the option if route.partitioner selects the same hash function",
                 );
             }
             "partitioner.ignore.keys" if value != "false" => {
                 self.refuse(key, "walpost always chooses the partition by the key")
             }
             "interceptor.classes" => {
-                self.out.differs(format!("{name}: walpost runs no interceptors, so it writes no header that they add."))
+                self.out.differs(format!("{name}: walpost does not run interceptors, so it does not write the headers that they add."))
             }
             "key.serializer" | "value.serializer"
                 if !value.ends_with(".StringSerializer") && !value.ends_with(".ByteArraySerializer") =>
             {
-                self.refuse(key, format!("walpost cannot write what {} writes", word(&value)));
+                self.refuse(key, format!("walpost cannot reproduce the format of {}", word(&value)));
             }
             "sasl.mechanism" if value == "AWS_MSK_IAM" => self.set("kafka.aws_iam", true, &[key]),
             "sasl.jaas.config" | "sasl.client.callback.handler.class" if value.contains("software.amazon.msk") => {
-                self.out.step(format!("Give walpost the AWS credentials of {name}, as docs/providers.md describes."));
+                self.out.step(format!("Give walpost the AWS credentials from {name}, as described in docs/install.md#aws."));
             }
             "sasl.mechanism" if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&value.as_str()) => {
-                self.out.step(format!("Configure the login to Kafka as docs/providers.md describes ({name})."));
+                self.out.step(format!("Configure the Kafka login as described in docs/install.md#logins-with-cloud-identities ({name})."));
             }
             _ if SHARED_PROPERTIES.contains(&property) && references::first(&value).is_some() => {
                 self.out.step(format!("Set {} for {name}.", kafka::variable(property)));
@@ -179,15 +179,15 @@ impl Import<'_> {
             }
             "sasl.jaas.config" => {
                 self.out.step(format!(
-                    "Set WALPOST_KAFKA_SASL_USERNAME and WALPOST_KAFKA_SASL_PASSWORD to the login in {name}."
+                    "Set WALPOST_KAFKA_SASL_USERNAME and WALPOST_KAFKA_SASL_PASSWORD to the credentials in {name}."
                 ));
             }
             _ if property.starts_with("ssl.") || property.starts_with("sasl.") => {
                 self.out.step(format!(
-                    "Configure the equivalent of {name} under [kafka.properties], as docs/security.md describes."
+                    "Configure the equivalent of {name} in [kafka.properties], as described in docs/security.md#kafka."
                 ));
             }
-            _ => self.not_needed(key, "walpost has its own producer, which waits for all replicas and keeps the order"),
+            _ => self.not_needed(key, "walpost has its own producer, which waits for all in-sync replicas and preserves the order"),
         }
     }
 
@@ -204,7 +204,7 @@ impl Import<'_> {
             options.iter().for_each(|key| _ = self.options.take(key));
             self.set("topics.create", "never", &Vec::from_iter(keys.iter().chain(&options).map(String::as_str)));
             let text =
-                "Create new topics yourself. walpost creates them only with one stated number of partitions for all.";
+                "Create new topics yourself, because walpost can create topics only with one explicit number of partitions for all of them.";
             return self.out.step(text.to_owned());
         };
         let shape = [("partitions", partitions), ("replication", replication)];

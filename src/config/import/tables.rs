@@ -37,7 +37,7 @@ impl Import<'_> {
         let mut outboxes: Vec<(TableName, Routing)> = Vec::new();
         for (table, columns) in self.captured(key, source)? {
             if self.is_own_table(&table) {
-                self.out.differs(format!("{table} serves Debezium itself, so walpost does not publish its changes."));
+                self.out.differs(format!("{table} is used by Debezium itself, so walpost does not publish its changes."));
                 continue;
             }
             let Some(mut routing) = self.follow_chain(&transforms, &table) else { continue };
@@ -51,7 +51,7 @@ impl Import<'_> {
         let mut outboxes = outboxes.into_iter();
         let Some((first, routing)) = outboxes.next() else {
             if !self.out.has_refusals() {
-                self.refuse(key, "no table that it selects is an outbox; name the table with --table");
+                self.refuse(key, "none of the tables that it selects is an outbox; name the outbox table with --table");
             }
             return Ok(None);
         };
@@ -59,7 +59,7 @@ impl Import<'_> {
         for (table, other) in outboxes {
             if other != routing {
                 let remedy =
-                    "import each with --table, and put the settings that differ under [tables.\"schema.name\"]";
+                    "import each table with --table, and put the settings that differ into [tables.\"schema.name\"]";
                 self.refuse("transforms", format!("{first} and {table} are routed differently; {remedy}"));
             }
             self.out.further_tables.push(table.to_string());
@@ -86,7 +86,7 @@ impl Import<'_> {
                     patterns.is_empty() || matches(&patterns, &format!("{}.{}", it.schema, it.name))
                 };
                 self.out.assume(
-                    "The outbox tables are those that exist now. Add a section for each table that is created later."
+                    "The file lists only the outbox tables that exist now. Add a section for each table that is created later."
                         .to_owned(),
                 );
                 let name = |it: &CatalogTable| TableName { schema: Some(it.schema.clone()), name: it.name.clone() };
@@ -120,10 +120,10 @@ impl Import<'_> {
             routing.envelope.retain(|(_, column)| !is_left_out(column));
             let is_changed = placed > routing.headers.len() + routing.envelope.len();
             if routing.required_columns().any(is_left_out) || is_changed && !routing.ignores_missing_columns {
-                self.refuse(key, "it leaves out a column that the event router needs, so Debezium's task fails too");
+                self.refuse(key, "it excludes a column that the event router needs, so Debezium's task fails too");
             } else if is_changed {
                 self.out.assume(format!(
-                    "{} leaves out a placed column, so walpost does not publish it either.",
+                    "{} excludes a column of the additional field placement, so walpost does not publish that column either.",
                     self.options.name(key)
                 ));
             } else {

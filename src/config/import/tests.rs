@@ -182,7 +182,7 @@ fn an_excluded_column_and_a_credential_in_a_header_are_not_carried_over() {
 fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
     for (option, reason) in [
         ("value.converter=io.confluent.connect.avro.AvroConverter", "Avro through a schema registry"),
-        ("key.converter=com.example.JsonConverter", "cannot write what"),
+        ("key.converter=com.example.JsonConverter", "cannot reproduce the format"),
         ("connector.class=io.debezium.connector.mysql.MySqlConnector", "not Debezium's connector for Postgres"),
         ("transforms=unwrap", "no EventRouter"),
         ("transforms.m.type=x.MaskField$Value\ntransforms=o,m", "MaskField"),

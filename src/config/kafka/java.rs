@@ -4,35 +4,35 @@ use crate::config::written::fold;
 
 /// What to do instead.
 const INSTEAD: &[(&str, &str)] = &[
-    ("max.request.size", "the property is called message.max.bytes here"),
+    ("max.request.size", "use message.max.bytes instead"),
     ("buffer.memory", "set window.bytes instead"),
-    ("max.block.ms", "the relay waits as long as it takes; leave it out"),
-    ("key.serializer", "keys are sent as the bytes of their column; leave it out"),
-    ("value.serializer", "values are sent as the bytes of their column; leave it out"),
+    ("max.block.ms", "the relay waits for as long as necessary, so remove it"),
+    ("key.serializer", "walpost sends the bytes of the key column, so remove it"),
+    ("value.serializer", "walpost sends the bytes of the payload column, so remove it"),
     ("partitioner.class", "set route.partitioner instead"),
     ("partitioner.ignore.keys", "set route.partitioner instead"),
-    ("send.buffer.bytes", "the property is called socket.send.buffer.bytes here"),
-    ("receive.buffer.bytes", "the property is called socket.receive.buffer.bytes here"),
-    ("compression.gzip.level", "the property is called compression.level here"),
-    ("compression.lz4.level", "the property is called compression.level here"),
-    ("compression.zstd.level", "the property is called compression.level here"),
+    ("send.buffer.bytes", "use socket.send.buffer.bytes instead"),
+    ("receive.buffer.bytes", "use socket.receive.buffer.bytes instead"),
+    ("compression.gzip.level", "use compression.level instead"),
+    ("compression.lz4.level", "use compression.level instead"),
+    ("compression.zstd.level", "use compression.level instead"),
     ("sasl.jaas.config", "set sasl.username and sasl.password instead"),
-    ("sasl.client.callback.handler.class", "set sasl.oauthbearer.method and its companions instead"),
-    ("sasl.login.callback.handler.class", "set sasl.oauthbearer.method and its companions instead"),
+    ("sasl.client.callback.handler.class", "set sasl.oauthbearer.method and the related properties instead"),
+    ("sasl.login.callback.handler.class", "set sasl.oauthbearer.method and the related properties instead"),
     ("ssl.truststore.location", "set ssl.ca.location to a PEM file instead"),
-    ("ssl.truststore.certificates", "the property is called ssl.ca.pem here"),
-    ("ssl.truststore.password", "a PEM file has none: set ssl.ca.location"),
+    ("ssl.truststore.certificates", "use ssl.ca.pem instead"),
+    ("ssl.truststore.password", "set ssl.ca.location to a PEM file, which needs no password"),
     ("ssl.truststore.type", "set ssl.ca.location to a PEM file instead"),
-    ("ssl.keystore.type", "the keystore is PKCS#12; leave it out"),
-    ("ssl.keystore.key", "the property is called ssl.key.pem here"),
-    ("ssl.keystore.certificate.chain", "the property is called ssl.certificate.pem here"),
-    ("ssl.protocol", "the newest version of TLS that both sides know is used; leave it out"),
-    ("ssl.enabled.protocols", "the newest version of TLS that both sides know is used; leave it out"),
-    ("basic.auth.credentials.source", "it is for a schema registry, which walpost does not ask; leave it out"),
-    ("basic.auth.user.info", "it is for a schema registry, which walpost does not ask; leave it out"),
+    ("ssl.keystore.type", "the key store must be in PKCS#12 format, so remove it"),
+    ("ssl.keystore.key", "use ssl.key.pem instead"),
+    ("ssl.keystore.certificate.chain", "use ssl.certificate.pem instead"),
+    ("ssl.protocol", "walpost uses the newest TLS version that both sides support, so remove it"),
+    ("ssl.enabled.protocols", "walpost uses the newest TLS version that both sides support, so remove it"),
+    ("basic.auth.credentials.source", "walpost does not contact a schema registry, so remove it"),
+    ("basic.auth.user.info", "walpost does not contact a schema registry, so remove it"),
     (
         "schema.registry.url",
-        "walpost does not ask a schema registry; columns.schema_id names a column with the schema's number",
+        "walpost does not contact a schema registry; use columns.schema_id to name a column that contains the schema id",
     ),
 ];
 
@@ -57,5 +57,5 @@ pub fn instead(name: &str) -> Option<&'static str> {
     let name = fold(name);
     let listed = INSTEAD.iter().find(|(java, _)| fold(java) == name).map(|(_, instead)| *instead);
     let alone = || ALONE.split_ascii_whitespace().any(|java| fold(java) == name);
-    listed.or_else(|| alone().then_some("only the Java client has it; leave it out"))
+    listed.or_else(|| alone().then_some("only the Java client has this property, so remove it"))
 }

@@ -91,12 +91,10 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
 fn unsupported_mechanism(mechanism: &str) -> Option<&'static str> {
     match written::fold(mechanism).as_str() {
         "awsmskiam" => Some(
-            "AWS_MSK_IAM is a mechanism of the Java client: remove this property, and set kafka.aws_iam = true \
-             (WALPOST_KAFKA_AWS_IAM)",
+            "walpost does not use the mechanism AWS_MSK_IAM; remove this property, and set kafka.aws_iam = true (WALPOST_KAFKA_AWS_IAM)",
         ),
         "gssapi" | "kerberos" => Some(
-            "walpost does not support Kerberos (GSSAPI): use a listener with SCRAM-SHA-512, OAUTHBEARER or client \
-             certificates",
+            "walpost does not support Kerberos (GSSAPI); use a listener with SCRAM-SHA-512, OAUTHBEARER or client certificates",
         ),
         _ => None,
     }
@@ -107,14 +105,14 @@ fn pem(name: &str, text: &str) -> Result<String, String> {
     match text.contains("-----BEGIN") {
         true => Ok(text.replace("\\n", "\n")),
         false => Err(format!(
-            "is not the text of a PEM file, which begins with -----BEGIN; the path of one belongs in {}location",
+            "must be the contents of a PEM file, which begin with -----BEGIN; to specify a path, use {}location",
             &name[..name.len() - 3]
         )),
     }
 }
 
 fn not_empty(text: &str) -> Result<String, String> {
-    if text.is_empty() { Err("is empty: give it a value, or leave it out".to_owned()) } else { Ok(text.to_owned()) }
+    if text.is_empty() { Err("is empty; remove it or give it a value".to_owned()) } else { Ok(text.to_owned()) }
 }
 
 /// Whether the value is the path of a file or folder.
@@ -130,7 +128,7 @@ pub fn is_probe(name: &str, text: &str) -> bool {
 fn path(text: &str) -> Result<String, String> {
     if text.contains("-----BEGIN") {
         return Err(
-            "is the text of a PEM file: write the path of the file, or set the property that ends with .pem".to_owned()
+            "must be a path, but is the contents of a PEM file; specify the path, or use the property that ends with .pem".to_owned()
         );
     }
     let path = written::path(text, Path::new(""));
@@ -138,7 +136,7 @@ fn path(text: &str) -> Result<String, String> {
     if matches!(extension.as_deref(), Some("jks" | "truststore")) {
         let shown = redact::path(&path);
         return Err(format!(
-            "{shown} is a keystore of Java: librdkafka takes PEM files, and a PKCS#12 file as ssl.keystore.location"
+            "{shown} is a Java key store, but librdkafka accepts only PEM files, or a PKCS#12 file in ssl.keystore.location"
         ));
     }
     Ok(path.to_string_lossy().into_owned())

@@ -156,7 +156,7 @@ fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent() {
     let relay = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
     outbox.wait_in_table(UNMARKED, "");
     relay.stop();
-    assert!(outbox.run("replay --all --yes").stdout.contains("1 row left out: discarded"));
+    assert!(outbox.run("replay --all --yes").stdout.contains("1 row skipped: discarded"));
     assert_eq!(outbox.published(), "a a a");
 }
 

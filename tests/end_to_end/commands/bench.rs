@@ -37,7 +37,7 @@ fn bench_reports_rates_percentiles_and_the_bottleneck_and_cleans_up() {
     }
 
     let output = command(small).succeeds(seconds(90));
-    for part in ["rows/s", "the limit", "p99.9", "deleted at the end"] {
+    for part in ["rows/s", "bottleneck", "p99.9", "deleted at the end"] {
         assert!(output.stdout.contains(part), "{part}: {}", output.stdout);
     }
 

@@ -11,7 +11,7 @@ fn committed_logical_messages_arrive_in_order_among_the_rows() {
     let with = |arguments: &str| fixture.walpost(arguments).env("WALPOST_MESSAGES_PREFIX", "app.outbox");
     with("setup --install record,emit,payload-limit").succeeds(seconds(30));
     let again = with("setup --install record,emit,payload-limit").succeeds(seconds(30));
-    assert!(again.stdout.contains("a limit for payloads: exists"), "{}", again.stdout);
+    assert!(again.stdout.contains("payload size limit: exists"), "{}", again.stdout);
     let relay = with("run").spawn();
     relay.wait_streaming();
 

@@ -60,7 +60,7 @@ fn a_slot_older_than_its_publication_waits_for_an_operator() {
                 &[1, 2]
             } else {
                 let accepted = outbox.fixture.walpost("setup --accept-gap").succeeds(seconds(60));
-                assert!(accepted.stdout.contains("at most 1: SELECT"), "{major}, {what}: {}", accepted.stdout);
+                assert!(accepted.stdout.contains("at most 1 of the rows"), "{major}, {what}: {}", accepted.stdout);
                 &[2]
             };
             outbox.insert([2]);
@@ -82,7 +82,7 @@ fn a_slot_that_is_younger_than_its_publication_is_taken_over_as_it_is() {
         prepare(&outbox, &[publication, "SLOT", "ROW"]);
         if is_older {
             let setup = outbox.fixture.walpost("setup").succeeds(seconds(30));
-            assert!(setup.stdout.contains("taken over as it is"), "{}", setup.stdout);
+            assert!(setup.stdout.contains("adopted unchanged"), "{}", setup.stdout);
             outbox.fixture.catch_up(seconds(60));
             assert_eq!(outbox.arrived(), [1]);
             continue;

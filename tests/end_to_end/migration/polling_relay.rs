@@ -165,7 +165,7 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         // From now on an unmarked row may be one that walpost has published.
         let again = fixture.walpost("backfill --where-unpublished --yes").output(seconds(60));
         assert_eq!(again.code, 78, "{}", again.stderr);
-        assert!(again.stderr.contains("no longer tells what is unpublished"), "{}", again.stderr);
+        assert!(again.stderr.contains("no longer identifies the unpublished rows"), "{}", again.stderr);
         fixture.walpost("setup --adopt").succeeds(seconds(30));
         let adopted = fixture.walpost("backfill --where-unpublished --yes").output(seconds(60));
         assert_eq!(adopted.code, 78, "{}", adopted.stderr);

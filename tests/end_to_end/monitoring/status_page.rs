@@ -51,7 +51,7 @@ fn the_page_and_the_terminal_show_state_remedy_and_numbers() {
     let screen = top(relay.port, "Streaming");
     shows(&screen, &["Streaming (ready)", "1,234 since startup"]);
     relay.stop();
-    shows(&top(relay.port, "No relay answers"), &["Connection refused"]);
+    shows(&top(relay.port, "No relay responds"), &["Connection refused"]);
 
     // A relay that wants a token and finds no broker. A browser sends the token as a password, also for what the script asks.
     let lonely =

@@ -143,10 +143,10 @@ fn setup_repairs_a_publication_and_hides_no_gap() {
     let url = postgres.url_as("relay", &outbox.fixture.name);
     let refused = outbox.fixture.walpost("setup").env("WALPOST_DATABASE_URL", url).output(seconds(30));
     assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
-    assert!(refused.stdout.contains("warning: not everything that is missing could be created"), "{}", refused.stdout);
+    assert!(refused.stdout.contains("warning: not all missing objects could be created"), "{}", refused.stdout);
     for repairs in [true, false] {
         let refused = outbox.fixture.walpost("setup").output(seconds(30));
-        assert_eq!(refused.stderr.contains("the publication is repaired"), repairs, "{}", refused.stderr);
+        assert_eq!(refused.stderr.contains("the publication was repaired"), repairs, "{}", refused.stderr);
         assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
         assert!(refused.stderr.contains("walpost recover"), "{}", refused.stderr);
         assert_eq!(outbox.sql.number("select count(*) from pg_publication_tables where pubname = 'walpost'"), 1);

@@ -170,7 +170,7 @@ fn a_first_start_under_load_publishes_every_row_after_the_slot() {
             number
         });
         let said = outbox.fixture.walpost("setup").succeeds(seconds(30)).stdout;
-        assert!(said.contains("already are not published"), "{said}");
+        assert!(said.contains("Existing rows of"), "{said}");
         let relay = outbox.fixture.walpost("run").spawn();
         relay.wait_published(300, seconds(40));
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -47,7 +47,7 @@ fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
     assert_eq!(replayed(kafka, &other), ["a=2", "b=2"]);
     // Their own topic is none, where the relay writes to it.
     let left_out = fixture.walpost("replay --ids 3..4 --yes --to").arg(&topic).succeeds(seconds(60));
-    assert!(left_out.stderr.contains("2 rows left out"), "{}", left_out.stderr);
+    assert!(left_out.stderr.contains("2 rows skipped"), "{}", left_out.stderr);
     assert!(replayed(kafka, &topic).is_empty());
     relay.stop();
 

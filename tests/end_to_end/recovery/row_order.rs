@@ -40,13 +40,13 @@ fn a_backfill_warns_of_rows_that_are_not_due_and_exposes_no_marked_row_to_prunin
     outbox.run("setup");
     let preview = outbox.run("backfill --where-unpublished --dry-run").stdout;
     assert!(
-        preview.contains("available_at lies in the future for 2 rows") && preview.contains("--include-earlier"),
+        preview.contains("available_at is in the future for 2 rows") && preview.contains("--include-earlier"),
         "{preview}"
     );
     assert_eq!(outbox.run("backfill --where-unpublished --yes --json").json()["early"], 2);
     let relay = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "1d").spawn();
     outbox.wait_in_table("true", "marked");
-    relay.wait_log("clean-up has begun to delete", seconds(20));
+    relay.wait_log("cleanup has started to delete", seconds(20));
 }
 
 #[test]

@@ -120,12 +120,12 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
         let report: Value = serde_json::from_str(&output.stdout).expect("JSON");
         let checks = report["checks"].as_array().expect("checks").iter();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let found = checks.filter(|check| text(&check["saw"]).contains("has no right to"));
+        let found = checks.filter(|check| text(&check["saw"]).contains("lacks the ACL"));
         found
             .map(|check| {
                 remedies.push(text(&check["remedy"]));
                 let saw = text(&check["saw"]);
-                let (_, right) = saw.split_once("has no right to ").expect("a right");
+                let (_, right) = saw.split_once("lacks the ACL ").expect("an ACL");
                 format!("{} {}", text(&check["outcome"]), right.split(' ').next().unwrap_or_default())
             })
             .collect::<Vec<String>>()
@@ -142,7 +142,7 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
         assert_eq!(lacking(&format!("{prefix}{{aggregate_type}}"), &mut remedies), expected, "{prefix}: {remedies:?}");
         assert!(remedies.iter().all(|remedy| remedy.contains(SCRAM_USER) && remedy.contains(prefix)), "{remedies:?}");
     };
-    check("none.", "", &["fail any"]);
+    check("none.", "", &["fail Describe"]);
     // Who may write to no topic at all gets no producer's id, and another error.
     check("reads.", "--operation Read --operation DescribeConfigs", &["fail Write", "warn Create"]);
 

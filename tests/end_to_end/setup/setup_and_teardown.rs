@@ -121,7 +121,7 @@ fn teardown_says_which_rows_wait_and_leaves_a_publication_to_its_owner() {
         command.env("WALPOST_AFTER_PUBLISH", "mark").succeeds(seconds(60)).stdout
     };
     fixture.sql().execute("create table other (); drop table other");
-    let kept = "publication walpost: kept, because it belongs to postgres, who can drop it: DROP PUBLICATION walpost";
+    let kept = "publication walpost: kept, because it belongs to postgres, who can drop it with DROP PUBLICATION walpost";
     for _ in 0..2 {
         let said = as_relay("hand-back --yes");
         assert!(said.contains(kept) && said.contains("the polling relay can be started"), "{said}");
@@ -130,7 +130,7 @@ fn teardown_says_which_rows_wait_and_leaves_a_publication_to_its_owner() {
     fixture.walpost("setup --grants relay").succeeds(seconds(30));
     fixture.sql().execute("create table other (); drop table other");
     let idle = fixture.walpost("teardown").output(seconds(30));
-    assert!(idle.stdout.contains("no row of the outbox is in them"), "{}", idle.stdout);
+    assert!(idle.stdout.contains("it contains no outbox rows"), "{}", idle.stdout);
     fixture.workload().rows(3).run();
     let said = as_relay("teardown --yes");
     assert!(said.contains("that will not be published: 3") && said.contains(kept), "{said}");

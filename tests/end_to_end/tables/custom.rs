@@ -113,7 +113,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     let _relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "delete").spawn();
     table.insert("values ('last')");
     wait_for(seconds(120), &format!("the other rows to go: {key}"), || table.keys("true") == "early parked");
-    assert!(table.run("prune --older-than 1d --dry-run").contains("2 more stay"));
+    assert!(table.run("prune --older-than 1d --dry-run").contains("2 more are kept"));
     table.run("prune --older-than 1d --include-earlier --yes");
     assert_eq!(table.keys("true"), "parked");
 }
@@ -147,7 +147,7 @@ fn a_new_primary_key_gives_an_earlier_row_no_evidence() {
     table.run("run --until-caught-up");
     table.sql.execute("alter table \"Outbox\" drop constraint \"Outbox_pkey\", add primary key (key, id)");
     let printed = table.run("prune --older-than 1d --yes");
-    assert!(printed.contains("1 more stay"), "{printed}");
+    assert!(printed.contains("1 more are kept"), "{printed}");
     assert_eq!((table.keys("true"), table.values()), ("early".to_owned(), vec!["2".to_owned()]));
 }
 
@@ -163,7 +163,7 @@ fn two_payloads_are_refused_and_the_printed_mapping_works() {
     let text = table.walpost("setup").output(seconds(30)).stderr;
     let section = text.split_once("(docs/tables.md):").expect("a section").1;
     table.settings = section.replace("# on_null_key", "on_null_key").replace("# payload = \"data", "payload = \"data");
-    assert!(table.run("setup --create-table").contains("no order is promised"));
+    assert!(table.run("setup --create-table").contains("their records are not ordered"));
     assert_eq!(table.sql.number("select count(*) from pg_tables where tablename ilike 'outbox'"), 1);
     table.insert("values ('wrong', 'right')");
     table.run("run --until-caught-up");

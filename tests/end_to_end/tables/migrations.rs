@@ -171,7 +171,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
     outbox.configure(settings).run("setup");
     outbox.sql.execute("insert into d.outbox (payload) values ('early')");
     let said = outbox.configure(&format!("{settings}[tables.\"d.outbox\"]\n")).run("setup").stdout;
-    assert!(said.contains("rows of d.outbox that are older than the slot, and not published: 1"), "{said}");
+    assert!(said.contains("rows of d.outbox that are older than the slot and will not be published: 1"), "{said}");
 
     let add = |tenant: &str| outbox.sql.execute(&format!("insert into {tenant}.outbox (payload) values ('{tenant}')"));
     let relay = outbox.walpost("run").spawn();

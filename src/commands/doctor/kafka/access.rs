@@ -25,19 +25,19 @@ const RIGHTS: [Right; 3] = [
         operation: "Write",
         has: |rights| rights.write,
         outcome: Outcome::Fail,
-        why: "their rows wait, and every row behind them",
+        why: "the rows for these topics are blocked, and eventually block all later rows",
     },
     Right {
         operation: "Read",
         has: |rights| rights.read,
         outcome: Outcome::Warn,
-        why: "after a crash walpost cannot detect rows that are already published, and repeats them",
+        why: "after a crash, walpost cannot detect which rows are already published, so it publishes duplicates",
     },
     Right {
         operation: "DescribeConfigs",
         has: |rights| rights.describe_configs,
         outcome: Outcome::Warn,
-        why: "their limits are not known: a batch that is too large is refused first, and nothing warns of too few replicas",
+        why: "walpost cannot read the topics' limits, so it detects an oversized batch only when the broker rejects it, and cannot warn about too few replicas",
     },
 ];
 
@@ -60,7 +60,7 @@ pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>,
         (needed && !lacking.is_empty()).then(|| Check {
             name: NAME,
             outcome: right.outcome,
-            saw: format!("walpost's principal has no right to {} on {}", right.operation, lacking.join(", ")),
+            saw: format!("walpost's principal lacks the ACL {} on {}", right.operation, lacking.join(", ")),
             why: right.why.to_owned(),
             remedy: commands.grant(&[right.operation], names.prefix, !names.is_literal),
         })
@@ -74,8 +74,8 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         Check::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },
-            format!("walpost's principal has no right to any topic of {template}, so it cannot see whether any exist"),
-            "rows wait",
+            format!("walpost's principal lacks the ACL Describe on every topic of {template}, so it cannot see whether any of them exist"),
+            "no row can be published",
             AdminCommands::new(config).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.is_literal),
         )
     })
@@ -83,16 +83,16 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
 
 /// For future topics, which the brokers would not create.
 pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<Check> {
-    let why = "a row for a topic that does not exist waits, and every row behind it, until the topic is created";
+    let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });
     let outcome = if asked { Outcome::Fail } else { Outcome::Warn };
     let (saw, remedy) = match is_denied(problem.code) {
         true => (
-            "walpost's principal has no right to Create topics".to_owned(),
+            "walpost's principal lacks the ACL Create for new topics".to_owned(),
             AdminCommands::new(config).grant(&["Create"], names.prefix, !names.is_literal),
         ),
         false if asked => (
-            format!("the brokers reject topics as specified by topics.create: {}", problem.text),
+            format!("the brokers refuse to create topics as specified by topics.create: {}", problem.text),
             "change topics.create".to_owned(),
         ),
         false => return None,

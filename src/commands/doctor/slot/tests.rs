@@ -162,12 +162,12 @@ fn a_foreign_reader_and_a_forgotten_slot_are_named() {
 fn wal_that_piles_up_is_said_with_the_room_that_is_left() {
     only(with_slot(|slot| slot.wal_status = Some(WalStatus::Unreserved)), "slot.wal", Fail, "max_slot_wal_keep_size");
     only(with_slot(|slot| slot.safe_wal_size = Some(1 << 30)), "slot.wal", Warn, "1.0 GiB until it is invalidated");
-    only(with_slot(|slot| slot.current_lsn = Some(Lsn(11 << 30))), "slot.wal", Warn, "holds 11.0 GiB");
+    only(with_slot(|slot| slot.current_lsn = Some(Lsn(11 << 30))), "slot.wal", Warn, "retains 11.0 GiB");
     let unbounded = odd(|case| {
         case.server.settings.clear();
         case.slot.as_mut().unwrap().current_lsn = Some(Lsn(11 << 30));
     });
-    only(unbounded, "slot.wal", Warn, "nothing bounds it");
+    only(unbounded, "slot.wal", Warn, "no limit");
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl JobContext<'_> {
         let counter = if mode == CleanupMode::Mark { &self.metrics.marked } else { &self.metrics.deleted };
         if rows > 0 && counter.get() == 0 && mode != CleanupMode::Mark {
             tracing::info!(
-                "clean-up has begun to delete published rows from {}: {rows} so far",
+                "cleanup has started to delete published rows from {}: {rows} so far",
                 self.outbox.table.sql()
             );
         }

@@ -23,14 +23,14 @@ pub(super) async fn dead_connection(
     session: &Session,
     progress: &Cell<Instant>,
 ) -> CommandError {
-    let pid = match within(query::read(session, "the session's process").one("SELECT pg_backend_pid()", &[])).await {
+    let pid = match within(query::read(session, "the session's process id").one("SELECT pg_backend_pid()", &[])).await {
         Ok(pid) => pid,
         Err(error) => return error.into(),
     };
     loop {
         sleep(CHECK_EVERY).await;
         if progress.get().elapsed() > SILENCE && end_if_idle(connector, pid).await.unwrap_or(false) {
-            return CommandError::new(exit::TEMPORARY, "the connection to Postgres no longer answers", "");
+            return CommandError::new(exit::TEMPORARY, "the connection to Postgres no longer responds", "");
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::relay::continuity::compare::is_of_debezium;
 
 /// How many bytes before the first different one are shown.
 const CONTEXT_BYTES: usize = 20;
-const SAME_JSON: &str = "Both are the same JSON, with other whitespace, escapes or order of fields. A consumer that parses it sees no difference.";
+const SAME_JSON: &str = "The values are the same JSON, and differ only in whitespace, escapes or the order of fields. A consumer that parses them sees no difference.";
 
 /// One part of a record that differs.
 #[derive(Debug, Serialize)]
@@ -57,7 +57,7 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     let partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into())
         .filter(|_| ours.key.is_some());
     let partition = partition
-        .map(|it| ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` names the one that fits."));
+        .map(|it| ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` reports which partitioner matches."));
     let json = |value: Option<&[u8]>| serde_json::from_slice::<Value>(value?).ok();
     let value = bytes(theirs.value.as_deref(), ours.value.as_deref());
     let is_same_json =

@@ -75,7 +75,7 @@ impl YamlReader<'_> {
         let mut members = Map::new();
         while let Some(event) = Some(self.event()?).filter(|event| *event != Event::MappingEnd) {
             let Value::String(name) = self.node(event, depth)? else {
-                return Err("it has a key that is not a text; if it is a Helm template, render it first".to_owned());
+                return Err("it has a key that is not a string; if it is a Helm template, render it first".to_owned());
             };
             let event = self.event()?;
             match self.node(event, depth)? {

@@ -111,7 +111,7 @@ fn a_kill_before_the_first_row_loses_nothing() {
     let (fixture, workload, expected) = lost(&postgres, kafka);
     unsigned(&fixture);
     let recover = fixture.walpost("recover --yes").spawn();
-    recover.wait_log("waiting for requests of the slot's last holder", seconds(40));
+    recover.wait_log("may have left in flight", seconds(40));
     recover.kill9();
     assert_eq!((slots(&fixture), state(&fixture).as_str()), (1, "recovering"));
     assert_eq!(kafka.count(&workload.topics().each_ref().map(String::as_str)), 0);
@@ -162,7 +162,7 @@ fn a_kill_before_the_final_checkpoint_loses_nothing() {
     let (fixture, workload, expected) = lost(&postgres, kafka);
     unsigned(&fixture);
     let recover = fixture.walpost("recover --yes").spawn();
-    recover.wait_log("waiting for requests of the slot's last holder", seconds(40));
+    recover.wait_log("may have left in flight", seconds(40));
     let holder = lock_record(&fixture);
     wait_for_a_session_that_waits_for_the_record(&fixture);
     kill_and_wait_for_the_servers_end(&fixture, &recover);
@@ -179,7 +179,7 @@ fn a_restart_of_postgres_during_a_recovery_loses_nothing() {
     let (fixture, workload, expected) = lost(&postgres, kafka);
     unsigned(&fixture);
     let recover = fixture.walpost("recover --yes").spawn();
-    recover.wait_log("waiting for requests of the slot's last holder", seconds(40));
+    recover.wait_log("may have left in flight", seconds(40));
     let took = postgres.stop(Stop::Fast, seconds(20));
     assert!(took < seconds(5), "the server waited {took:?} for a recovery");
     postgres.start();
@@ -195,7 +195,7 @@ fn a_recovery_waits_out_a_kafka_outage() {
     let (fixture, workload, expected) = lost(&postgres, &kafka);
     unsigned(&fixture);
     let recover = fixture.walpost("recover --yes").spawn();
-    recover.wait_log("waiting for requests of the slot's last holder", seconds(40));
+    recover.wait_log("may have left in flight", seconds(40));
     kafka.pause();
     recover.wait_log("Kafka has confirmed nothing for over", seconds(40));
     kafka.resume();
