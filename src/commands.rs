@@ -1,4 +1,5 @@
-//! One file per command, with its arguments. To add one, name it in [`cli::Command`] and in `dispatch` below.
+//! Implements the commands. Each command has a module that defines its arguments and runs it. To add a command, list it
+//! in [`cli::Command`], in the groups of `cli/help.rs`, and in `dispatch` below.
 
 mod background;
 pub mod bench;
@@ -40,13 +41,13 @@ pub use error::{CommandError, CommandResult, exit};
 use crate::config::{Config, Environment, LogFormat};
 use crate::status::{Events, logging};
 
-/// Runs the command, prints its error if it has one, and returns the exit code.
+/// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &Cli) -> u8 {
     let (mut out, mut answers) = (io::stdout(), io::BufReader::new(io::stdin()));
     let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
-    // One thread for the loop and what wakes it: each hop to another one costs more than the work on a row.
+    // The runtime has one thread, because waking another thread costs more than processing a row.
     let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        // Never dropped: that would wait for blocking tasks, such as a name lookup that hangs.
+        // The runtime is never dropped, because that would wait for blocking tasks such as a DNS lookup that hangs.
         Ok(runtime) => std::mem::ManuallyDrop::new(runtime).block_on(dispatch(cli, &mut console)),
         Err(error) => Err(CommandError::thread(error).with_exit_code(exit::TEMPORARY)),
     };
@@ -89,12 +90,12 @@ async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
 fn configure(cli: &Cli, environment: &Environment, events: Events) -> CommandResult<Config> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
     let mut log = loaded.config.log.clone();
-    // The log of a one-shot command on a terminal is not meant for a collector.
+    // On a terminal, the log of a one-shot command is read by a person and not by a log collector.
     if !matches!(cli.command, Command::Run(_)) && io::stdout().is_terminal() {
         log.format.get_or_insert(LogFormat::Pretty);
     }
     match cli.command {
-        // The relay's log would bury the progress bars.
+        // The relay's log would hide the progress bars.
         Command::Bench(_) if log.level == Config::default().log.level => log.level = "error".to_owned(),
         // A log line would garble the screen.
         Command::Top => log.level = "off".to_owned(),

@@ -1,19 +1,14 @@
-//! What the user asked for, read once and typed: flag over environment over file over foreign variables over default.
+//! Defines the typed configuration, and loads it from flags, environment variables and the configuration file.
 //!
-//! ```text
-//!  settings     the one table: key, flag, variables, default, help, and how a text becomes a value of [`Config`]
-//!  defaults     what a setting is where nobody set it                              (pure)
-//!  written      what editors, shells and containers leave around a text, taken away
-//!  aliases      which setting a name means                                         (pure)
-//!  accept       what was written → a value, by the kind of its setting             (pure)
-//!  amounts      times, sizes and counts    brokers    values    the other spellings  (pure)
-//!  kafka        which librdkafka properties are passed on, and why others are not   (pure)
-//!  file         TOML → what was given, with lines          environment   variables → what was given
-//!  login        token settings, and the defaults and conflicts of a login          (pure)
-//!  load         layers → Config, its warnings and its sources, or every problem at once
-//!  redact       what may be printed of a text that was written: the one place that decides it
-//!  show         the effective settings, without secrets    template      the example file    reference   its page
-//! ```
+//! - `settings` is the table of all settings, `defaults` derives the default configuration from it, and `aliases`
+//!   resolves alternative names.
+//! - `file` and `environment` turn their sources into assignments (`assignment`), and `load` combines the assignments
+//!   into a [`Config`], or reports all problems at once.
+//! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
+//!   `values`.
+//! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the additional tables.
+//! - `redact` decides which parts of the user's input may be printed.
+//! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,17 +53,17 @@ pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 
-/// A duration of the command line, as the settings write it: `100ms`, `7d`.
+/// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     amounts::duration(written::clean(text), Duration::ZERO, Duration::from_secs(3650 * 86_400))
 }
 
-/// Everything a command needs to know. Built by [`crate::commands::cli`]; every value in it is already valid by itself.
+/// The complete configuration of a command. [`load::load`] builds it, and has validated each value individually.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `name`: the relay's name, the same for all replicas.
+    /// The name of the relay, which is the same for all its replicas.
     pub name: String,
-    /// `shard`: of a divided outbox, the one to serve; None: all.
+    /// The shard that this process relays, or `None` for all shards.
     pub shard: Option<u32>,
     pub postgres: Postgres,
     pub kafka: Kafka,
@@ -77,9 +72,9 @@ pub struct Config {
     pub columns: Columns,
     pub headers: Headers,
     pub connect: ConnectFormat,
-    /// `preset`; found from the table's columns if unset.
+    /// The table layout, or `None` to detect it from the table's columns.
     pub preset: Option<Preset>,
-    /// `read_back`, default true: in a new session, what a topic holds already is not published again.
+    /// Whether a new session skips the records that a topic already contains.
     pub read_back: bool,
     pub on_poison: OnPoison,
     pub on_route_error: OnRouteError,
@@ -96,11 +91,11 @@ pub struct Config {
     pub http: Http,
     pub traces: Traces,
     pub log: Log,
-    /// `[tables.<name>]`: further outboxes whose rows come through the same slot, each with all settings as they are for it.
+    /// The tables in `[tables]`, which share the slot with `postgres.table`.
     pub further: Vec<Config>,
 }
 
-/// A value that is never printed: its `Debug` and `Display` show `***`.
+/// A value that is never printed. Its `Debug` and `Display` implementations show `***`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -108,7 +103,7 @@ impl Secret {
     pub fn new(value: impl Into<String>) -> Self {
         Secret(value.into())
     }
-    /// The value itself, for the one place that hands it to a server.
+    /// Returns the value, for the code that passes it to a server.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -121,7 +116,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Default for Config {
-    /// Every setting at its default in the table of [`settings`].
+    /// Returns the defaults from the table in [`settings`].
     fn default() -> Self {
         defaults::defaults()
     }
@@ -133,7 +128,8 @@ impl fmt::Display for Secret {
     }
 }
 
-/// A secret given as it is, or as a file that is read again whenever it is needed (rotated secrets).
+/// A secret that is given either as a value or as a file. The file is read whenever the secret is needed, so that it
+/// can be rotated.
 #[derive(Clone, Debug)]
 pub enum SecretSource {
     Value(Secret),
@@ -141,7 +137,7 @@ pub enum SecretSource {
 }
 
 impl SecretSource {
-    /// The secret as it is now, without what is no part of it: quotes around it, the line's end.
+    /// Returns the current secret, without surrounding quotes or a trailing line break.
     pub fn read(&self) -> Result<Secret, SecretFileError> {
         let path = match self {
             SecretSource::Value(secret) => return Ok(secret.clone()),
@@ -157,7 +153,7 @@ impl SecretSource {
     }
 }
 
-/// A file that should hold a secret does not. No variant shows what the file holds.
+/// A secret file is unreadable or invalid. The error never includes the file's contents.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretFileError {
     #[error("cannot read the secret file {}", redact::path(path))]
@@ -170,30 +166,30 @@ pub enum SecretFileError {
 
 #[derive(Clone, Debug, Default)]
 pub struct Postgres {
-    /// `postgres.url`: a libpq URL or key=value string. None: libpq's `PG*` variables decide.
+    /// The connection string. If it is `None`, libpq's `PG*` variables apply.
     pub url: Option<SecretSource>,
-    /// `postgres.password`, `postgres.password_file`: wins over a password in the address.
+    /// The password, which takes precedence over a password in the connection string.
     pub password: Option<SecretSource>,
-    /// A token takes the place of the password.
+    /// The source of a token that replaces the password.
     pub token: TokenSettings,
-    /// `postgres.table`: as in SQL, with or without a schema (`outbox_messages`, `app.outbox`, `"Odd Name"`).
+    /// The table's name as in SQL, such as `outbox_messages`, `app.outbox` or `"Odd Name"`.
     pub table: String,
-    /// Of a further table, the first one, whose slot it shares: `postgres.table`.
+    /// For an additional table, the name of the main table (`postgres.table`), whose slot it shares.
     pub first_table: Option<String>,
-    /// Every other table whose rows come through the slot.
+    /// All other tables that share the slot.
     pub others: Vec<TableName>,
-    /// `postgres.slot`: 1 to 63 of `a-z`, `0-9`, `_`.
+    /// The name of the replication slot.
     pub slot: String,
-    /// `postgres.publication`: the bare name, unquoted.
+    /// The name of the publication, without quotes.
     pub publication: String,
-    /// If `slot` is that of a shard, the slot that the settings name.
+    /// If `slot` belongs to a shard, this is the configured slot name.
     pub sharded_slot: Option<String>,
-    /// If this is a further table that has been dropped, the oid that it had. The WAL may still hold rows of it.
+    /// The former OID of an additional table that has been dropped. The WAL may still contain its rows.
     pub dropped_oid: Option<u32>,
 }
 
 impl Postgres {
-    /// The name of the whole outbox in schema `walpost`: `postgres.slot` as the settings have it.
+    /// Returns the configured slot name, which identifies the whole outbox in the schema `walpost`.
     pub fn outbox(&self) -> &str {
         self.sharded_slot.as_deref().unwrap_or(&self.slot)
     }
@@ -201,11 +197,10 @@ impl Postgres {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kafka {
-    /// `kafka.brokers`: comma-separated. None where the command does not need Kafka.
+    /// The comma-separated bootstrap brokers. They can be `None` if the command does not need Kafka.
     pub brokers: Option<String>,
-    /// `kafka.properties`: any librdkafka property that contradicts no promise, under one name each (of two names that
-    /// librdkafka has for one property, the one that [`kafka::canonical`] gives: `linger.ms`, `compression.type`,
-    /// `sasl.mechanism`). Secrets are among them (`sasl.password`, `ssl.key.password`, ...), as they were at startup.
+    /// The librdkafka properties, by the names that [`kafka::canonical`] returns. Secrets such as `sasl.password` have
+    /// the values that they had at startup.
     pub properties: BTreeMap<String, Secret>,
     /// The files that secret properties were read from, by property.
     pub secret_files: BTreeMap<String, PathBuf>,
@@ -215,14 +210,13 @@ pub struct Kafka {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicsCreate {
-    /// The broker's own `auto.create.topics.enable` decides.
+    /// The broker creates a missing topic if its `auto.create.topics.enable` allows it.
     Broker,
     Never,
-    /// walpost creates a missing topic with this shape; written `partitions=6,replication=3` on the command line and in
-    /// the environment, `{ partitions = 6, replication = 3 }` in the file.
+    /// walpost creates a missing topic with these numbers.
     Create {
         partitions: u16,
-        /// -1 stands for the default of the brokers, as in Kafka's own request.
+        /// The replication factor. As in Kafka's protocol, -1 selects the broker's default.
         replication: i16,
     },
 }
@@ -242,41 +236,41 @@ impl fmt::Display for TopicsCreate {
 #[derive(Clone, Debug)]
 pub struct Topics {
     pub create: TopicsCreate,
-    /// `topics.config`: the configuration of the topics that walpost creates.
+    /// The configuration of the topics that walpost creates.
     pub config: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Route {
-    /// `route.topic`: a template over columns, `outbox.event.{aggregate_type}`.
+    /// The topic template, such as `outbox.event.{aggregate_type}`.
     pub topic: String,
-    /// `route.partitioner`.
     pub partitioner: Partitioner,
-    /// `route.row_filter`: the condition under which `setup` has the publication pass a row; empty: every one.
+    /// The SQL condition that `setup` adds to the publication. It is empty if every row is published.
     pub row_filter: String,
     pub on_moved_keys: OnMovedKeys,
 }
 
-/// What happens before the first record if a topic proves that walpost would send its keys to other partitions.
+/// What walpost does if an existing topic shows that walpost would send its keys to other partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnMovedKeys {
     Stop,
     Continue,
 }
 
-/// Which hash of the key chooses the partition, so that a key stays where an earlier producer put it.
+/// The hash function that maps a key to a partition. It must match the previous producer's, so that keys keep their
+/// partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partitioner {
-    /// Java's default, and librdkafka's `murmur2`.
+    /// The default of the Java client.
     Murmur2,
-    /// librdkafka's default, `consistent`: CRC32.
+    /// The default of librdkafka, which calls it `consistent`.
     Crc32,
-    /// librdkafka's and Sarama's `fnv1a`.
+    /// The default of Sarama.
     Fnv1a,
 }
 
-/// `columns.<field>`: the names that a field's column may have, or paths into the JSON of one; a row's value comes from the first that
-/// exists and is not NULL. If the list is empty, the preset decides.
+/// The section `[columns]`. Each field has a list of columns or expressions, and a row's value comes from the first
+/// entry that exists and is not NULL. If a list is empty, walpost detects the column.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Columns {
     pub id: Vec<String>,
@@ -291,39 +285,39 @@ pub struct Columns {
     pub available_at: Vec<String>,
     pub schema_id: Vec<String>,
     pub partition: Vec<String>,
-    /// The mark of a polling relay: a column, or a condition such as `status = 'SENT'`.
+    /// The published mark, which is a column or a condition such as `status = 'SENT'`.
     pub published_at: Vec<String>,
-    /// `on_null_key = "allow"`: then there need not be a column of the key either.
+    /// Whether the table may lack a key column, which `on_null_key = "allow"` permits.
     pub key_may_lack: bool,
-    /// What walpost chose earlier for the fields that no setting names. It comes from the database, not from the settings.
+    /// The columns that walpost detected earlier for the fields without a setting. They are loaded from the database.
     pub inferred: Option<InferredMapping>,
-    /// Empty unless `connect.*` needs it.
+    /// The catalog's description of the table. It is empty unless the `connect.*` settings need it.
     pub described: TableDescription,
 }
 
-/// `headers.*`: names of the headers that walpost writes; an empty name switches that header off.
+/// The section `[headers]`, with the names of the headers that walpost writes. An empty name disables a header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers {
-    /// `headers.id`, default `id`: the message_id.
+    /// The header that contains the message id.
     pub id: String,
-    /// `headers.event_type`, default `eventType`.
+    /// The header that contains the event type.
     pub event_type: String,
-    /// `headers.token`, default `token`.
+    /// The header that contains the row's position in the stream.
     pub token: String,
-    /// `headers.created_at`, default off.
+    /// The header that contains the row's creation time.
     pub created_at: String,
-    /// `headers.origin`, default `origin`: on records that were not published as they were committed.
+    /// The header that marks recovered, backfilled, replayed and retried records.
     pub origin: String,
-    /// `headers.columns`: header name to column name, further columns as headers.
+    /// Maps the names of additional headers to their columns.
     pub columns: BTreeMap<String, String>,
-    /// `headers.fixed`: headers that are the same on every record.
+    /// Maps the names of constant headers to their values.
     pub fixed: BTreeMap<String, String>,
-    /// `headers.profile = "cloudevents"`: what that wants beside the names.
+    /// Whether to write the additional headers that CloudEvents requires.
     pub cloudevents: bool,
 }
 
 impl Preset {
-    /// As in the configuration.
+    /// Returns the name that the configuration uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Preset::Walpost => "walpost",
@@ -342,127 +336,127 @@ pub enum Preset {
     Laravel,
     LaravelTopic,
     Debezium,
-    /// Debezium's table as its event router reads it: columns named `topic` and `headers` have no meaning.
+    /// Debezium's table as its event router reads it, which ignores columns named `topic` and `headers`.
     EventRouter,
 }
 
-/// What happens with a message that can never be sent as it is.
+/// What the relay does with a message that can never be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnPoison {
-    /// It is parked in `walpost.parked_messages`, and later messages of its topic and key wait behind it. Where there is
-    /// no such table, as [`OnPoison::Stop`].
+    /// The message is stored in `walpost.parked_messages`, and later messages with the same topic and key are queued
+    /// behind it. Without that table, the relay behaves as with [`OnPoison::Stop`].
     Park,
-    /// The relay stays up, not ready, its position frozen.
+    /// The relay keeps running, but is not ready and does not advance.
     Stop,
-    /// It goes to `dead_letter.topic`, with the reason in headers, and later messages of its key go on.
+    /// The message is sent to `dead_letter.topic` with the reason in its headers, and later messages continue.
     DeadLetter,
     /// The message is counted and logged, its row stays in the table, and the relay continues.
     Skip,
 }
 
-/// What happens when a topic refuses (unknown, not authorised, refused by policy).
+/// What the relay does if a topic does not exist or rejects every record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnRouteError {
-    /// Try again with back-off, loudly.
+    /// The relay logs the error and retries with a backoff.
     Wait,
     Stop,
     /// The topic's messages are parked.
     Park,
 }
 
-/// Bounds of what is parked; beyond them the relay stops.
+/// The limits for parked messages, at which the relay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parked {
-    /// `parked.max_rows`, default 100000.
+    /// The maximum number of messages.
     pub max_rows: u64,
-    /// `parked.max_bytes`, default 1 GiB: of payloads.
+    /// The maximum total size of their payloads.
     pub max_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// `dead_letter.topic`, default `walpost.dead_letter`.
+    /// The topic that receives dead letters.
     pub topic: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnNullPayload {
-    /// It is a poison message.
+    /// The row is unsendable.
     Error,
-    /// A record with a null value.
+    /// The record has a null value.
     Tombstone,
-    /// Not published; counted.
+    /// The row is counted but not published.
     Skip,
-    /// `connect.value` writes the NULL. Without that setting, the record has no value.
+    /// The converter in `connect.value` writes the NULL. Without a converter, the record has a null value.
     Convert,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnNullKey {
-    /// A NULL or empty key is a poison message.
+    /// A row with a NULL or empty key is unsendable.
     Error,
-    /// Published as it is; the partition is chosen by the hash of the message_id.
+    /// The row is published, and the hash of its message id determines the partition.
     Allow,
 }
 
-/// Bounds of what is read and not yet confirmed by the broker.
+/// The limits for the rows in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct Window {
-    /// `window.messages`, default 50000.
+    /// The maximum number of rows.
     pub messages: usize,
-    /// `window.bytes`, default 32 MiB; written as a number of bytes or with a unit (`32MiB`, `64MB`).
+    /// The maximum total size of the rows.
     pub bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Feedback {
-    /// `feedback.interval`, default 1 s.
+    /// The interval at which the position is confirmed to Postgres.
     pub interval: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Shutdown {
-    /// `shutdown.timeout`, default 25 s.
+    /// The maximum duration of a graceful shutdown.
     pub timeout: Duration,
 }
 
-/// `after_publish`: what becomes of a row that is in Kafka.
+/// What the relay does with a row after publishing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterPublish {
     Keep,
-    /// Its `published_at` is set.
+    /// The row's published mark is set.
     Mark,
     Delete,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Messages {
-    /// `messages.prefix`: logical messages of this prefix are events, too; None: there are none.
+    /// The prefix of the logical messages that are published. If it is `None`, logical messages are ignored.
     pub prefix: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prune {
-    /// `prune.older_than`; None: `run` prunes nothing.
+    /// The age after which published rows are deleted. If it is `None`, the relay does not prune.
     pub older_than: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Http {
-    /// `http.listen`, default 127.0.0.1:9464; None for `off`.
+    /// The address to listen on, or `None` if the admin server is disabled.
     pub listen: Option<SocketAddr>,
-    /// `http.hosts`: names by which the admin server may be called.
+    /// The names that are accepted in the `Host` header.
     pub hosts: Vec<String>,
-    /// `http.token`; None: anyone who reaches the admin server may look.
+    /// The token that clients must send, or `None` if the server requires no authentication.
     pub token: Option<SecretSource>,
-    /// `http.tls_certificate`; None: plain HTTP.
+    /// The server's certificate, or `None` for plain HTTP.
     pub tls_certificate: Option<PathBuf>,
-    /// `http.tls_key`; None: it is in the file of the certificate.
+    /// The certificate's private key, or `None` if it is in the certificate's file.
     pub tls_key: Option<PathBuf>,
 }
 
 impl Http {
-    /// Which the admin server speaks.
+    /// Returns the URL scheme of the admin server.
     pub fn scheme(&self) -> &'static str {
         if self.tls_certificate.is_some() { "https" } else { "http" }
     }
@@ -470,15 +464,15 @@ impl Http {
 
 #[derive(Clone, Debug, Default)]
 pub struct Traces {
-    /// `traces.endpoint`: of an OpenTelemetry collector; None: no spans.
+    /// The URL of an OpenTelemetry collector, or `None` if no spans are exported.
     pub endpoint: Option<String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Log {
-    /// `log.level`: a tracing filter such as `info` or `walpost=debug,info`.
+    /// A tracing filter, such as `info` or `walpost=debug,info`.
     pub level: String,
-    /// `log.format`; None: pretty on a terminal, else JSON.
+    /// The format. If it is `None`, logs are pretty on a terminal and JSON otherwise.
     pub format: Option<LogFormat>,
 }
 

@@ -1,4 +1,4 @@
-//! What is wrong and what to do about it, for the user. Code decides by enums, never by these texts.
+//! Describes a problem and its remedy for the user. Code must branch on enums, never on these messages.
 
 use std::error::Error;
 
@@ -6,9 +6,9 @@ use std::error::Error;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}{}{remedy}", if remedy.is_empty() { "" } else { "; " })]
 pub struct Diagnosis {
-    /// What failed, on what, and why.
+    /// The description of what failed, on which object, and why.
     pub reason: String,
-    /// What the user can do. Empty if there is nothing.
+    /// The action that the user can take, or an empty string if there is none.
     pub remedy: String,
 }
 
@@ -18,9 +18,10 @@ impl Diagnosis {
     }
 }
 
-/// Adds [`ErrorText::text`] to every error. The chain is printed once, where the error is handled, so no error repeats its cause.
+/// Adds [`ErrorText::text`] to every error. The chain of causes is printed once, where the error is handled, so an
+/// error's own message does not repeat its cause.
 pub trait ErrorText {
-    /// The error and its causes, each after a colon.
+    /// Returns the messages of the error and its causes, separated by colons.
     fn text(&self) -> String;
 }
 
@@ -31,7 +32,7 @@ impl<E: Error> ErrorText for E {
         while let Some(error) = link {
             let more = error.to_string();
             link = error.source();
-            // Some libraries print their cause as well, and the client of Postgres says no more than that there is one.
+            // Some libraries already include the cause in their message, and tokio-postgres says only "db error".
             if text.ends_with(&more) || (more == "db error" && link.is_some()) {
                 continue;
             }

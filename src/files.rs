@@ -6,16 +6,16 @@ use std::path::Path;
 
 use crate::units::human_bytes;
 
-/// The limit of a configuration file, and of a file with several credentials, such as `.pgpass`.
+/// The size limit for a configuration file, and for a file with several credentials, such as `.pgpass`.
 pub const SETTINGS_BYTES_MAX: u64 = 1 << 20;
-/// The limit of one password, key or token.
+/// The size limit for one password, key or token.
 pub const SECRET_BYTES_MAX: u64 = 64 << 10;
-/// The limit of certificates, keys, key stores and revocation lists.
+/// The size limit for certificates, keys, key stores and revocation lists.
 pub const TLS_BYTES_MAX: u64 = 16 << 20;
-/// The limit of `/etc/passwd`.
+/// The size limit for `/etc/passwd`.
 pub const PASSWD_BYTES_MAX: u64 = 16 << 20;
 
-/// The contents of a file of at most `limit` bytes. A larger one fails with [`io::ErrorKind::FileTooLarge`].
+/// Reads a file of at most `limit` bytes. A larger file fails with [`io::ErrorKind::FileTooLarge`].
 pub fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let (file, mut bytes) = (File::open(path)?, Vec::new());
     // A pipe or a device reports no length, so the read has its own limit.

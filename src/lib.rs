@@ -1,14 +1,17 @@
 //! walpost relays a transactional outbox from Postgres to Kafka by reading the write-ahead log.
 //!
+//! This library exists only for the `walpost` binary and its tests and benchmarks. It is not a public API, and any item
+//! can change in any release. The stable interface is the command line, which the manual describes.
+//!
 //! ```text
 //!  postgres::replication → pgoutput → message → kafka        `relay` joins them and owns the loop
 //!          ▲                                      │
 //!          └───────── checkpoint (store) ◀────────┘ delivery reports
 //! ```
 //!
-//! A module imports only those that are declared before it. `docs/architecture.md` says what each holds.
+//! A module imports only the modules that are declared before it. `docs/architecture.md` describes each of them.
 
-/// Whether the relay has the named [`injected_bug::Bug`]: never, but in the simulation.
+/// Returns whether the named [`injected_bug::Bug`] is enabled, which is possible only in the simulation.
 #[cfg(feature = "simulation")]
 macro_rules! injected_bug {
     ($bug:ident) => {

@@ -13,7 +13,7 @@ fn main() {
     leave(commands::execute(&cli))
 }
 
-/// A panic is a defect of walpost, wherever it happens: half a relay must not go on.
+/// Makes a panic on any thread exit the process, because a partly failed relay must not continue.
 fn exit_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

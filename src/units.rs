@@ -1,18 +1,18 @@
-//! Positions in the write-ahead log, and amounts as people read them.
+//! Defines WAL positions, and formats counts, sizes and times for people to read.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::SystemTime;
 
-/// A byte position in the write-ahead log, printed as Postgres prints `pg_lsn`: two hexadecimal halves and a slash.
+/// A byte position in the WAL. It is printed like a `pg_lsn`, as two hexadecimal numbers separated by a slash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// `0/0`, which Postgres never assigns to a record: "no position", and in START_REPLICATION "where the slot is".
+    /// The position `0/0`, which no WAL record has. In START_REPLICATION, it stands for the slot's own position.
     pub const INVALID: Lsn = Lsn(0);
 
-    /// Bytes from `earlier` to `self`; 0 when `earlier` is not earlier.
+    /// Returns the number of bytes from `earlier` to `self`, or 0 if `earlier` is the later position.
     pub fn bytes_since(self, earlier: Lsn) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -30,7 +30,7 @@ impl fmt::Debug for Lsn {
     }
 }
 
-/// The text was not two hexadecimal numbers of at most eight digits with a slash between them.
+/// A string is not a valid WAL position.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{0:?} is not a WAL position such as 16/B374D848")]
 pub struct ParseLsnError(String);
@@ -61,7 +61,7 @@ impl<'de> serde::Deserialize<'de> for Lsn {
     }
 }
 
-/// `1,234,567`.
+/// Formats a count with thousands separators, as in `1,234,567`.
 pub fn human_count(count: u64) -> String {
     let digits = count.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
@@ -74,13 +74,13 @@ pub fn human_count(count: u64) -> String {
     text
 }
 
-/// A number of things that are called `one`, and with an "s" where there are more.
+/// Formats a count with a noun, which gets a plural "s" unless the count is 1.
 pub fn counted(count: u64, one: &str) -> String {
     let end = if count == 1 { "" } else { "s" };
     format!("{} {one}{end}", human_count(count))
 }
 
-/// `1.5 MiB`; whole numbers below 1 KiB.
+/// Formats a size, as in `1.5 MiB` or `512 B`.
 pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;
     let mut unit = "B";
@@ -95,7 +95,7 @@ pub fn human_bytes(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
 }
 
-/// `12 ms`, `3.2 s`, `4 min 10 s`, `2 h 5 min`, `3 d 4 h`.
+/// Formats a duration, as in `12 ms`, `3.2 s`, `4 min 10 s` or `3 d 4 h`.
 pub fn human_seconds(seconds: f64) -> String {
     let seconds = seconds.max(0.0);
     if seconds < 1.0 {
@@ -112,7 +112,7 @@ pub fn human_seconds(seconds: f64) -> String {
     }
 }
 
-/// An estimated time: one unit is enough.
+/// Formats an approximate duration with a single unit.
 pub fn human_estimate(seconds: f64) -> String {
     match seconds as u64 {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -122,7 +122,7 @@ pub fn human_estimate(seconds: f64) -> String {
     }
 }
 
-/// `1,204/s`, and with a tenth below ten.
+/// Formats a rate, as in `1,204/s`. A rate below ten has one decimal place.
 pub fn human_rate(per_second: f64) -> String {
     if per_second > 0.0 && per_second < 9.95 {
         format!("{per_second:.1}/s")
@@ -131,7 +131,7 @@ pub fn human_rate(per_second: f64) -> String {
     }
 }
 
-/// `just now`, `4 min ago`: no more digits than matter.
+/// Formats an age, as in `just now` or `4 min ago`.
 pub fn ago(seconds: u64) -> String {
     match seconds {
         0..10 => "just now".to_owned(),
@@ -142,7 +142,7 @@ pub fn ago(seconds: u64) -> String {
     }
 }
 
-/// `2026-11-30T22:41:05Z`.
+/// Formats a time in UTC, as in `2026-11-30T22:41:05Z`.
 pub fn utc(at: SystemTime) -> String {
     let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // Years are counted from March on, so that the day of the leap year is a year's last; 719,468 days lie between the first

@@ -1,4 +1,4 @@
-//! What runs beside a command: tasks with a thread of their own, and signal handlers.
+//! Runs tasks on separate threads, and handles signals for commands.
 
 use std::thread;
 
@@ -13,7 +13,7 @@ pub const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT");
 pub const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
 pub const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
 
-/// Runs a task on a new thread with its own runtime. Dropping the receiver does not stop it.
+/// Runs a task on a new thread with its own runtime. Dropping the receiver does not stop the task.
 pub fn spawn<F: Future<Output: Send + 'static>>(
     name: &str,
     task: impl FnOnce() -> F + Send + 'static,
@@ -28,7 +28,7 @@ pub fn spawn<F: Future<Output: Send + 'static>>(
     Ok(result)
 }
 
-/// Handles the signals from now on. The future yields the name of the first that arrives.
+/// Installs handlers for the signals, and returns a future that yields the name of the first signal that arrives.
 pub fn first_signal(signals: &'static [(SignalKind, &str)]) -> CommandResult<impl Future<Output = &'static str>> {
     let handlers: Result<Vec<_>, _> = signals.iter().map(|(kind, _)| signal(*kind)).collect();
     let mut handlers = handlers.map_err(CommandError::signals)?;

@@ -1,11 +1,8 @@
-//! `walpost bench`: how fast this Postgres, this machine and this Kafka are together. Makes a load in a scratch table, which
-//! it relays through a slot and a topic of its own with the settings that `run` would use, and says which of the three was
-//! the limit. Everything that it made is gone at the end, also after a failure and after a signal.
+//! `walpost bench` measures the throughput and latency of the configured servers. It writes rows to a temporary table,
+//! relays them through a temporary slot and topic, and reports the bottleneck. It removes these objects at the end,
+//! even after a failure or a signal.
 //!
-//! ```text
-//!  scratch  the objects it creates and deletes       load    the writers
-//!  report   what was measured, and what it means (pure)
-//! ```
+//! `scratch` manages the temporary objects, `load` writes the rows, and `report` formats the results.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -31,11 +28,11 @@ use load::LoadGenerator;
 use report::{BacklogResult, BenchReport, LoopTime, SteadyResult};
 use scratch::ScratchOutbox;
 
-/// How often the relay's counters are read.
+/// The interval at which the relay's counters are read.
 const POLL_EVERY: Duration = Duration::from_millis(5);
-/// The measurement fails when no row arrives for this long.
+/// The measurement fails if no row is published for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Before the steady load counts: topics are opened, caches are warm.
+/// The steady load runs for this long before it is measured, so that topics are open and caches are warm.
 const WARM_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -70,7 +67,7 @@ pub struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// Measures, cleans up, prints.
+    /// Runs the measurements, removes the temporary objects, and prints the report.
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
         let signal = background::first_signal(&[SIGINT, SIGTERM])?;
         let connector = Connector::new(&config.postgres)?;
@@ -105,7 +102,7 @@ async fn measure(scratch: &ScratchOutbox, connector: &Connector, args: BenchArgs
     Ok(report)
 }
 
-/// How fast existing rows are drained.
+/// Measures how fast the relay drains a backlog.
 async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<BacklogResult> {
     let wanted = u64::from(args.rows);
     let bar = bar("backlog", wanted);
@@ -144,7 +141,7 @@ async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchA
     })
 }
 
-/// How soon a row is acknowledged while rows come at a steady rate.
+/// Measures the latency from commit to acknowledgement under a steady load.
 async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<SteadyResult> {
     let mut relay = MeasuredRelay::start(scratch)?;
     relay.until(|telemetry| telemetry.status().state == State::Streaming).await?;
@@ -153,7 +150,7 @@ async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchAr
     let bar = bar("steady", u64::from(args.seconds));
     let writing = load.steady(WARM_UP + seconds);
     let watching = async {
-        // A relay that stands still must not let the log grow for as long as the writers write.
+        // If the relay is blocked, the writers must stop, or they would keep generating WAL.
         let mut progress = StallDetector::of(&relay.telemetry);
         tokio::time::sleep(WARM_UP).await;
         drop(metrics.take_fine_latencies());
@@ -165,11 +162,11 @@ async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchAr
         }
         Ok((LoopTime::of(metrics).since(shares), metrics.messages_published.get() - published))
     };
-    // Whichever fails ends the other.
+    // A failure of either task cancels the other.
     let (written, (shares, published)) = tokio::try_join!(writing, watching)?;
     bar.finish_and_clear();
     let telemetry = relay.telemetry.clone();
-    // All that was written is waited for: what comes late belongs to the percentiles.
+    // Waiting for every written row ensures that late rows are included in the percentiles.
     let wanted = written.rows;
     relay.until(move |telemetry| telemetry.metrics.messages_published.get() >= wanted).await?;
     let latencies = telemetry.metrics.take_fine_latencies();
@@ -186,11 +183,11 @@ async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchAr
     })
 }
 
-/// The relay, in this process: as `walpost run`, on what was made for the measurement.
+/// A relay that runs in this process and publishes the temporary table.
 struct MeasuredRelay {
     telemetry: Arc<Telemetry>,
     stop: watch::Sender<bool>,
-    /// On a thread of its own, as in `walpost run`: what it does while it waits for Kafka's client is not for two threads.
+    /// The result of the relay. As in `walpost run`, the relay has a thread to itself.
     relay: oneshot::Receiver<Result<RunOutcome, RelayError>>,
 }
 
@@ -203,7 +200,7 @@ impl MeasuredRelay {
         Ok(MeasuredRelay { telemetry, stop, relay: background::spawn("relay", || relay.run())? })
     }
 
-    /// Waits until `done`, as long as rows arrive.
+    /// Waits until `done` returns true. It fails if the relay exits or stops making progress.
     async fn until(&mut self, mut done: impl FnMut(&Telemetry) -> bool) -> CommandResult {
         let mut progress = StallDetector::of(&self.telemetry);
         loop {
@@ -218,15 +215,15 @@ impl MeasuredRelay {
         }
     }
 
-    /// An orderly end.
+    /// Stops the relay gracefully.
     async fn stop(mut self) {
         let _ = self.stop.send(true);
-        // It has its own bound, `shutdown.timeout`.
+        // This wait is bounded by `shutdown.timeout`.
         let _ = (&mut self.relay).await;
     }
 }
 
-/// Whether rows still arrive.
+/// Detects that the relay has stopped publishing rows.
 struct StallDetector {
     published: u64,
     moved_at: Instant,
@@ -237,7 +234,7 @@ impl StallDetector {
         StallDetector { published: telemetry.metrics.messages_published.get(), moved_at: Instant::now() }
     }
 
-    /// An error once nothing has for [`STUCK_AFTER`].
+    /// Fails if no row has been published for [`STUCK_AFTER`].
     fn check(&mut self, telemetry: &Telemetry) -> CommandResult {
         let published = telemetry.metrics.messages_published.get();
         if published != self.published {
@@ -254,7 +251,7 @@ impl StallDetector {
 
 impl Drop for MeasuredRelay {
     fn drop(&mut self) {
-        // The cleanup waits until the slot is free.
+        // The relay must release the slot before the slot can be dropped.
         let _ = self.stop.send(true);
     }
 }

@@ -1,11 +1,12 @@
-//! The certificates that the settings name for this process: that of the admin server, and those of a client of the two ends.
+//! Lists the certificates that this process presents: the admin server's certificate, and the client certificates for
+//! Postgres and Kafka.
 
 use crate::config::Config;
 use crate::kafka::credentials::Credentials;
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, Pem};
 
-/// All of them that may be there. A PKCS#12 file for Kafka is not looked into.
+/// Returns the configured certificates, except for one in a PKCS#12 file.
 pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {
     let kafka = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().to_owned());
     let pem_of_kafka = kafka("ssl.certificate.pem").map(Pem::Text);
@@ -18,7 +19,7 @@ pub fn shown(config: &Config, connector: &Connector) -> Vec<Certificate> {
     all.into_iter().filter_map(|(shown_to, pem)| Some(Certificate { shown_to, pem: pem? })).collect()
 }
 
-/// The same for a running relay, with the certificate for Kafka that is in use, also from a PKCS#12 file.
+/// Returns the certificates of a running relay, including a Kafka certificate that comes from a PKCS#12 file.
 pub fn in_use(config: &Config, connector: &Connector, kafka: &Credentials) -> Vec<Certificate> {
     let mut all = shown(config, connector);
     all.retain(|certificate| certificate.shown_to != CertificatePeer::Kafka);

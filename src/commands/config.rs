@@ -1,4 +1,4 @@
-//! `walpost config check | show | template | schema`: what walpost understood of its settings, without connecting to anything.
+//! `walpost config` validates and prints the settings, without connecting to any server.
 
 use std::io::Write;
 
@@ -47,8 +47,7 @@ pub enum ConfigCommand {
     Import(ImportArgs),
 }
 
-/// Prints what was asked for. Problems are the result of `check` and go to `out`; for `show`
-/// they are an error and go to `err`.
+/// Runs one subcommand. `check` writes problems to `out`, because they are its result, and `show` writes them to `err`.
 pub fn run(
     cli: &Cli,
     command: &ConfigCommand,
@@ -100,7 +99,7 @@ fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) 
     if errors.is_some() { Err(CommandError::reported(exit::CONFIGURATION)) } else { Ok(()) }
 }
 
-/// The settings of a command. What librdkafka refuses is found here, before any client is made.
+/// Loads the configuration, and rejects invalid librdkafka properties before any client is created.
 pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let loaded = cli::load(cli, environment)?;
     match properties::parse(&loaded.config) {
@@ -109,7 +108,8 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, Config
     }
 }
 
-/// What only the piece that uses a value can judge: the template of topics, the address of Postgres, Kafka's properties together.
+/// Returns the problems that only the component that uses a value can detect: an invalid topic template, connection
+/// string or combination of Kafka properties.
 fn refused_by_its_user(loaded: &LoadedConfig) -> Vec<Problem> {
     let template = Router::new(&loaded.config).err().map(|error| problem(loaded, "route.topic", error.text()));
     let address = Connector::new(&loaded.config.postgres).err().map(|error| {

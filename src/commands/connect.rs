@@ -1,4 +1,4 @@
-//! How a one-shot command reaches Postgres and Kafka.
+//! Connects a one-shot command to Postgres and Kafka.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::KafkaSink;
 use crate::postgres::{Connector, Session};
 
-/// Opens an SQL session. The connector opens more.
+/// Opens a SQL session, and also returns the connector for opening more.
 pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<(Connector, Session)> {
     let connector = Connector::new(&config.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))
 }
 
-/// Waits until a broker answers.
+/// Waits until a broker responds, and returns the id of its cluster.
 pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> CommandResult<String> {
     let until = Instant::now() + within;
     loop {

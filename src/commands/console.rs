@@ -1,23 +1,23 @@
-//! A command's standard output, and the one place that asks for confirmation.
+//! Provides a command's standard output and its confirmation prompts.
 
 use std::io::{self, BufRead, Write};
 
 use super::{CommandError, CommandResult, exit};
 
-/// Where a command prints and asks. A closed pipe is ignored: a reader that leaves must not stop a change half way.
+/// The output and input of a command. It ignores a closed pipe, so that a reader that exits cannot interrupt a change.
 pub struct Console<'a> {
     pub out: &'a mut (dyn Write + Send),
-    /// None if standard input is not a terminal.
+    /// The user's answers, or `None` if standard input is not a terminal.
     pub answers: Option<&'a mut (dyn BufRead + Send)>,
 }
 
 impl Console<'_> {
-    /// Asks `Type <word> to <action>: `. The caller skips this under `--yes`.
+    /// Prompts `Type <word> to <action>: `, and fails on any other answer. The caller skips this if `--yes` is given.
     pub fn confirm(&mut self, word: &str, action: &str) -> CommandResult {
         self.ask(&format!("Type {word} to {action}: "), &[word], action)
     }
 
-    /// The same with any prompt, and the answers that mean yes.
+    /// Prints a prompt, and fails unless the answer is one of `accepted`.
     pub fn ask(&mut self, prompt: &str, accepted: &[&str], action: &str) -> CommandResult {
         let Some(answers) = &mut self.answers else {
             let reason = "confirmation is required, but standard input is not a terminal";

@@ -1,13 +1,11 @@
-//! `walpost demo`: a real Postgres, a real Kafka and this relay on the loopback, orders with their events in one
-//! transaction each, and the messages as they arrive; the relay is killed in the middle. Everything is stopped and deleted
-//! at the end, also after a failure and after a signal.
+//! `walpost demo` starts Postgres, Kafka and a relay on the loopback interface, writes orders with their events, and
+//! shows the messages as they arrive. It kills the relay once along the way. It stops the servers and deletes their
+//! data at the end, even after a failure or a signal.
 //!
-//! ```text
-//!  programs  what there is to start           screen  what is printed
-//!  servers   Postgres, and Kafka or not       orders  the application: who writes to the outbox
-//!  relay     `walpost run`, as a child        judge   whether what arrived is what was promised (pure)
-//!  child     a process that ends with us
-//! ```
+//! - `programs` finds the server programs, and `servers` starts them.
+//! - `relay` starts `walpost run`, and `child` ensures that no process outlives the demo.
+//! - `orders` plays the application, and `ledger` compares the written rows with the received messages.
+//! - `screen` prints the output.
 
 use std::error::Error;
 use std::pin::pin;
@@ -39,26 +37,26 @@ use servers::{Broker, Postgres, TempDir};
 
 const OUTBOX_TABLE: &str = include_str!("../../sql/001_outbox_table.sql");
 
-/// At ten a second.
+/// The number of transactions, which run at ten per second.
 const TRANSACTIONS: usize = 100;
-/// The relay is killed when so many were committed.
+/// The relay is killed after this many commits.
 const KILL_AFTER: usize = 32;
-/// The first message waits for its topic to be made.
+/// The timeout for the first message, which has to wait for its topic to be created.
 const FIRST_WITHIN: Duration = Duration::from_secs(30);
-/// What was committed must be there so long after the last commit.
+/// Every committed message must arrive within this time after the last commit.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(40);
-/// What should not come is waited for so long, when everything else is there.
+/// After all expected messages have arrived, the demo waits this long for unexpected ones.
 const SETTLE: Duration = Duration::from_millis(500);
-/// Of the messages that come all at once when the relay is back, so many of each sort are shown one by one.
+/// The number of delayed messages, and of duplicates, that are shown individually after the restart.
 const BURST_SHOWN: usize = 4;
 const MEANWHILE_EVERY: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_millis(50);
 
-/// Runs the demo. Exit code 69: its servers could not be started; 1: any other failure.
+/// Runs the demo. It exits with code 69 if the servers cannot be started, and with code 1 after any other failure.
 pub async fn run() -> CommandResult {
     let signal = background::first_signal(&[SIGINT, SIGTERM, SIGHUP])?;
     let screen = Screen::new();
-    // On a signal the demo is dropped, and with it all that it started.
+    // A signal drops the demo's future, which stops every process that the demo started.
     let signal = tokio::select! {
         result = start_and_run(&screen) => return result,
         signal = signal => signal,
@@ -70,7 +68,7 @@ pub async fn run() -> CommandResult {
     ))
 }
 
-/// For `map_err`: says what failed.
+/// Returns a function for `map_err` that adds `what` as the context of an error.
 fn failed<E: Error + Send + Sync + 'static>(what: impl Into<String>) -> impl FnOnce(E) -> CommandError {
     |error| CommandError::caused_by(exit::UNREACHABLE, error).context(what.into())
 }
@@ -91,7 +89,7 @@ async fn start_and_run(screen: &Screen) -> CommandResult {
 
     screen.title("Starting servers on 127.0.0.1, with their data in a temporary directory")?;
     let folder = TempDir::create()?;
-    // Dropped in the opposite order: the relay, the servers, the folder.
+    // Values are dropped in reverse order, so the relay and the servers stop before the directory is deleted.
     let servers = tokio::try_join!(Postgres::start(&programs, &folder, screen), Broker::start(&folder, screen));
     let (postgres, broker) = servers.map_err(|error| error.with_exit_code(exit::UNREACHABLE))?;
     let http = ([127, 0, 0, 1], servers::free_port()?).into();
@@ -147,19 +145,19 @@ struct Scenario<'a> {
     outage: Option<Outage>,
 }
 
-/// The relay was killed.
+/// The state of the demo after the relay was killed.
 struct Outage {
     killed: Instant,
-    /// The first arrival afterwards.
+    /// The time at which the first message arrived after the kill.
     resumed: Option<Instant>,
-    /// Messages that had waited.
+    /// The messages that the outage delayed.
     waited: Burst,
-    /// Messages that came again.
+    /// The messages that arrived a second time.
     again: Burst,
     meanwhile_at: Instant,
 }
 
-/// Messages of one sort that come all at once: some are shown, the others counted.
+/// Limits the output for a burst of messages, by showing the first few and counting the rest.
 #[derive(Default)]
 struct Burst {
     shown: usize,
@@ -167,7 +165,7 @@ struct Burst {
 }
 
 impl Burst {
-    /// Whether the next one is to be shown.
+    /// Counts a message, and returns whether it should be shown.
     fn shows(&mut self) -> bool {
         let shows = self.shown < BURST_SHOWN;
         *if shows { &mut self.shown } else { &mut self.hidden } += 1;
@@ -184,7 +182,7 @@ impl Outage {
 }
 
 impl Scenario<'_> {
-    /// One transaction that is shown as it is written, and its message.
+    /// Runs the first transaction, and shows both its SQL and its message.
     async fn first(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
         self.screen
             .title("One transaction, and the record that a Kafka consumer receives (the first message creates the topic)")?;
@@ -197,7 +195,8 @@ impl Scenario<'_> {
         self.arrived(&arrival, Some(LatencyClass::First))
     }
 
-    /// Many transactions, and a kill in the middle. Ends when everything has arrived, or nothing comes any more.
+    /// Runs the remaining transactions and kills the relay once. It returns when all messages have arrived or the wait
+    /// times out.
     async fn write_orders(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
         self.screen.title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
@@ -207,7 +206,7 @@ impl Scenario<'_> {
         loop {
             tokio::select! {
                 biased;
-                // First, so that a message is known before it can arrive.
+                // This branch comes first, so that the ledger knows each message before it can arrive.
                 Some(ending) = endings.recv() => self.ending(ending)?,
                 result = &mut write_orders, if written_at.is_none() => {
                     result.map_err(failed("a transaction of the demo failed"))?;
@@ -249,7 +248,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// `kill -9`, and a restart.
+    /// Kills the relay with `SIGKILL`, and restarts it.
     fn kill(&mut self) -> CommandResult {
         let killed = self.relay.id();
         self.relay.kill();
@@ -287,7 +286,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// A message has arrived. `pace`: None where the outage decides.
+    /// Records and shows an arriving message. If `pace` is `None`, the latency class depends on the outage.
     fn arrived(&mut self, arrival: &ConsumedRecord, pace: Option<LatencyClass>) -> CommandResult {
         if let Some(outage) = self.outage.as_mut().filter(|outage| arrival.at >= outage.killed) {
             outage.resumed.get_or_insert(arrival.at);
@@ -321,7 +320,7 @@ impl Scenario<'_> {
         Ok(self.screen.row(arrival, wait, note)?)
     }
 
-    /// Says how many messages were not shown one by one.
+    /// Prints how many messages were not shown individually.
     fn report_hidden(&mut self) -> CommandResult {
         let Some(outage) = &mut self.outage else { return Ok(()) };
         for (burst, what) in [(&mut outage.waited, "that were delayed"), (&mut outage.again, "that were duplicates")] {

@@ -1,9 +1,9 @@
-//! `walpost doctor`: every precondition, with what was seen, why it matters, and the exact statement or setting that
-//! fixes it. It changes nothing, and it tries the real thing where it can: an attribute that is missing proves little
-//! on a managed host.
+//! `walpost doctor` checks every requirement, and prints what it found, why that matters, and the statement or setting
+//! that fixes it. It changes nothing. Where possible, it tries an operation instead of inspecting attributes, because
+//! managed providers grant privileges in their own ways.
 //!
-//! One file for each concern, all of them pure: they take facts and give [`Check`]s. This file gathers the facts. What
-//! is said of Kafka comes from the caller, as a future ([`kafka::look`]), so that the rest can be tried without.
+//! This module gathers the facts, and each submodule turns the facts about one subject into [`Check`]s. The Kafka
+//! checks are passed in as a future ([`kafka::look`]), so that the other checks can be tested without a broker.
 
 use std::io::Write;
 use std::time::{Instant, UNIX_EPOCH};
@@ -33,7 +33,7 @@ mod report;
 
 pub use report::{Check, Findings, Outcome, Report};
 
-/// Runs all checks and writes the report. False: something failed, and the exit code is 1.
+/// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
     config: &Config,
     args: &DoctorArgs,
@@ -57,8 +57,8 @@ pub async fn run(
     Ok(!report.failed())
 }
 
-/// All checks of Postgres. Where the outbox is divided, or several tables come through the slot: those of the first shard or table, and of
-/// the others what is different there.
+/// Runs the Postgres checks for every shard and table. The result contains all checks of the first one, and those
+/// checks of the others that differ.
 async fn all_shards_and_tables(config: &Config) -> Findings {
     let mut all: Option<Findings> = None;
     let shards = shards::each(config).await;
@@ -74,8 +74,8 @@ async fn all_shards_and_tables(config: &Config) -> Findings {
     all.unwrap_or_default()
 }
 
-/// All checks of Postgres, in the order in which they would stop a relay. `is_shard`: the slot is that of a shard, which has rows
-/// of its own alone.
+/// Runs the Postgres checks for one slot and table, in the order in which the problems would stop a relay. `is_shard`
+/// tells whether the slot belongs to a shard, and thus receives only some of the rows.
 pub async fn postgres(config: &Config, is_shard: bool) -> Findings {
     let connector = match Connector::new(&config.postgres) {
         Ok(connector) => connector,
@@ -148,7 +148,7 @@ async fn inspect(
         checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
     }
     let is_sent = |(table, columns)| columns::not_sent(table, columns, server.version).is_empty();
-    // The script knows nothing of shards, and fails with columns that cannot be published.
+    // The script does not support shards, and fails for columns that cannot be published.
     let has_script = !is_shard && table.zip(columns).is_none_or(is_sent);
     let misnamed = inspection.misnamed_publication(session, config).await?;
     let publication_checks = publication::checks(&publication::PublicationInput {
@@ -172,7 +172,7 @@ async fn inspect(
         }
         None => checks.extend(publication_checks),
     }
-    // The judgement of `run` itself, so that doctor never passes what `run` refuses.
+    // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
     if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != Outcome::Fail) {
         let conflict = store::shards::conflict(config).filter(|_| is_shard);
         let problem = conflict.or(inspection.all_tables(session, config).await?.err());
@@ -180,7 +180,7 @@ async fn inspect(
         checks.extend(problem.map(|problem| Check::of(Outcome::Fail, "publication.table", why, problem)));
     }
     let mut history = inspection.slot_history(config, None);
-    // As for `run`, a table that is not found is a mistake in the settings and no change of the publication.
+    // As in `run`, a missing table is a configuration error and not a change of the publication.
     history.fingerprint.take_if(|_| table.is_none() || misnamed.is_some());
     checks.extend(slot::checks(&history, server, &catalog::slot::open_transactions(session, 3).await?));
     if let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) {
@@ -195,7 +195,8 @@ async fn inspect(
     Ok(Findings { checks, kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id) })
 }
 
-/// Parked messages, and rows from before the slot. If these cannot be read, other checks say why.
+/// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
+/// reason.
 async fn unpublished(session: &Session, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
     let (mut checks, slot) = (Vec::new(), &config.postgres.slot);
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {

@@ -1,4 +1,4 @@
-//! How a command fails: a text for the user, and an exit code.
+//! Defines the error of a command, which consists of a message for the user and an exit code.
 
 use std::error::Error;
 use std::{fmt, io};
@@ -17,23 +17,23 @@ use crate::relay::table_publisher::PublishError;
 
 /// The exit codes of the process.
 pub mod exit {
-    /// Done, or drained.
+    /// The command succeeded, or the relay was stopped by a signal.
     pub const DONE: u8 = 0;
-    /// A check found problems.
+    /// A check failed, or the confirmation was declined.
     pub const FOUND: u8 = 1;
-    /// The command line is wrong.
+    /// The command line is invalid.
     pub const USAGE: u8 = 2;
-    /// A dependency cannot be reached (one-shot commands).
+    /// Postgres or Kafka is unreachable.
     pub const UNREACHABLE: u8 = 69;
-    /// A bug in walpost.
+    /// walpost encountered an internal error.
     pub const BUG: u8 = 70;
-    /// A temporary failure: try again.
+    /// A temporary failure occurred, and the command can be retried.
     pub const TEMPORARY: u8 = 75;
-    /// Not permitted.
+    /// The login was rejected, or a privilege or an ACL is missing.
     pub const NOT_PERMITTED: u8 = 77;
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     pub const CONFIGURATION: u8 = 78;
-    /// Manual decision required: the slot is lost, there is a gap, a poison message under `stop`.
+    /// An operator must make a decision, for example about a lost slot, a gap or a message that cannot be sent.
     pub const DECISION: u8 = 100;
 }
 
@@ -63,7 +63,7 @@ impl CommandError {
         CommandError { exit_code, diagnosis: Diagnosis::new(cause.text(), ""), cause: Some(Box::new(cause)) }
     }
 
-    /// The command has printed its findings; only the exit code is left.
+    /// Returns an error without a message, for a command that has already printed its findings.
     pub fn reported(exit_code: u8) -> CommandError {
         CommandError::new(exit_code, "", "")
     }
@@ -86,7 +86,7 @@ impl CommandError {
         CommandError::new(exit::USAGE, reason, "write the name as it appears in the settings")
     }
 
-    /// Puts what failed before the reason.
+    /// Prefixes the reason with a description of what failed.
     pub fn context(mut self, what: impl fmt::Display) -> CommandError {
         self.diagnosis.reason = format!("{what}: {}", self.diagnosis.reason);
         self
@@ -105,13 +105,13 @@ impl CommandError {
         self.exit_code
     }
 
-    /// The error that this was made from, if it is an `E`.
+    /// Returns the underlying error if it has the type `E`.
     pub fn cause<E: Error + 'static>(&self) -> Option<&E> {
         self.cause.as_ref()?.downcast_ref()
     }
 }
 
-/// `ErrorType => exit code`, optionally with a context or a remedy.
+/// Implements `From` for each entry of the form `ErrorType => exit code`, optionally with a context or a remedy.
 macro_rules! conversions {
     ($error:ident: $($source:ty => $code:expr $(, $method:ident($text:expr))?;)*) => {$(
         impl From<$source> for CommandError {
@@ -147,7 +147,7 @@ conversions! { error:
     PublishError => by_publishing(&error), with_remedy(publishing_remedy(&error));
 }
 
-/// The exit code for a connection that could not be opened.
+/// Returns the exit code for a connection that could not be opened.
 pub(super) fn by_kind(kind: ErrorKind) -> u8 {
     match kind {
         ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly => exit::UNREACHABLE,
@@ -163,7 +163,7 @@ pub(super) fn by_kind(kind: ErrorKind) -> u8 {
     }
 }
 
-/// The exit code for a statement that failed.
+/// Returns the exit code for a statement that failed.
 pub(super) fn by_sqlstate(code: Option<&str>) -> u8 {
     match code {
         Some("42501") => exit::NOT_PERMITTED,
@@ -172,7 +172,7 @@ pub(super) fn by_sqlstate(code: Option<&str>) -> u8 {
     }
 }
 
-/// The exit code for a connection that failed after the same settings had worked.
+/// Returns the exit code for a connection that failed after the same settings had worked.
 pub(super) fn by_later_failure(error: &ConnectError) -> u8 {
     match by_kind(error.kind()) {
         code @ (exit::UNREACHABLE | exit::NOT_PERMITTED) => code,

@@ -1,12 +1,12 @@
-//! `walpost hand-back`: returns the outbox to a polling relay while the application keeps writing. One LSN divides the work: what
-//! committed before it is published and marked here, what commits after it is left to the polling relay.
+//! `walpost hand-back` returns the outbox to a polling relay while the application keeps writing. One LSN divides the
+//! work: this command publishes and marks the rows that committed before it, and the polling relay publishes the later
+//! rows.
 //!
-//! ```text
-//!  mark what is already published ▸ create a temporary slot, for its consistent point and the snapshot of that point
-//!       ▸ relay up to that point ▸ mark the rows of the snapshot that have evidence ▸ tear down
-//! ```
+//! The command first marks the rows that are already published. It then creates a temporary slot, whose consistent
+//! point is that LSN, and relays up to it. Finally, it marks the published rows in the slot's snapshot, and tears the
+//! outbox down.
 //!
-//! After an interruption it can be run again, as long as the polling relay has not been started.
+//! If the command is interrupted, it can be run again as long as the polling relay has not been started.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::table::recovery;
 use crate::table::sweep::{CleanupScan, RowVersion};
 use crate::units::{Lsn, counted};
 
-/// Shows up in `pg_stat_activity`, and begins the checkpoint's `holder` once all rows are marked.
+/// The name in `pg_stat_activity`. It is also the prefix of the checkpoint's `holder` once all rows are marked.
 const APPLICATION_NAME: &str = "walpost hand-back";
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -64,7 +64,7 @@ impl HandBackArgs {
         });
         if !is_marked {
             self.publish_and_mark(&session, config, &relayed, console).await?;
-            // From here on no relay streams.
+            // This state prevents any relay from streaming.
             let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
             match checkpoint::read(&session, slot).await? {
                 Some(checkpoint) if recovery::begin(&session, &checkpoint, &holder).await? => {}
@@ -120,7 +120,7 @@ impl HandBackArgs {
             console.confirm(slot, "hand the outbox back")?;
         }
 
-        // The bulk is marked first, while no snapshot is held.
+        // Most rows are marked now, before a snapshot is held.
         let (mut pass, mut marked) = (CleanupScan::after(i64::MIN), mark_by_receipts(session, cleaner).await?);
         while !pass.is_over {
             marked += cleaner.sweep(session, evidence, &mut pass).await?;
@@ -168,7 +168,7 @@ async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult
     Ok(marked)
 }
 
-/// The settings of the outbox's only relay. Several shards would have no common LSN up to which rows are published.
+/// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
 async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config> {
     let division = shard_layout::read(session, &config.postgres.slot).await?;
     match division.whole(config) {
@@ -177,7 +177,7 @@ async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config>
     }
 }
 
-/// No relay may be streaming, and nothing may be parked: the polling relay would not know about it.
+/// Fails if a relay is streaming, or if messages are parked, because the polling relay would not know about them.
 async fn require_idle(session: &Session, config: &Config) -> CommandResult {
     let name = &only_shard(session, config).await?.postgres.slot;
     match slot::facts(session, name).await? {
@@ -189,11 +189,11 @@ async fn require_idle(session: &Session, config: &Config) -> CommandResult {
     refuse(reason, "first retry or discard the parked messages while a relay is running; see `walpost parked list`")
 }
 
-/// Relays everything that committed before `end`, and nothing else.
+/// Relays exactly the rows that committed before `end`.
 async fn relay_until(session: &Session, config: &Config, outbox: &str, end: Lsn, shutdown: Shutdown) -> CommandResult {
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
-    // A message parked now could not be confirmed here, and neither relay would publish it.
+    // A message that was parked now would be published by neither relay, so it must stop this one.
     let (config, router) = (Arc::new(Config { on_poison: OnPoison::Stop, ..config.clone() }), Router::new(config)?);
     let (connector, sink) = (Connector::new(&config.postgres)?, KafkaSink::start(config.clone())?);
     let outbox = Some(outbox.to_owned());

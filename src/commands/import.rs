@@ -1,4 +1,4 @@
-//! `walpost config import`: prints the settings with which walpost writes the same records as a Debezium connector.
+//! `walpost config import` prints the settings with which walpost writes the same records as a Debezium connector.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -10,9 +10,9 @@ use crate::config::import::{CatalogTable, ConnectorFiles, ImportError, TableSour
 use crate::config::{Environment, environment};
 use crate::names::TableName;
 
-/// Shows up in `pg_stat_activity`.
+/// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost config import";
-/// A file with more refused options than this is not worth reading further.
+/// At most this many rejected options are printed.
 const REFUSALS_SHOWN: usize = 20;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -51,7 +51,8 @@ impl ImportArgs {
     }
 }
 
-/// Returns None unless walpost's own settings name a database. The address in the connector's file is never used.
+/// Returns the tables of the database, or `None` unless walpost's own settings name a database. The connection settings
+/// in the connector's file are never used.
 async fn read_catalog(cli: &Cli, environment: &Environment) -> CommandResult<Option<Vec<CatalogTable>>> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut std::io::stderr()))?;
     if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {

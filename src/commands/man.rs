@@ -1,4 +1,4 @@
-//! `walpost man`: manual pages, one for walpost and one for each command, made from the command line's own description.
+//! `walpost man` generates the manual pages for walpost and each command from the definition of the command line.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ pub struct ManArgs {
     pub folder: Option<PathBuf>,
 }
 
-/// Prints the page that was asked for, or writes all of them to a folder.
+/// Prints the requested page, or writes all pages to a directory.
 pub fn run(args: &ManArgs, out: &mut dyn Write) -> CommandResult {
     let mut manual = Cli::manual().disable_help_subcommand(true);
-    // Gives each command its full name.
+    // Building the definition gives each command its full name.
     manual.build();
     if let Some(folder) = &args.folder {
         let what = format!("cannot write the manual pages to {}", folder.display());
@@ -42,7 +42,7 @@ fn write_all(command: &clap::Command, folder: &Path) -> io::Result<()> {
     command.get_subcommands().try_for_each(|below| write_all(below, folder))
 }
 
-/// The name of the file, such as `walpost-run.1`, and what is in it.
+/// Returns the file name of a page, such as `walpost-run.1`, and its contents.
 fn page(command: &clap::Command) -> io::Result<(String, Vec<u8>)> {
     let source = concat!(env!("CARGO_PKG_NAME"), " ", env!("CARGO_PKG_VERSION"));
     let man = Man::new(command.clone()).source(source).manual("walpost");

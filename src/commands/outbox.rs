@@ -1,4 +1,4 @@
-//! Looks up an outbox for the commands that work on its table: clean-up, replay, backfill and hand-back.
+//! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
 use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccess, TableFacts, columns};
@@ -10,7 +10,7 @@ use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, Outbox, PublishedUnknown, SlotPublication};
 
-/// The table that the settings name.
+/// Returns the configured table.
 pub(super) async fn find_table(session: &Session, config: &Config) -> CommandResult<TableFacts> {
     let name = TableName::parse(&config.postgres.table)?;
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
@@ -29,7 +29,7 @@ pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMod
     Ok(Cleaner::new(&outbox, mode)?)
 }
 
-/// Returns a cleaner, if new rows of the table will have some evidence for it.
+/// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
 pub(super) async fn usable_cleaner(session: &Session, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
     let Outbox { scope, receipts, table, .. } = &cleaner.outbox;
@@ -60,7 +60,8 @@ pub(super) async fn require_all_rows(session: &Session, table: &TableFacts, acce
     hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
 }
 
-/// Returns the table with its mapping, its publications and its kinds of evidence. `config` must have the stored definition.
+/// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
+/// be applied to `config`.
 pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Outbox> {
     cleanup::tune_session(session).await?;
     let (slot, table) = (config.postgres.outbox(), find_table(session, config).await?);
@@ -89,7 +90,7 @@ pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
     Ok(Outbox { name: slot.to_owned(), table, recorded_oid: recorded.oid, mapping, publications, scope, receipts })
 }
 
-/// Adds the remedy for a missing privilege to mark or delete.
+/// Adds the remedy for a missing privilege to mark or delete rows.
 pub(super) fn with_grant_hint(error: impl Into<CommandError>) -> CommandError {
     let (error, remedy) = (
         error.into(),

@@ -1,5 +1,5 @@
-//! `walpost parked`: lists parked messages, and retries or discards them. Only the relay itself publishes or deletes:
-//! these commands store a request in the table, which a running relay applies within a second or two.
+//! `walpost parked` lists parked messages, and retries or discards them. Only the relay publishes or deletes a message.
+//! This command stores a request in the table, which a running relay applies within a second or two.
 
 use std::io::Write;
 
@@ -103,7 +103,7 @@ async fn find(session: &Session, slots: &[String], id: i64) -> CommandResult<Par
     details.ok_or(CommandError::new(exit::FOUND, reason, "see `walpost parked list`"))
 }
 
-/// More than one where the outbox is divided.
+/// Joins the names of the slots. A sharded outbox has more than one.
 fn named(slots: &[String]) -> String {
     slots.join(", ")
 }
@@ -232,7 +232,7 @@ fn json_of(message: &ParkedEntry) -> Json {
     })
 }
 
-/// Bytes that are not UTF-8 are shown as `\x` and hexadecimal digits.
+/// Converts bytes to a JSON string. Bytes that are not valid UTF-8 become `\x` followed by hexadecimal digits.
 fn text_of(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.into(),

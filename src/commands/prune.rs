@@ -1,4 +1,4 @@
-//! `walpost prune`: deletes old rows that are known to be in Kafka, a few thousand at a time.
+//! `walpost prune` deletes old rows that are known to be in Kafka, a few thousand at a time.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -130,7 +130,7 @@ impl PruneArgs {
         Ok(())
     }
 
-    /// Drops whole partitions, and creates those of the next days.
+    /// Drops the old daily partitions, and creates those for the coming days.
     async fn prune_days(
         &self,
         session: &Session,

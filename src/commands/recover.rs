@@ -1,5 +1,6 @@
-//! `walpost recover` and `walpost backfill`: publish rows from the table, and let a new slot take over at exactly the point up
-//! to which they were read. `plan` decides which rows, `execute` publishes them, `report` prints the result.
+//! `walpost recover` and `walpost backfill` publish rows from the table, and let a new slot continue from exactly the
+//! point at which the table was read. `plan` selects the rows, `execute` publishes them, and `report` prints the
+//! result.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -26,14 +27,16 @@ mod rows;
 
 use plan::RecoveryPlan;
 
-/// Also the name in `pg_stat_activity`.
+/// The name of this command's connections in `pg_stat_activity`.
 const RECOVER: &str = "walpost recover";
-/// Begins the checkpoint's `holder` from the start of a backfill until a relay streams; see `statement!(recovery, finish)`.
+/// The prefix of the checkpoint's `holder` from the start of a backfill until a relay streams. See
+/// `statement!(recovery, finish)`.
 const BACKFILL: &str = "walpost backfill";
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
-/// A dry run also works without Kafka.
+/// This timeout is short, because a dry run also works without Kafka.
 const DRY_RUN_KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
-/// The session of a killed recovery releases the slot within seconds, and so does a relay whose slot needs recovery.
+/// The time to wait for the slot to be released. A killed recovery releases it within seconds, as does a relay whose
+/// slot needs recovery.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -60,12 +63,12 @@ pub struct RecoverArgs {
     /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE
     #[arg(long, value_name = "ACTION")]
     pub filtered_rows: Option<FilteredRows>,
-    /// Take over from a polling relay. Even a healthy slot is recreated, as long as nothing was streamed from it.
+    /// Set by `backfill`, which recreates even a healthy slot as long as no relay has streamed from it.
     #[arg(skip)]
     backfill: bool,
 }
 
-/// The operator's decision about rows of which it is unknown whether they passed the row filter when they were inserted.
+/// The operator's decision about rows that may have matched the row filter when they were inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum FilteredRows {
     /// Skip these rows, which is correct if the filter's columns are never updated
@@ -103,7 +106,7 @@ impl RecoverArgs {
         for config in &shards::each(config).await {
             let (connector, control) = connect::postgres(config, RECOVER).await?;
             let config = &definition::apply(&control, config).await?;
-            // A row from the table has no token that read-back could look for.
+            // Read-back is disabled, because a row from the table has no token to look for.
             let mut sink = KafkaSink::start(Arc::new(Config { read_back: false, ..config.clone() }))?;
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };
             let cluster_id = match connect::kafka_cluster_id(&mut sink, timeout).await {
@@ -124,7 +127,7 @@ struct Recovery<'a> {
     config: &'a Config,
     args: &'a RecoverArgs,
     connector: Connector,
-    /// Holds the lock, and writes the checkpoint and the parked messages.
+    /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: Session,
     cluster_id: Option<String>,
 }
@@ -164,7 +167,7 @@ impl Recovery<'_> {
     async fn preview(&self, plan: &RecoveryPlan<'_>, console: &mut Console<'_>) -> CommandResult {
         let (slot, action) = (&self.config.postgres.slot, "publish the rows");
         if !self.args.dry_run && console.answers.is_none() {
-            // Fails, without reading the table first.
+            // Without a terminal, this fails before the table is read.
             return console.confirm(slot, action);
         }
         let (mut publisher, mut reader) = self.open(plan, None).await?;
@@ -173,12 +176,12 @@ impl Recovery<'_> {
             let mut source = TableSource::new(rows.config, &rows.relation)?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
         }
-        // No transaction stays open at the prompt.
+        // No transaction may stay open during the prompt.
         drop(reader);
         if self.args.json && self.args.dry_run {
             return self.print_json(&plan.reason, Some((plan, &publisher.tally)), None, console);
         }
-        // With --json, standard output has the result only.
+        // With --json, standard output contains only the result.
         let out: &mut (dyn Write + Send) = if self.args.json { &mut std::io::stderr() } else { console.out };
         let console = &mut Console { out, answers: console.answers.as_mut().map(|answers| answers as _) };
         self.print_preview(plan, &publisher.tally, console)?;
@@ -190,7 +193,8 @@ impl Recovery<'_> {
         console.confirm(slot, action)
     }
 
-    /// A publisher that knows what is parked, and a reader in a transaction. `requeue`: see [`TablePublisher::load_parked`].
+    /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see
+    /// [`TablePublisher::load_parked`].
     async fn open(
         &self,
         plan: &RecoveryPlan<'_>,
@@ -203,7 +207,7 @@ impl Recovery<'_> {
             epoch: plan.checkpoint.epoch,
             holder: None,
         };
-        // The check before the start has seen only some of the rows.
+        // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(Arc::new(self.config.clone()), None, false));
         publisher.load_parked(&self.control, store, requeue).await?;

@@ -1,8 +1,8 @@
-//! `walpost replay`: publishes selected rows of the table again, in the order in which they were written, with the header
-//! `origin: replay`.
+//! `walpost replay` publishes selected rows again, in their original order and with the header `origin: replay`.
 //!
-//! To their own topics it goes only while no relay streams, and with everything that came later for the same keys: so a key's records
-//! are never mixed with new ones, and end with its latest state. To another topic there is nothing to mix.
+//! Rows go to their own topics only while no relay streams, and together with all later rows that have the same keys.
+//! Old records of a key are thus never mixed with new ones, and the last record is the latest event. A replay to
+//! another topic needs neither restriction.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -35,10 +35,10 @@ mod slot_lock;
 
 use slot_lock::SlotLock;
 
-/// Shows up in `pg_stat_activity`, and as the holder of the slot.
+/// The name of this command in `pg_stat_activity`, and as the holder of the slot.
 const APPLICATION_NAME: &str = "walpost replay";
 const KAFKA_WITHIN: Duration = Duration::from_secs(30);
-/// Confirmed together; an interrupted replay repeats at most this many.
+/// The number of rows that are confirmed together. An interrupted replay duplicates at most this many.
 const BATCH_ROWS: usize = 5_000;
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -145,12 +145,12 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     if to_own_topics {
         let recorded = catalog::recorded_table(&session, &config.postgres, table).await?;
         lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
-        // No relay publishes from here on, but one may have since the rows were counted.
+        // No relay can publish from now on, but one may have published more rows since they were counted.
         rows = choose(args, &session, &outbox).await?;
     }
 
     let version = session.server_version();
-    // The publications of shards carry the same columns.
+    // The publications of all shards include the same columns.
     let shards = shards::of(&session, config).await?;
     let name = &shards.first().unwrap_or(config).postgres.publication;
     let publication = catalog::publication(&session, version, name, Some(table)).await?;
@@ -158,7 +158,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let publication = publication.ok_or(CommandError::new(exit::CONFIGURATION, missing, "run `walpost setup`"))?;
     let columns = recovery::columns(&session, table.oid).await?;
     let relation = Arc::new(recovery::streamed_relation(table, &columns, &publication, version));
-    // What could not be sent then is not in Kafka, and need not stop this now.
+    // A row that was unsendable before is not in Kafka, and should not stop the replay.
     let on_poison = match config.on_poison {
         OnPoison::Park | OnPoison::Stop => OnPoison::Skip,
         policy => policy,
@@ -239,7 +239,7 @@ fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -
 
 async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<ReplayedRows> {
     let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
-    // An interrupted first batch names the id before the first one.
+    // If the first batch was interrupted, `--after` is the id before the first selected row.
     let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));
     if let Some(id) = args.after.filter(|id| !is_start(*id))
         && !rows.resume_after(id)
@@ -255,7 +255,7 @@ async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> Comman
     Ok(rows)
 }
 
-/// Runs one step. Its error tells the user to resume after the id `after`.
+/// Runs one step of the replay. If it fails or is interrupted, the error tells the user to resume after the id `after`.
 async fn unless_stopped(
     step: impl Future<Output = CommandResult>,
     shutdown: &mut Shutdown,
@@ -276,7 +276,7 @@ async fn unless_stopped(
 impl From<ReplayFilterError> for CommandError {
     fn from(error: ReplayFilterError) -> CommandError {
         let code = match &error {
-            // A time that Postgres cannot parse.
+            // Postgres could not parse a time.
             ReplayFilterError::Read(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
                 exit::USAGE
             }

@@ -1,5 +1,4 @@
-//! `walpost run`: streams until told to stop. Wires the pieces together and starts them in the order in which they are
-//! needed.
+//! `walpost run` starts the admin server, the cleanup threads and the relay, and runs until it receives a signal.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -46,7 +45,7 @@ pub struct RunArgs {
 }
 
 impl RunArgs {
-    /// `events`: logged warnings and errors, for the status.
+    /// Runs the relay. `events` collects the logged warnings and errors for the status.
     pub async fn run(&self, config: &Config, events: Events, console: &mut Console<'_>) -> CommandResult {
         let prepare = self.setup.then(|| setup(config));
         let options = RunOptions { prepare, until_caught_up: self.until_caught_up, ..RunOptions::default() };
@@ -58,14 +57,14 @@ impl RunArgs {
     }
 }
 
-/// The final checkpoint and closing the connections take no longer, if both servers answer.
+/// The time that is reserved for writing the final checkpoint and closing the connections.
 const CLOSE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Runs the relay, or one for each shard. `events`: what is logged, for the status.
+/// Runs the relay, or one relay for each shard. `events` collects the logged warnings and errors for the status.
 pub async fn run(mut config: Config, options: RunOptions, events: Events) -> CommandResult {
     let limit = config.shutdown.timeout;
     let shutdown = Shutdown::on_signals_within(limit.max(Duration::from_secs(1))).map_err(CommandError::signals)?;
-    // The rest is reserved for closing.
+    // The relay gets less than the full timeout, so that it has time left to close.
     config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
@@ -76,7 +75,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
     let connector = Connector::new(&config.postgres)?;
-    // A mistake in the settings is reported before anything starts.
+    // This reports an invalid topic template before anything is started.
     Router::new(&config)?;
     let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
     let credentials = Credentials::of(&config).map_err(SettingsRefused::from)?;
@@ -122,7 +121,7 @@ fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
     telemetry
 }
 
-/// A relay with its own connections to Postgres and Kafka.
+/// Creates a relay with its own connections to Postgres and Kafka.
 pub(super) fn new_relay(
     config: Config,
     options: RunOptions,
@@ -135,7 +134,7 @@ pub(super) fn new_relay(
     Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
 }
 
-/// Starts the admin server on its own thread: it answers while the loop is busy, and a request delays no row.
+/// Starts the admin server on its own thread, so that it responds while the main loop is busy, and never delays a row.
 async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandResult<Option<Server>> {
     if http.listen.is_none() {
         return Ok(None);
@@ -152,7 +151,7 @@ async fn start_admin_server(http: Http, status: Arc<ProcessStatus>) -> CommandRe
         .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))
 }
 
-/// What `run --setup` does before the first look: the same as `walpost setup`.
+/// Returns the hook with which `run --setup` performs `walpost setup` before it inspects the database.
 pub fn setup(config: &Config) -> Box<dyn SetupHook> {
     Box::new(StartupSetup { config: config.clone() })
 }
@@ -174,7 +173,7 @@ impl SetupHook for StartupSetup {
                 return Err(held(&self.config.postgres.slot, holder));
             }
             match error.exit_code() {
-                // The start that follows reports these in full.
+                // The relay's own startup checks report these problems in more detail.
                 code if code == exit::DECISION || error.cause::<SlotHeld>().is_some() => Ok(()),
                 exit::TEMPORARY => {
                     let diagnosis =
@@ -190,7 +189,7 @@ impl SetupHook for StartupSetup {
     }
 }
 
-/// Logs each line as soon as it is complete, so that a step that waits is visible meanwhile.
+/// A writer that logs each line as soon as it is complete, so that a step is visible while it waits.
 #[derive(Default)]
 struct LogWriter {
     partial_line: Vec<u8>,

@@ -1,5 +1,5 @@
-//! `walpost setup`: creates what a database lacks, the publication before the slot, and prints each step. It is idempotent. It
-//! never replaces a lost slot or hides a gap unless `--accept-gap` says so.
+//! `walpost setup` creates the missing objects in the database, and prints each step. It creates the publication before
+//! the slot, and is idempotent. It never replaces a lost slot or hides a gap unless `--accept-gap` is given.
 
 use std::io::Write;
 
@@ -31,9 +31,9 @@ use gap::Gap;
 pub use install::Installable;
 pub use tables::TableUnknownToRelay;
 
-/// The oldest supported version: it has messages in pgoutput and statistics of slots.
+/// The oldest supported version, which is the first with logical messages in pgoutput and with slot statistics.
 pub const OLDEST_VERSION: u32 = 140_000;
-/// Shows up in `pg_stat_activity`.
+/// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost setup";
 
 /// The time span of one partition.
@@ -106,7 +106,7 @@ impl SetupArgs {
         }
     }
 
-    /// What the arguments and the settings ask for, before the table is known.
+    /// Returns the state that the arguments and the settings request, before the table is known.
     fn wanted<'a>(&'a self, config: &'a Config, table: &'a TableName) -> DesiredState<'a> {
         let cleanup = CleanupMode::asked_for(config);
         DesiredState {
@@ -122,7 +122,8 @@ impl SetupArgs {
         }
     }
 
-    /// `shard_filter` replaces `route.row_filter`, but only in a publication that the plan creates.
+    /// Plans the steps for one table. `shard_filter` replaces `route.row_filter`, but only in a publication that the
+    /// plan creates.
     fn plan(&self, config: &Config, database: &Inspection, shard_filter: Option<&str>) -> CommandResult<SetupPlan> {
         let mut wanted = self.wanted(config, &database.table_name);
         let new_table = wanted.create_table.map(setup_plan::preset_table);
@@ -282,8 +283,9 @@ impl Setup<'_> {
         )?)
     }
 
-    /// Creates everything but the slot, and returns whether schema `walpost` may be used. The checkpoint follows a change of
-    /// the publication only if `is_gapless`: otherwise it has to keep showing that rows may be missing.
+    /// Creates all objects except the slot, and returns whether the schema `walpost` is usable. The checkpoint is
+    /// updated for a change of the publication only if `is_gapless`, because it must otherwise keep showing that rows
+    /// may be missing.
     async fn create_objects(
         &mut self,
         config: &Config,

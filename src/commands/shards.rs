@@ -1,11 +1,11 @@
-//! On a sharded outbox, a command that works on one slot takes each shard in turn, or the one that `--shard` names.
+//! Lists the shards for a command that works on one slot at a time. `--shard` restricts the list to one shard.
 
 use crate::config::Config;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::store::shard_layout::{self, ShardState};
 
-/// The settings of each open or closing shard. Those of the outbox itself if it is not sharded, or if Postgres cannot be asked:
-/// the command then reports why.
+/// Returns the settings of each open or closing shard. It returns the outbox's own settings if the outbox is not
+/// sharded, or if Postgres is unavailable, in which case the command reports the error later.
 pub async fn each(config: &Config) -> Vec<Config> {
     let shards = async {
         let session = Connector::new(&config.postgres).ok()?.sql("walpost").await.ok()?;
@@ -14,7 +14,7 @@ pub async fn each(config: &Config) -> Vec<Config> {
     shards.await.unwrap_or_else(|| vec![config.clone()])
 }
 
-/// The same over an open session.
+/// Does the same as [`each`] over an open session.
 pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryError> {
     let division = shard_layout::read(client, &config.postgres.slot).await?;
     if !division.is_divided() {

@@ -1,4 +1,5 @@
-//! What the commands that create or drop a slot have in common: refusals, exclusive access, and waiting for a new slot.
+//! Provides the shared steps of the commands that create or drop a slot: precondition checks, locking, and waiting for
+//! a new slot.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::relay::continuity;
 use crate::store::definition::{self, TopicRefusal};
 use crate::table::recovery;
 
-/// How long a new slot may wait for open transactions.
+/// The maximum time that the creation of a slot may wait for open transactions.
 pub const CREATION_TIMEOUT: Duration = Duration::from_secs(600);
 pub const FIRST_PROGRESS: Duration = Duration::from_secs(3);
 pub const NEXT_PROGRESS: Duration = Duration::from_secs(15);
@@ -34,7 +35,7 @@ impl From<SlotHeld> for CommandError {
     }
 }
 
-/// The settings or the database have to change first.
+/// Returns an error that the user must fix in the settings or in the database.
 pub fn refuse<T>(reason: impl Into<String>, remedy: impl Into<String>) -> CommandResult<T> {
     Err(CommandError::new(exit::CONFIGURATION, reason, remedy))
 }
@@ -65,19 +66,21 @@ pub fn require_primary(database: &Inspection) -> CommandResult {
     database.identity.timeline.map(drop).ok_or_else(standby)
 }
 
-/// A slot that does not exist is free.
+/// Fails if the slot is in use. A slot that does not exist is free.
 pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotHeld> {
     slot.and_then(|slot| Some(SlotHeld { holder: slot.held_by()?, slot: slot.name.clone() })).map_or(Ok(()), Err)
 }
 
-/// Excludes recoveries and resharding until the session ends. `activity`: what another holder of the lock would be doing.
+/// Takes the lock that excludes recoveries and resharding until the session ends. `activity` describes what another
+/// holder of the lock would be doing.
 pub async fn lock(client: &Client, slot: &str, activity: &str) -> CommandResult {
     let Some(holder) = recovery::lock(client, slot).await? else { return Ok(()) };
     let reason = format!("slot {slot} is being {activity} by {holder}");
     Err(CommandError::new(exit::TEMPORARY, reason, "wait for that command to finish or stop it, and then run this command again"))
 }
 
-/// Waits for `creation`, and reports the open transactions that delay it as `observer` sees them, except `own_pid`'s.
+/// Waits for `creation`, and reports the open transactions that delay it. `observer` is the session that lists them,
+/// and the transaction of `own_pid` is omitted.
 pub async fn wait_for_creation<T>(
     name: &str,
     creation: impl Future<Output = T>,
@@ -96,7 +99,7 @@ pub async fn wait_for_creation<T>(
         let mut waiting = "waiting for the transactions that are open to end".to_owned();
         if let Some(observer) = observer {
             let open = match slot::open_transactions(observer, 5).await {
-                // Only a recovery depends on its observer: that session holds the lock.
+                // Only a recovery must fail with its observer, because that session holds its lock.
                 Err(_) if own_pid.is_none() => Vec::new(),
                 open => open?,
             };

@@ -1,5 +1,5 @@
-//! `walpost status`: one screen on the relay, or with `--json` the document that scripts read. A running relay is asked
-//! at its admin server; without one, what Postgres says about the slot is shown. It changes nothing anywhere.
+//! `walpost status` prints the state of the relay, as text or as JSON. It queries the relay's admin server, and falls
+//! back to the state of the slot in Postgres if no relay responds. It changes nothing.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::relay::session::slot_status;
 use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
 use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness};
 
-/// How long Postgres may take to say something about the slot.
+/// The timeout for reading the slot's state from Postgres.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -31,8 +31,8 @@ impl StatusArgs {
     }
 }
 
-/// Prints the status to `out`. `slot_lookup` asks Postgres for the slot's row and its lag; it is awaited only where no
-/// relay answers. Returns whether the configured relay answered, and it and its leader are ready.
+/// Prints the status to `out`, and returns whether the configured relay responded and both it and its leader are ready.
+/// `slot_lookup` reads the slot and its lag from Postgres, and is awaited only if no relay responds.
 async fn run(
     config: &Config,
     json: bool,
@@ -62,7 +62,7 @@ async fn run(
     }
 }
 
-/// The runbook's file if the package or the archive has installed it, and otherwise its path in the sources.
+/// Returns the path of the installed runbook, or its path in the source tree if it is not installed.
 fn installed_runbook() -> String {
     const IN_SOURCES: &str = "docs/alerts.md";
     let binary = std::env::current_exe().unwrap_or_default();
@@ -70,7 +70,7 @@ fn installed_runbook() -> String {
     installed.filter(|path| path.exists()).map_or_else(|| IN_SOURCES.to_owned(), |path| path.display().to_string())
 }
 
-/// A warning if the relay that answered is not the configured one.
+/// Returns a warning if the relay that responded is not the configured one.
 fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
     let slot = answer.status.slot.name.as_ref().filter(|slot| **slot != config.postgres.slot)?;
     Some(format!(
@@ -141,7 +141,7 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
         line("see", &format!("{runbook}#{section}"))?;
     }
     for (label, value) in facts(status) {
-        // Without a relay most is unknown, and a screen of that word helps nobody.
+        // Without a relay, most values are unknown, so their lines are omitted.
         if status.state != State::NotRunning || value.is_some() {
             line(&label, &or_unknown(value))?;
         }
@@ -149,8 +149,8 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
     Ok(())
 }
 
-/// What Postgres says of the slot, for a status without a relay; of a divided outbox, of the slot that is worst off. None: it
-/// cannot be asked, or there is none.
+/// Reads the state of the slot from Postgres. For a sharded outbox, it returns the slot in the worst state. Returns
+/// `None` if Postgres is unavailable or the slot does not exist.
 async fn read_slot(config: &Config) -> Option<(SlotStatus, Option<u64>)> {
     let (_, session) = connect::postgres(config, "walpost status").await.ok()?;
     let mut found = Vec::new();

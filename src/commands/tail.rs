@@ -1,5 +1,5 @@
-//! `walpost tail`: what a relay with these settings would publish, live. Nothing is published, and nothing is left behind: it
-//! reads through a slot of its own, which the server drops with the connection.
+//! `walpost tail` prints the records that a relay with the same settings would publish for new rows. It publishes
+//! nothing, and reads from a temporary slot that the server drops when the connection closes.
 
 use std::time::Duration;
 
@@ -34,14 +34,14 @@ use print::Printer;
 use records::RecordComparison;
 use view::{Previewer, RowPosition};
 
-/// Shows up in `pg_stat_replication`.
+/// The name of this command's connection in `pg_stat_replication`.
 const APPLICATION_NAME: &str = "walpost tail";
 const FEEDBACK_EVERY: Duration = Duration::from_secs(1);
-/// The brokers only tell the partitions, and `tail` also works without them.
+/// This timeout is short, because the brokers supply only the partition counts and `tail` also works without them.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
-/// For the rest of the log, once the marks are read.
+/// The time allowed for reading the remaining WAL after the marks have been read.
 const SETTLE_WITHIN: Duration = Duration::from_secs(60);
-/// A new slot waits for every transaction that is open.
+/// The delay before the first message about a new slot that is waiting for open transactions.
 const FIRST_PROGRESS: Duration = Duration::from_secs(3);
 const NEXT_PROGRESS: Duration = Duration::from_secs(15);
 
@@ -68,7 +68,7 @@ pub struct TailArgs {
     pub json: bool,
 }
 
-/// Why following the stream ended.
+/// The reason why `tail` stopped reading the stream.
 enum StopReason {
     Signal,
     TimeLimit,
@@ -104,7 +104,7 @@ impl TailArgs {
         let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::FOUND)) };
         let opened = tokio::select! {
             biased;
-            // A comparison that never began has not passed.
+            // A comparison that never started has not passed.
             () = shutdown.asked() => return verdict(!self.compare),
             opened = timeout(Duration::from_secs(self.seconds), opening) => opened,
         };
@@ -133,7 +133,7 @@ impl TailArgs {
         };
         let end = tail.follow(&control, &slot, self, &mut shutdown).await?;
         let equal = tail.compare(&control, self).await?;
-        // Counted only now: a comparison reads further.
+        // The count is logged only now, because a comparison reads more messages.
         tracing::info!("{}; {}", counted(tail.shown, "message"), describe(&end, self));
         tail.printer.finish().await?;
         verdict(equal)
@@ -153,7 +153,7 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
     }
 }
 
-/// The publications that a relay of these settings reads: one, or one for each shard.
+/// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
 async fn publications(control: &Session, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
     let division = shard_layout::read(control, &config.postgres.slot).await?;
     let open =
@@ -171,11 +171,11 @@ async fn publications(control: &Session, config: &Config, table: &TableFacts) ->
     Ok(names)
 }
 
-/// Creates the slot and begins to read it.
+/// Creates the temporary slot and starts to read it.
 async fn open(connector: &Connector, publications: &[String], messages: bool) -> CommandResult<(String, Stream)> {
     let mut connection = Connection::connect(connector, APPLICATION_NAME).await?;
     connection.ask_for_messages(messages);
-    // A server process that waits for a transaction would otherwise not notice that we are gone, and keep the slot.
+    // Without this check, a backend that waits for a transaction would keep the slot after this process has exited.
     let _ = connection.simple_query("SET client_connection_check_interval = '2s'").await;
     let pid = connection.simple_query("SELECT pg_backend_pid()").await?;
     let slot = format!("walpost_tail_{}", pid.into_iter().flatten().flatten().next().unwrap_or_default());
@@ -197,12 +197,12 @@ struct Tail {
     stream: Stream,
     decoder: Decoder,
     previewer: Previewer,
-    /// In the transaction that is being read.
+    /// The position of the next row in the current transaction.
     place: Option<RowPosition>,
-    /// Everything before it was shown, or is no row.
+    /// Every row before this position has been shown.
     confirmed: Lsn,
     shown: u64,
-    /// Did not fit into the printer.
+    /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
     comparison: Option<Comparison>,
     records: Option<RecordComparison>,
@@ -243,7 +243,7 @@ impl Tail {
         }
     }
 
-    /// Handles buffered frames as long as they can be printed. True: the buffer is empty.
+    /// Processes buffered frames while the printer has capacity. Returns true if the buffer is empty.
     fn process(&mut self, args: &TailArgs) -> CommandResult<bool> {
         loop {
             if let Some(line) = self.waiting.take() {
@@ -315,7 +315,7 @@ impl Tail {
         Ok(marks.is_none_or(|marks| marks.is_equal()) && records.is_none_or(|records| records.is_equal()))
     }
 
-    /// Reads the marks, then the WAL up to that moment.
+    /// Reads the polling relay's marks, reads the WAL up to that moment, and compares the two.
     async fn compare_marks(&mut self, control: &Session, args: &TailArgs) -> CommandResult<Option<ComparisonReport>> {
         let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();

@@ -1,12 +1,11 @@
-//! `walpost take-over`: lets walpost continue at the position of another relay's replication slot, such as Debezium's.
+//! `walpost take-over` lets walpost continue from the position of another relay's slot, such as Debezium's.
 //!
-//! ```text
-//!  create the publication and walpost's slot ▸ wait until the other slot has passed them ▸ wait until its reader is stopped
-//!       ▸ write its position into the checkpoint ▸ advance walpost's slot to it
-//! ```
+//! The command creates the publication and walpost's slot, and waits until the other slot has passed that point and its
+//! reader has stopped. It then writes that slot's position to the checkpoint, and advances walpost's slot to it.
 //!
-//! Only the position is copied, not the slot. Creating a slot waits for all open transactions, so no transaction that is older than
-//! the publication can commit after that position, and the other slot may have any output plugin. The other slot is never changed.
+//! Only the position is copied, and the other slot is never changed, so it can use any output plugin. Creating a slot
+//! waits for all open transactions, so no transaction that is older than the publication can commit after that
+//! position.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -24,10 +23,10 @@ use crate::relay::shutdown::Shutdown;
 use crate::store::{backlog, checkpoint, definition, shard_layout};
 use crate::units::{Lsn, human_bytes};
 
-/// Shows up in `pg_stat_activity`.
+/// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost take-over";
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// A connector that only reconnects releases its slot for a moment.
+/// The slot must be inactive for this long, because a connector that reconnects also releases it briefly.
 const STOPPED_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -87,7 +86,7 @@ impl TakeOverArgs {
 
         writeln!(out, "Step 4 of 4: copying the position of slot {theirs}.")?;
         require_free(slot::facts(client, own).await?.as_ref())?;
-        // The checkpoint comes first, because a slot that is ahead of it counts as a gap.
+        // The checkpoint is written first, because a slot that is ahead of it looks like a gap.
         if !checkpoint::skip_to(client, own, position).await? {
             return refuse(
                 format!("a relay has streamed from slot {own} in the meantime"),
@@ -102,7 +101,7 @@ impl TakeOverArgs {
         )?)
     }
 
-    /// Refuses before anything is created.
+    /// Checks both slots before anything is created.
     async fn check_slots(&self, client: &Client, config: &Config, database: &Inspection) -> CommandResult {
         let (own, name) = (&config.postgres.slot, &self.connector_slot);
         if own == name {
@@ -139,7 +138,7 @@ impl TakeOverArgs {
         Ok(require_free(database.slot.as_ref())?)
     }
 
-    /// A row filter of the connector's publication is in no file that `config import` reads.
+    /// Checks the row filters of the connector's publication, which `config import` cannot see in the connector's file.
     async fn check_row_filters(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
         let Some(table) = inspect(client, config).await?.table().cloned() else { return Ok(()) };
         for (publication, filter, is_read) in slot::row_filters(client, &self.connector_slot, &table).await? {
@@ -166,7 +165,8 @@ impl TakeOverArgs {
         let (mut passed, mut free_since, mut report_at) = (None, None, Instant::now());
         loop {
             let Some(theirs) = slot::facts(client, name).await? else {
-                // With slot.drop.on.stop. The connector has published at least up to what was seen last.
+                // This happens with slot.drop.on.stop. The connector has published at least up to the last position
+                // seen.
                 let remedy = "restart the connector and check that it has not lost any events, and then run this command again";
                 return passed
                     .map_or_else(|| refuse(format!("slot {name} was dropped before it reached {start}"), remedy), Ok);

@@ -1,5 +1,6 @@
-//! `walpost teardown`: removes a relay from the database. Drops the slot first, so that it retains no more WAL, then the
-//! checkpoint, then the publication. It refuses while the slot is in use, and never drops what is not walpost's.
+//! `walpost teardown` removes a relay from the database. It drops the slot first, so that no more WAL is retained, and
+//! then the checkpoint and the publication. It fails while the slot is in use, and never drops objects that do not
+//! belong to walpost.
 
 use std::io::Write;
 
@@ -37,7 +38,7 @@ impl TeardownArgs {
             return refuse("if one shard were torn down, its rows would no longer be published", remedy);
         }
         lock(client, outbox, "resharded or recovered").await?;
-        // All or none, for the same reason.
+        // For the same reason, either all shards are dropped or none.
         for shard in &division.places {
             require_free(slot::facts(client, &shard.slot).await?.as_ref())?;
         }
@@ -50,7 +51,7 @@ impl TeardownArgs {
             TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.config(config), console).await?;
         }
         forget_evidence(client, outbox).await;
-        // Last, so that after an interruption a shard without its slot is reported.
+        // The shards are forgotten last, so that a shard without a slot is reported after an interruption.
         for shard in &division.places {
             shard_layout::forget(client, &shard.slot).await?;
         }
@@ -64,7 +65,7 @@ impl TeardownArgs {
         if let ResumeVerdict::Refused(diagnosis) = database.verdict(config, None) {
             return refuse(diagnosis.reason, diagnosis.remedy);
         }
-        // No publication is exempt: the settings may name that of the other outbox, too.
+        // No publication is exempt from this check, because the settings may also name the other outbox's publication.
         refuse_if(database.other_outbox(client, "").await?)?;
         lock(client, name, "recovered").await?;
         require_free(database.slot.as_ref())?;
@@ -130,19 +131,20 @@ impl TeardownArgs {
     }
 }
 
-/// Streaming does not depend on the evidence, and a new setup replaces the first rows, so a failure is ignored.
+/// Deletes the evidence of published rows. A failure is ignored, because streaming does not depend on the evidence and
+/// a new setup replaces it.
 async fn forget_evidence(client: &Client, outbox: &str) {
     let _ = first_rows::forget(client, outbox, None).await;
     let _ = receipts::forget(client, outbox).await;
 }
 
-/// Whether nothing is left to tear down.
+/// Returns whether nothing is left to tear down.
 pub(super) async fn is_done(client: &Client, database: &Inspection, slot: &str) -> CommandResult<bool> {
     let has_publication = database.publication.is_some() && other_use(client, database, slot).await?.is_none();
     Ok(database.slot.is_none() && database.checkpoint.is_none() && !has_publication)
 }
 
-/// Describes what else the publication is used for. None: nothing, or it does not exist.
+/// Describes what else the publication is used for. Returns `None` if it has no other use or does not exist.
 async fn other_use(client: &Client, database: &Inspection, slot: &str) -> CommandResult<Option<String>> {
     let Some(publication) = &database.publication else { return Ok(None) };
     if !publication.is_only_for(&database.table_name) {

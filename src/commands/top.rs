@@ -1,5 +1,5 @@
-//! `walpost top`: the status page in a terminal, refreshed each second. It asks the admin server and changes nothing; whatever ends it,
-//! the terminal is as it was before.
+//! `walpost top` shows the status page in a terminal, and refreshes it every second. It only queries the admin server,
+//! and restores the terminal however it exits.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::pin::pin;
@@ -25,7 +25,7 @@ mod lines;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 
-/// Shows the relay until `q`, Esc, Ctrl-C or a signal.
+/// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
 pub async fn run(config: &Config) -> CommandResult {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(CommandError::new(exit::USAGE, "`walpost top` needs a terminal", "use `walpost status` to print the state once"));
@@ -41,7 +41,7 @@ pub async fn run(config: &Config) -> CommandResult {
         tokio::select! {
             biased;
             _ = &mut signal => return Ok(()),
-            // Any other event, such as a resize, redraws.
+            // Any other event, such as a resize, causes a redraw.
             event = keys.next() => if event.transpose()?.is_none_or(|event| is_quit(&event)) { return Ok(()) },
             response = responses.next() => latest = response,
         }
@@ -62,7 +62,7 @@ impl FullScreenGuard {
     fn enter() -> io::Result<FullScreenGuard> {
         terminal::enable_raw_mode()?;
         let screen = FullScreenGuard;
-        // A panic ends the process where it happens, and what it says must be readable.
+        // A panic exits without running destructors, so the hook restores the terminal to make the message readable.
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             restore();
@@ -105,7 +105,7 @@ fn draw(latest: Option<&lines::StatusResult>) -> io::Result<()> {
         write!(frame, "{}{styled}{}", if index > 0 { "\r\n" } else { "" }, Clear(ClearType::UntilNewLine))?;
     }
     queue!(frame, Clear(ClearType::FromCursorDown))?;
-    // In one write, so that half a frame is never visible.
+    // The frame is written at once, so that a partial frame is never visible.
     io::stdout().write_all(&frame)?;
     io::stdout().flush()
 }

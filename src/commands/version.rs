@@ -1,4 +1,4 @@
-//! `walpost version`: which walpost this is, for people and for scripts.
+//! `walpost version` prints the version and the commit.
 
 use std::io::{self, Write};
 
@@ -9,10 +9,11 @@ pub struct VersionArgs {
     pub json: bool,
 }
 
-/// Set by `build.rs`. None: the sources were not in a Git repository, and `SOURCE_COMMIT` was not set.
+/// The commit that `build.rs` found. It is `None` if the source was not in a Git repository and `SOURCE_COMMIT` was not
+/// set.
 const COMMIT: Option<&str> = option_env!("BUILT_FROM_COMMIT");
 
-/// Prints the version and the commit; `--json` as an object to which members may be added.
+/// Prints the version and the commit. Later versions may add fields to the JSON object.
 pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {
     let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     if args.json {

@@ -1,4 +1,4 @@
-//! What was written becomes a value of [`Config`], by the kind of its setting. Pure.
+//! Parses a raw value according to the kind of its setting, and stores it in the [`Config`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,17 @@ use super::amounts::AmountKind;
 use super::settings::{Kind, Setting};
 use super::{Config, Secret, SecretSource, amounts, redact, values, written};
 
-/// A value as it was written. A variable and a flag only have texts; the file also has types. It may hold a secret, so
-/// it has no `Debug`.
+/// A value before it is parsed. Variables and flags provide only strings, whereas the file also has other types. The
+/// value may be a secret, so this type does not implement `Debug`.
 #[derive(Clone)]
 pub enum RawValue {
     Text(String),
-    /// A number of the file, as its digits.
+    /// A number from the file, as it was written.
     Number(String),
     Bool(bool),
     List(Vec<String>),
     Map(BTreeMap<String, String>),
-    /// A type that no setting has, by its name.
+    /// The description of a TOML type that no setting accepts.
     Other(&'static str),
 }
 
@@ -39,7 +39,7 @@ impl RawValue {
         format!("is {}, but must be {expected}", self.what())
     }
 
-    /// The value in one line, as the environment writes it.
+    /// Returns the value as one string, in the syntax of an environment variable.
     pub fn joined(&self) -> Result<String, String> {
         match self {
             RawValue::Text(text) | RawValue::Number(text) => Ok(text.clone()),
@@ -54,14 +54,15 @@ impl RawValue {
 }
 
 impl Setting {
-    /// Puts the value into the configuration, or says what is wrong with it. Gives back its plain form, which may be shown.
+    /// Stores the value in the configuration, and returns its normalized form without secrets. The error describes why
+    /// the value is invalid.
     pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if written::clean(text).is_empty()) {
             return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }
         Ok(match &self.kind {
             Kind::Text(set) => Value::String(redact::addresses(&set(config, written::clean(text(raw, "a string")?))?)),
-            // Double quotes have a meaning in SQL.
+            // Double quotes are significant in SQL, so they are kept.
             Kind::Sql(set) => Value::String(set(config, written::trim(text(raw, "a string")?))?),
             Kind::Joined(set) => Value::String(redact::addresses(&set(config, written::clean(&raw.joined()?))?)),
             Kind::Integer { min, max, set } => {
@@ -127,7 +128,7 @@ fn integer(number: u64) -> Value {
     i64::try_from(number).map_or_else(|_| Value::String(number.to_string()), Value::Integer)
 }
 
-/// `file:///run/secrets/url` names the file that holds it.
+/// Parses a secret. A value such as `file:///run/secrets/url` names the file that contains it.
 fn secret(text: &str) -> Result<SecretSource, String> {
     let secret = written::secret(text)?;
     Ok(match secret.strip_prefix("file://") {
@@ -151,7 +152,7 @@ fn text_or_number<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, Stri
     }
 }
 
-/// An array, or names in one line. Empty means none.
+/// Parses an array, or a string with separated names. An empty string is an empty list.
 fn list(raw: &RawValue) -> Result<Vec<String>, String> {
     match raw {
         RawValue::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
@@ -163,7 +164,7 @@ fn list(raw: &RawValue) -> Result<Vec<String>, String> {
     }
 }
 
-/// A table, or `name=value` in one line. Empty means none.
+/// Parses a table, or a string with `name=value` pairs. An empty string is an empty map.
 fn map(raw: &RawValue) -> Result<BTreeMap<String, String>, String> {
     let mut map = BTreeMap::new();
     match raw {

@@ -1,10 +1,11 @@
-//! Which setting a name means, anyone who wrote it: `on-poison`, `onPoison`, `WALPOST_ON_POISON` and other programs' names. Pure.
+//! Resolves a name to its setting, whether it is spelled `on-poison`, `onPoison` or `WALPOST_ON_POISON`, or comes from
+//! another program.
 
 use super::problem::nearest;
 use super::settings::{SETTINGS, Setting};
 use super::written::fold;
 
-/// Further names of a setting, folded, for which there is only one reading.
+/// The unambiguous alternative names of each setting, in folded form.
 const ALIASES: &[(&str, &str)] = &[
     (
         "postgres.url",
@@ -25,7 +26,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("log.level", "log logfilter logginglevel"),
 ];
 
-/// Names that say what somebody looks for, though their value has another form here.
+/// Names that suggest a setting but are not accepted for it, because their values have a different format.
 const RELATED: &[(&str, &str)] = &[
     ("http.listen", "port httpport adminport metricsport healthport"),
     ("log.level", "v verbose verbosity debug quiet q"),
@@ -37,20 +38,20 @@ const RELATED: &[(&str, &str)] = &[
     ),
 ];
 
-/// The setting of this name: its key, flag, variable or an alias, in whichever way they are written.
+/// Returns the setting whose key, flag, variable or alias matches `name`, in any spelling.
 pub fn setting(name: &str) -> Option<&'static Setting> {
     let name = fold(name).trim_start_matches("walpost").to_owned();
     let own = SETTINGS.iter().find(|setting| names(setting).any(|own| own == name));
     own.or_else(|| listed(ALIASES, &name))
 }
 
-/// The secret setting that a name such as `password_file` gives as a file.
+/// Returns the secret setting to which a name such as `password_file` refers.
 pub fn of_secret_file(name: &str) -> Option<&'static Setting> {
     let (base, end) = name.split_at_checked(name.len().checked_sub("_file".len())?)?;
     setting(base).filter(|setting| fold(end) == "file" && setting.is_secret())
 }
 
-/// The setting that is most likely meant by a name that is none.
+/// Returns the setting that was most likely meant by an unknown name.
 pub fn suggestion(name: &str) -> Option<&'static Setting> {
     let folded = fold(name);
     let leaf = fold(name.rsplit('.').next().unwrap_or(name));

@@ -1,11 +1,10 @@
-//! The one reader of amounts: times, sizes and counts, for walpost's settings and librdkafka's properties alike. Pure; an error says
-//! what is wrong and what is right.
+//! Parses durations, sizes and counts, both for walpost's settings and for librdkafka's properties.
 
 use std::time::Duration;
 
 use super::redact;
 
-/// What is counted, in its smallest unit: milliseconds, bytes, pieces.
+/// The kind of an amount. Times are in milliseconds, and sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AmountKind {
     Time,
@@ -35,7 +34,7 @@ const SIZES: &[(&str, u64)] = &[
 const COUNTS: &[(&str, u64)] = &[("k", 1_000), ("m", 1_000_000)];
 
 impl AmountKind {
-    /// The amount, and whether it has a unit.
+    /// Parses an amount, and also returns whether it had a unit.
     pub fn read(self, text: &str) -> Result<(u64, bool), String> {
         let (units, form) = match self {
             AmountKind::Time => (TIMES, "a duration such as 500ms, 25s, 1m, 1h or 7d"),
@@ -60,13 +59,15 @@ impl AmountKind {
     }
 }
 
-/// `PT1M30S` as `1m30s`. Months and years have no fixed length.
+/// Converts an ISO 8601 duration such as `PT1M30S` to `1m30s`. Months and years are rejected, because their length
+/// varies.
 fn iso(text: &str) -> Option<String> {
     let (days, rest) = text.strip_prefix('P')?.split_once('T').unwrap_or((&text[1..], ""));
     (!days.contains(['M', 'Y'])).then(|| format!("{days}{rest}").to_ascii_lowercase())
 }
 
-/// `1m30s`, `1 h 30 min`: each number with its unit. A capital M alone is a month elsewhere.
+/// Adds up numbers with units, as in `1m30s` or `1 h 30 min`. The time unit `M` is rejected, because it often means
+/// months.
 fn sum(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let mut rest = text;
     let mut sum = 0_u64;
@@ -84,9 +85,10 @@ fn sum(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     (!text.is_empty()).then_some(sum)
 }
 
-/// A number times its unit. What is lost by a fraction must not matter: 0.3GiB is no whole number of bytes.
+/// Multiplies a decimal number by its unit. A fractional result is truncated only if the loss is negligible, as with
+/// 0.3GiB.
 fn scaled(number: &str, unit: u64) -> Option<u64> {
-    // `1e6`, as TOML and JSON may write a number.
+    // TOML and JSON can write a number as `1e6`.
     let power = number
         .split_once(['e', 'E'])
         .and_then(|(number, zeros)| Some((number, zeros.trim_start_matches('+').parse::<usize>().ok()?)));
@@ -106,7 +108,8 @@ fn scaled(number: &str, unit: u64) -> Option<u64> {
     (scaled % scale == 0 || value >= 1_000).then_some(value)
 }
 
-/// `500ms`, `25s`, `1m30s`, `7d`. A number alone is refused: it is seconds for some programs and milliseconds for others.
+/// Parses a duration such as `500ms`, `1m30s` or `7d`. A number without a unit is rejected, because it could mean
+/// seconds or milliseconds.
 pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
     let value = match AmountKind::Time.read(text)? {
         (number @ 1.., false) => return Err(format!("{number} has no unit; write {number}s or {number}ms")),
@@ -115,7 +118,7 @@ pub fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, St
     within(value, min, max, duration_text)
 }
 
-/// `32MiB`, `64MB`, or a number of bytes.
+/// Parses a size such as `32MiB` or `64MB`, or a number of bytes.
 pub fn size(text: &str, min: u64, max: u64) -> Result<u64, String> {
     within(AmountKind::Size.read(text)?.0, min, max, size_text)
 }
@@ -132,7 +135,7 @@ fn within<T: PartialOrd + Copy>(value: T, min: T, max: T, text: fn(T) -> String)
     }
 }
 
-/// A duration as [`duration`] reads it.
+/// Formats a duration in the syntax that [`duration`] accepts.
 pub fn duration_text(value: Duration) -> String {
     let milliseconds = u64::try_from(value.as_millis()).unwrap_or(u64::MAX);
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
@@ -140,7 +143,7 @@ pub fn duration_text(value: Duration) -> String {
         .unwrap_or_else(|| if milliseconds == 0 { "0s".to_owned() } else { format!("{milliseconds}ms") })
 }
 
-/// A size as [`size`] reads it.
+/// Formats a size in the syntax that [`size`] accepts.
 pub fn size_text(value: u64) -> String {
     let units =
         [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("GB", 1_000_000_000), ("MB", 1_000_000), ("KB", 1_000)];

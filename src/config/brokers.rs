@@ -1,15 +1,16 @@
-//! Kafka's bootstrap brokers, as programs and providers write them. Pure.
+//! Parses Kafka's bootstrap brokers in the formats that other programs and providers use.
 
 use super::written::{self, fold};
 
-/// `host:port`, separated by commas, and the `security.protocol` that stood in front of them.
+/// A comma-separated list of `host:port`, and the `security.protocol` that its prefixes implied.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Brokers {
     pub list: String,
     pub protocol: Option<&'static str>,
 }
 
-/// Reads `a:9092,b:9092`, `["a:9092"]`, `SASL_SSL://a:9092`. An error repeats nothing, because there may be a password in it.
+/// Parses `a:9092,b:9092`, `["a:9092"]` or `SASL_SSL://a:9092`. Errors never quote the input, which may contain a
+/// password.
 pub fn brokers(text: &str) -> Result<Brokers, String> {
     if fold(text).starts_with("endpointsb") {
         return Err(
@@ -68,7 +69,7 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
     }
 }
 
-/// What `security.protocol` has to be for what stands before `://`; `kafka` and `tcp` say nothing of it.
+/// Returns the `security.protocol` for the prefix before `://`. The prefixes `kafka` and `tcp` imply no protocol.
 fn protocol(text: &str) -> Result<Option<&'static str>, &'static str> {
     let protocol = fold(text);
     match protocol.strip_prefix("kafka").filter(|rest| !rest.is_empty()).unwrap_or(&protocol) {

@@ -1,23 +1,24 @@
-//! The settings `connect.*`, with which a record has the bytes that Debezium's event router and Kafka Connect's converters give it.
+//! Defines the section `[connect]`, with which walpost writes the same bytes as Debezium's event router and the
+//! converters of Kafka Connect.
 
 use serde::{Deserialize, Serialize};
 
-/// `connect.*`. With the defaults, no part of a record is converted.
+/// The section `[connect]`. With the defaults, no part of a record is converted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnectFormat {
     pub key: Option<Converter>,
     pub value: Option<Converter>,
-    /// Applies to the header of the message id and to `headers.columns`.
+    /// The converter for the message id header and for `headers.columns`.
     pub headers: Option<Converter>,
-    /// A `bytea` payload bypasses the value's converter.
+    /// Whether a `bytea` payload bypasses the value's converter.
     pub keep_bytea: bool,
     pub expand_json: bool,
     pub keep_json_nulls: bool,
-    /// The members that stand beside the payload, in order: name and column.
+    /// The names and columns of the fields that are written next to the payload, in order.
     pub envelope: Vec<(String, String)>,
     /// The first part of the name of the envelope's schema.
     pub schema_prefix: String,
-    /// The column of the record's timestamp.
+    /// The column that contains the record's timestamp.
     pub timestamp: Option<String>,
     pub times: TimeMode,
     pub decimals: DecimalMode,
@@ -25,12 +26,12 @@ pub struct ConnectFormat {
 }
 
 impl ConnectFormat {
-    /// Whether any part of a record is converted.
+    /// Returns whether any part of a record is converted.
     pub fn is_used(&self) -> bool {
         self.key.or(self.value).or(self.headers).is_some() || self.timestamp.is_some()
     }
 
-    /// An expanded payload and an envelope are written as JSON unless `connect.value` names another converter.
+    /// Selects the JSON converter for an expanded payload or an envelope, unless `connect.value` names a converter.
     pub(super) fn complete(&mut self) {
         self.value = self.value.or((self.expand_json || !self.envelope.is_empty()).then_some(Converter::Json));
     }
@@ -53,7 +54,7 @@ pub enum Converter {
 }
 
 impl Converter {
-    /// The name in the settings.
+    /// Returns the name that the configuration uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Converter::String => "string",
@@ -96,8 +97,8 @@ pub enum BinaryMode {
     Hex,
 }
 
-/// What a converter needs to know about a table, and neither the WAL nor a parked row tells. It comes from the catalog, not from
-/// the settings.
+/// The facts about a table that a converter needs, and that neither the WAL nor a parked row contains. They are read
+/// from the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableDescription {
     /// The schema and the name, joined by a dot and without quotes.
@@ -105,7 +106,7 @@ pub struct TableDescription {
     pub columns: Vec<ColumnDescription>,
 }
 
-/// The same for one column.
+/// The facts about one column that a converter needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ColumnDescription {
     pub name: String,

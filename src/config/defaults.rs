@@ -1,4 +1,4 @@
-//! The default configuration.
+//! Builds the default configuration from the table of settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) fn set_header_names(config: &mut Config, names: [&str; 5], cloudevent
     headers.cloudevents = cloudevents;
 }
 
-/// A setting's default under the header profile of `config`; None where unset has a meaning.
+/// Returns a setting's default under the header profile of `config`, or `None` if the setting is unset by default.
 pub(super) fn default_text<'a>(setting: &Setting, config: &'a Config) -> Option<&'a str> {
     match setting.key {
         "headers.id" => Some(&config.headers.id),
@@ -34,19 +34,19 @@ pub(super) fn default_value(setting: &Setting, config: &Config) -> Option<toml::
     setting.accept(&mut config.clone(), &RawValue::Text(default_text(setting, config)?.to_owned())).ok()
 }
 
-/// Every setting at its default.
+/// Returns the configuration in which every setting has its default.
 pub(super) fn defaults() -> Config {
     let mut config = blank();
     for setting in SETTINGS {
         if let Some(text) = setting.default {
-            // A default that its own kind refuses would be a fault of the table: a test goes through all of them.
+            // A unit test verifies that every default is valid.
             let _ = setting.accept(&mut config, &RawValue::Text(text.to_owned()));
         }
     }
     config
 }
 
-/// A value of every field for the table to overwrite.
+/// Returns a configuration with placeholder values, which the defaults then overwrite.
 fn blank() -> Config {
     Config {
         name: String::new(),

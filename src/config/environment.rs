@@ -1,5 +1,5 @@
-//! The environment as a value, so that a test can bring its own, and what its variables say. A variable that begins with
-//! `WALPOST_` and is none of ours is a problem: it is most likely a misspelt setting that would be ignored silently.
+//! Reads settings from environment variables. An unknown variable that begins with `WALPOST_` is an error, because it
+//! is probably a misspelled setting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,24 +12,24 @@ use super::settings::SETTINGS;
 use super::written::fold;
 use super::{aliases, kafka, written};
 
-/// Names the configuration file; no setting, because the file cannot name itself.
+/// The variable that names the configuration file. It is not a setting, because the file cannot name itself.
 pub const FILE_VARIABLE: &str = "WALPOST_CONFIG";
 const PREFIX: &str = "WALPOST_";
 
-/// Of scripts and tests around the program, which may well run it in their own environment.
+/// These variables belong to walpost's scripts and tests, and are ignored.
 const OF_SCRIPTS: [&str; 2] = ["WALPOST_BIN", "WALPOST_CACHE"];
 const OF_TESTS: [&str; 2] = ["WALPOST_TEST_", "WALPOST_SIM_"];
 
-/// The variables of a process. Its `Debug` shows names only.
+/// A snapshot of environment variables, which tests can construct. Its `Debug` implementation shows only the names.
 #[derive(Clone, Default)]
 pub struct Environment {
     variables: BTreeMap<String, String>,
-    /// Variables whose value is not Unicode.
+    /// The variables whose values are not valid Unicode.
     unreadable: BTreeSet<String>,
 }
 
 impl Environment {
-    /// Those of this process.
+    /// Returns the variables of this process.
     pub fn from_process() -> Self {
         let mut environment = Environment::default();
         for (name, value) in std::env::vars_os() {
@@ -50,7 +50,7 @@ impl Environment {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// As [`Environment::get`], where an empty variable counts as unset: so do other programs treat their own.
+    /// Returns a variable of another program. An empty value is treated as unset, as those programs do.
     pub fn get_foreign(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
@@ -69,7 +69,7 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// What the variables of other programs and our own give.
+/// Returns the assignments from walpost's own variables and from those of other programs.
 pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Vec<Assignment> {
     let mut entries = Vec::new();
     for setting in SETTINGS {
@@ -103,12 +103,12 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
     entries
 }
 
-/// `docker --env-file` keeps the comment behind a value. In a secret it may be a part of it.
+/// Removes a trailing comment, which `docker --env-file` keeps. A secret is left intact, because it may contain a `#`.
 fn raw(target: &AssignmentTarget, value: &str) -> RawValue {
     RawValue::Text(if target.is_secret() { value.to_owned() } else { written::without_comment(value).to_owned() })
 }
 
-/// What a variable sets: `WALPOST_SLOT`, also as `Walpost_Slot` or `WALPOST.SLOT`.
+/// Returns what a variable sets. `WALPOST_SLOT` can also be spelled `Walpost_Slot` or `WALPOST.SLOT`.
 fn target(name: &str) -> Option<AssignmentTarget> {
     let (start, rest) = name.split_at_checked(PREFIX.len())?;
     if fold(start) != "walpost" || !start.ends_with(['_', '.', '-']) {
@@ -129,8 +129,8 @@ fn is_of_scripts(name: &str) -> bool {
     OF_SCRIPTS.contains(&name) || OF_TESTS.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Kubernetes describes every service of a namespace to every container of it in variables: a service called `walpost`
-/// gives `WALPOST_SERVICE_HOST`, `WALPOST_PORT_9464_TCP_ADDR` and so on. Those are none of ours and no mistake.
+/// Returns whether Kubernetes generated this variable. For a service named `walpost`, it sets `WALPOST_SERVICE_HOST`,
+/// `WALPOST_PORT_9464_TCP_ADDR` and others in every container of the namespace.
 fn is_service_link(name: &str, value: &str) -> bool {
     let parts: Vec<&str> = name.split('_').collect();
     let protocol = |part: &&str| matches!(*part, "TCP" | "UDP" | "SCTP");
@@ -139,9 +139,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
         [.., "SERVICE", "HOST"] | [.., "SERVICE", "PORT"] => true,
         [.., "PORT", port, proto, "ADDR" | "PORT" | "PROTO"] if number(port) && protocol(proto) => true,
         [.., "PORT", port, proto] if number(port) && protocol(proto) => true,
-        // `tcp://10.0.0.7:9464`; a bare number is somebody who looks for the setting of a port.
+        // Kubernetes sets a value such as `tcp://10.0.0.7:9464`. A plain number is a user's attempt to set a port.
         [.., "PORT"] => value.contains("://"),
-        // With the name of the port behind: WALPOST_SERVICE_PORT_HTTP_METRICS.
+        // The name of the port can follow, as in WALPOST_SERVICE_PORT_HTTP_METRICS.
         _ => parts.windows(2).any(|pair| pair == ["SERVICE", "PORT"]),
     }
 }
@@ -165,13 +165,13 @@ fn unknown(name: &str) -> String {
     }
 }
 
-/// Whether libpq's own variables say where the database is.
+/// Returns whether libpq's variables specify a database.
 pub fn names_a_database(environment: &Environment) -> bool {
     const LIBPQ: [&str; 6] = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE"];
     LIBPQ.iter().any(|name| environment.get_foreign(name).is_some())
 }
 
-/// The file that `WALPOST_CONFIG` names.
+/// Returns the file that `WALPOST_CONFIG` names.
 pub(super) fn file_variable(environment: &Environment, problems: &mut Vec<Problem>) -> Option<PathBuf> {
     let value = written::clean(written::without_comment(environment.get(FILE_VARIABLE)?));
     if value.is_empty() {

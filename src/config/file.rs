@@ -1,5 +1,5 @@
-//! The TOML file: which settings it gives, each with its line. Unknown keys are problems that name the nearest right one.
-//! toml's own error text is not shown as a whole, because it repeats the line, which may hold a secret.
+//! Reads settings from the TOML file, each with its line number. An unknown key is an error that suggests the closest
+//! setting. Syntax errors never quote the line, because it may contain a secret.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,15 +22,15 @@ mod layout;
 /// A file with more syntax errors than this is probably not a configuration file.
 const SYNTAX_ERRORS_MAX: usize = 20;
 
-/// What a file gives.
+/// The assignments and the table sections of a file.
 #[derive(Default)]
 pub(super) struct FileSettings {
     pub entries: Vec<Assignment>,
     pub tables: Vec<TableSection>,
 }
 
-/// What the file at `path` gives; `named_by` is the flag or variable that named it. None: the file could not be read at
-/// all, so that nothing is known about what it sets.
+/// Reads the file at `path`, which was named by the flag or variable `named_by`. Returns `None` if the file cannot be
+/// read or parsed.
 pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     match written::file(path, SETTINGS_BYTES_MAX) {
         Ok(text) => parse(&text, path, problems),
@@ -104,7 +104,7 @@ impl TomlVisitor<'_> {
             (DeValue::Table(table), Some(PROPERTIES)) => return self.properties("", table),
             (DeValue::Table(tables), Some(TABLES)) => return self.further_tables(tables),
             (DeValue::Table(table), Some(section)) => return self.table(section, table),
-            // Everything below a section of the program's name.
+            // All settings may be nested in a section named `walpost`.
             (DeValue::Table(table), None) if key == "walpost" => return self.table("", table),
             (DeValue::String(text), Some(PROPERTIES)) => return self.properties_in_a_text(&key, text, &source),
             _ => {}
@@ -128,13 +128,13 @@ impl TomlVisitor<'_> {
         }
     }
 
-    /// `[tables."billing.outbox_messages"]`: the settings of further tables.
+    /// Reads the sections of additional tables, such as `[tables."billing.outbox_messages"]`.
     fn further_tables(&mut self, tables: &DeTable<'_>) {
         for (name, value) in in_file_order(tables) {
             let source = self.source(name.span().start);
             let name = name.get_ref();
             match value.get_ref() {
-                // Without quotes, [tables.billing.outbox] is a table in a table.
+                // Without quotes, TOML reads [tables.billing.outbox] as nested tables.
                 DeValue::Table(own)
                     if !name.contains('.') && own.iter().all(|(part, own)| is_further(part.get_ref(), own)) =>
                 {
@@ -171,7 +171,8 @@ impl TomlVisitor<'_> {
         self.tables.push(TableSection { name, source, entries });
     }
 
-    /// `"linger.ms" = 5` and `linger.ms = 5` are the same here, though TOML nests the second.
+    /// Reads librdkafka properties. `"linger.ms" = 5` and `linger.ms = 5` are equivalent, although TOML nests the
+    /// second.
     fn properties(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in in_file_order(table) {
             let source = self.source(name.span().start);
@@ -186,7 +187,7 @@ impl TomlVisitor<'_> {
         } else if let Some(property) = kafka::canonical(name) {
             let raw = match value {
                 DeValue::String(path) if kafka::is_path(property) && !kafka::is_probe(property, path) => {
-                    // Earlier releases counted from the working directory.
+                    // Earlier releases resolved these paths against the working directory, which remains a fallback.
                     let beside = self.beside_this(path);
                     let is_elsewhere = !Path::new(&beside).exists() && Path::new(path.as_ref()).exists();
                     RawValue::Text(if is_elsewhere || path.is_empty() { path.to_string() } else { beside })
@@ -205,7 +206,7 @@ impl TomlVisitor<'_> {
         }
     }
 
-    /// `properties = "linger.ms=5,batch.size=1000"`.
+    /// Reads properties from one string, as in `properties = "linger.ms=5,batch.size=1000"`.
     fn properties_in_a_text(&mut self, key: &str, text: &str, source: &SettingSource) {
         match written::members(text) {
             Err(wrong) => self.problems.push(Problem::at(source, key, wrong)),
@@ -215,7 +216,7 @@ impl TomlVisitor<'_> {
         }
     }
 
-    /// A path that is not absolute counts from the directory of the configuration file.
+    /// Resolves a relative path against the directory of the configuration file.
     fn beside_this(&self, path: &str) -> String {
         written::path(path, self.path.parent().unwrap_or(Path::new(""))).to_string_lossy().into_owned()
     }
@@ -235,13 +236,13 @@ impl TomlVisitor<'_> {
     }
 }
 
-/// The section that a name means, however it is written.
+/// Returns the section that matches `name`, in any spelling.
 fn section(name: &str) -> Option<&'static str> {
     let of_settings = SETTINGS.iter().filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
     of_settings.chain([PROPERTIES, TABLES]).find(|section| fold(section) == fold(name))
 }
 
-/// Whether this is a further table in the section of its schema, and no setting.
+/// Returns whether an entry below a schema's name is an additional table rather than a setting.
 fn is_further(name: &str, value: &Spanned<DeValue<'_>>) -> bool {
     matches!(value.get_ref(), DeValue::Table(_)) && section(name).is_none() && aliases::setting(name).is_none()
 }
@@ -280,7 +281,8 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// A key that is like none is not repeated: it may be a secret that stands where its name belongs.
+/// Returns the problem for an unknown key. A key that resembles no setting is not quoted, because it may be a misplaced
+/// secret.
 fn unknown(key: &str, source: &SettingSource) -> Problem {
     let sections = SETTINGS.iter().filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
     let right = if let Some(setting) = aliases::suggestion(key) {

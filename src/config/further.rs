@@ -1,4 +1,5 @@
-//! Further tables of one relay: `[tables."billing.outbox_messages"]` and below it what is different there.
+//! Loads the additional tables of a relay from sections such as `[tables."billing.outbox_messages"]`, and completes the
+//! settings of each table.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -12,7 +13,7 @@ use crate::names::TableName;
 /// The section of the file that holds one section for each table.
 pub const TABLES: &str = "tables";
 
-/// Settings that may differ from table to table: what a row becomes, and what becomes of the row.
+/// The settings that can differ between tables, as keys or prefixes of keys.
 const OF_A_TABLE: [&str; 10] = [
     "preset",
     "route.topic",
@@ -26,10 +27,10 @@ const OF_A_TABLE: [&str; 10] = [
     "prune.older_than",
 ];
 
-/// Each costs a relay some memory, and a look at every start.
+/// The number of tables is limited, because each takes memory and is inspected at every start.
 const TABLES_MAX: usize = 64;
 
-/// A table that the file names.
+/// The section of one additional table in the file.
 pub(super) struct TableSection {
     pub name: String,
     pub source: SettingSource,
@@ -37,40 +38,43 @@ pub(super) struct TableSection {
 }
 
 pub(super) fn is_of_a_table(setting: &Setting) -> bool {
-    // The message id is read back from the headers of records, whichever table they come from.
+    // Read-back takes the message id from the headers of a record without knowing its table, so all tables share one
+    // format.
     setting.key != "connect.headers"
         && OF_A_TABLE.iter().any(|key| setting.key == *key || key.ends_with(['.', '_']) && setting.key.starts_with(key))
 }
 
-/// A table's name as a key of the file, in quotes.
+/// Returns the key of a table's section, with the name in quotes.
 fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 
 impl Config {
-    /// The settings of each table whose rows come through the slot, `postgres.table` first. Dropped tables are left out.
+    /// Returns the settings of each table that shares the slot, starting with `postgres.table`. Dropped tables are
+    /// omitted.
     pub fn tables(&self) -> impl Iterator<Item = &Config> {
         once(self).chain(self.further.iter().filter(|further| further.postgres.dropped_oid.is_none()))
     }
 
-    /// The settings of the table of this name: of `postgres.table` for every name that is no further table's.
+    /// Returns the settings of the table with this name, or those of `postgres.table` if no additional table has the
+    /// name.
     pub fn of_table(&self, schema: &str, name: &str) -> &Config {
         self.further.iter().find(|config| config.is_table(schema, name)).unwrap_or(self)
     }
 
-    /// The settings of the table that somebody names as the settings do, or otherwise.
+    /// Returns the settings of the table that the user names on the command line.
     pub fn named(&self, table: &str) -> Option<&Config> {
         let wanted = TableName::parse(table).ok()?;
         self.tables().find(|config| TableName::parse(&config.postgres.table).is_ok_and(|name| name == wanted))
     }
 
-    /// Whether `postgres.table` is called so; without a schema in the settings any will do.
+    /// Returns whether `postgres.table` has this name. If the setting has no schema, any schema matches.
     pub fn is_table(&self, schema: &str, name: &str) -> bool {
         TableName::parse(&self.postgres.table).is_ok_and(|table| table.is(schema, name))
     }
 }
 
-/// Adds the tables that the file names to the configuration, which is complete but for them.
+/// Adds the file's additional tables to a configuration that is otherwise complete.
 pub(super) fn add(
     config: &mut Config,
     tables: Vec<TableSection>,
@@ -119,7 +123,7 @@ pub(super) fn add(
             }
         }
         if let Some(setting) = settings::find("route.topic").filter(|_| !has_topic) {
-            // So that each table is shown.
+            // This entry makes `config show` list a table that has no settings of its own.
             let value = Some(toml::Value::String(own.route.topic.clone()));
             sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
         }

@@ -1,13 +1,12 @@
-//! Translates the configuration of a Debezium outbox connector into walpost's settings. Every option is translated, reported as
-//! unnecessary or as a difference, or refused. No secret and no reference to one is copied into the result.
+//! Translates the configuration of a Debezium outbox connector into walpost's settings. Every option is translated,
+//! reported as unnecessary or as a difference, or rejected. No secret and no reference to a secret is copied into the
+//! result.
 //!
-//! ```text
-//!  file        JSON, YAML or properties become named options    references   ${...} and other placeholders
-//!  options     the options that remain to be translated         output       the resulting file, and the refusals
-//!  tables      which tables are outboxes                        chain        the transformations that a table's rows pass
-//!  router      the event router's options                       converters   the formats of key, value and headers
-//!  servers     how Postgres and Kafka are reached               remaining    all other options
-//! ```
+//! - `file` parses the input, `references` recognizes placeholders, and `options` tracks the untranslated options.
+//! - `tables` finds the outbox tables, `chain` follows their rows through the transformations, and `router` translates
+//!   the event router.
+//! - `converters` translates the record formats, `servers` the connections, and `remaining` all other options.
+//! - `output` collects and prints the result.
 
 use std::path::Path;
 
@@ -41,14 +40,14 @@ pub struct ConnectorFiles {
 /// Why a connector cannot be imported.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ImportError {
-    /// The connector selects its tables with a pattern, so the tables of the database must be known.
+    /// The connector selects its tables with a pattern, so the import needs the list of tables in the database.
     NeedsCatalog,
     /// Each entry names an option and says why walpost cannot do the same.
     Refused(Vec<String>),
 }
 
 impl ConnectorFiles {
-    /// Reads the files, whose formats are recognised by their contents.
+    /// Reads the files, and detects their formats from their contents.
     pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorFiles, FileError> {
         let worker = worker.map(|path| file::read(path, file::worker).map(Options::of_worker)).transpose()?;
         Ok(ConnectorFiles { connector: Options::of_connector(file::read(connector, file::connector)?), worker })
@@ -72,7 +71,7 @@ impl ConnectorFiles {
     }
 }
 
-/// A translation in progress. Its steps are methods in the modules above.
+/// A translation in progress. The submodules implement its steps as methods.
 struct Import<'a> {
     options: Options,
     worker: Option<Options>,
@@ -81,8 +80,8 @@ struct Import<'a> {
 }
 
 impl Import<'_> {
-    /// Returns an option that decides what the records are. A variable in it is replaced with its current value, because the
-    /// translation depends on it.
+    /// Returns an option that affects the records. Variables in it are replaced with their current values, because the
+    /// translation depends on them.
     fn value(&mut self, key: &str) -> Option<String> {
         let text = self.options.take(key)?;
         let name = self.options.name(key);
@@ -109,7 +108,7 @@ impl Import<'_> {
         self.choice(key, &["false", "true"]) == "true"
     }
 
-    /// Returns which of `names` an option has. The first is the default.
+    /// Returns the entry of `names` that an option selects. The first entry is the default.
     fn choice(&mut self, key: &str, names: &[&'static str]) -> &'static str {
         let Some(value) = self.value(key) else { return names[0] };
         names.iter().copied().find(|name| name.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {

@@ -1,4 +1,4 @@
-//! The part of a table's mapping that walpost infers from column names, in the form in which it is stored.
+//! Defines the stored form of the column mapping that walpost infers from a table's column names.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ pub struct InferredMapping {
     pub preset: Preset,
     /// Whether the settings named the preset. The choices are made again if that setting changes.
     pub preset_is_set: bool,
-    /// By the field's name. None means that the table had no column for it, and a missing entry that nothing was chosen yet.
+    /// The column for each field, by the field's name. `None` means that the table had no such column, and a missing
+    /// entry means that no choice has been made yet.
     pub fields: BTreeMap<String, Option<InferredColumn>>,
     /// The column that names the topic if neither a field nor the template does.
     pub topic_column: Option<String>,

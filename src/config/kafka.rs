@@ -1,5 +1,5 @@
-//! Which librdkafka properties are passed on. Everything that librdkafka knows is, but what would break a promise of
-//! walpost or what walpost sets itself: that is refused with the reason, unless it says the same. Pure.
+//! Decides which librdkafka properties are passed through. A property is rejected with a reason if walpost sets it
+//! itself, or if its value would break a guarantee.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,17 @@ mod values;
 
 pub use values::{is_path, is_probe, plain};
 
-/// The section of the file that holds them.
+/// The section of the configuration file that contains the properties.
 pub const PROPERTIES: &str = "kafka.properties";
 
-/// It decides between encrypted or not, with a login or without.
+/// The property that selects encryption and authentication.
 pub const PROTOCOL: &str = "security.protocol";
 
-/// Where librdkafka requests OIDC tokens.
+/// The property that names the endpoint for OIDC tokens.
 pub const TOKEN_ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
 
-/// Of two names that librdkafka has for one property, ours comes second; properties are kept under it alone, so that a
-/// default of ours never meets the user's value under another name.
+/// Pairs of an alias and its canonical name. Properties are stored only under the canonical name, so that one of
+/// walpost's defaults cannot conflict with a user's value under the alias.
 const ALIASES: &[(&str, &str)] = &[
     ("metadata.broker.list", "bootstrap.servers"),
     ("max.in.flight", "max.in.flight.requests.per.connection"),
@@ -37,7 +37,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("delivery.timeout.ms", "message.timeout.ms"),
 ];
 
-/// Never shown, and settable as a file.
+/// The secret properties, which are never printed and can be read from a file.
 pub(super) const SECRETS: &[&str] = &[
     "sasl.password",
     "sasl.oauthbearer.client.secret",
@@ -49,7 +49,7 @@ pub(super) const SECRETS: &[&str] = &[
     "ssl.keystore.password",
 ];
 
-/// Properties with values that keep the promises, and why others do not.
+/// The restricted properties, each with its allowed values and the reason for the restriction.
 const FIXED: &[(&str, &[&str], &str)] = &[
     (
         "acks",
@@ -89,7 +89,7 @@ const FIXED: &[(&str, &[&str], &str)] = &[
 const TRUE: &[&str] = &["true", "t", "1"];
 const FALSE: &[&str] = &["false", "f", "0"];
 
-/// Properties that are walpost's own, and what to set instead.
+/// The properties that cannot be set, each with the reason.
 pub(super) const OWNED: &[(&str, &str)] = &[
     ("bootstrap.servers", "walpost takes the brokers from kafka.brokers (WALPOST_BROKERS, --brokers)"),
     ("partitioner", "walpost chooses the partition itself, with the hash function in route.partitioner"),
@@ -102,7 +102,7 @@ pub(super) const OWNED: &[(&str, &str)] = &[
     ("builtin.features", "this property only reports how librdkafka was built"),
 ];
 
-/// What people call a property, folded.
+/// Common short names for properties, in folded form.
 const SHORT: &[(&str, &str)] = &[
     ("username", "sasl.username"),
     ("user", "sasl.username"),
@@ -130,24 +130,24 @@ pub fn canonical(name: &str) -> Option<&'static str> {
     Some(ALIASES.iter().find(|(alias, _)| *alias == known).map_or(known, |(_, canonical)| canonical))
 }
 
-/// The secret property that `sasl.password_file` gives as a file.
+/// Returns the secret property to which a name such as `sasl.password_file` refers.
 pub fn of_secret_file(name: &str) -> Option<&'static str> {
     let lower = name.to_ascii_lowercase();
     let end = ["_file", ".file", "-file"].into_iter().find(|end| lower.ends_with(end))?;
     canonical(&name[..name.len() - end.len()]).filter(|property| is_secret(property))
 }
 
-/// By its canonical name.
+/// Returns whether the property with this canonical name is a secret.
 pub fn is_secret(canonical: &str) -> bool {
     SECRETS.contains(&canonical)
 }
 
-/// The variable of a property.
+/// Returns the environment variable for a property.
 pub fn variable(name: &str) -> String {
     format!("WALPOST_KAFKA_{}", name.to_ascii_uppercase().replace('.', "_"))
 }
 
-/// Why this property is not passed on with this value; None: it is. The value of a secret is not part of the answer.
+/// Returns the reason why a property cannot have this value, or `None` if it can. The reason never includes a secret.
 pub fn refusal(canonical: &str, value: &str) -> Option<String> {
     if let Some((_, reason)) = OWNED.iter().find(|(name, _)| *name == canonical) {
         return Some(format!("{canonical} cannot be set: {reason}"));
@@ -170,11 +170,12 @@ pub fn refusal(canonical: &str, value: &str) -> Option<String> {
     None
 }
 
-/// librdkafka's queue has to hold a full window, or the relay would wait for room that never comes.
+/// Reports queue limits that are smaller than the window. With such a limit, the relay would wait for the queue
+/// forever.
 pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window) -> Vec<(&'static str, String)> {
     let number = |name: &str| properties.get(name).and_then(|value| value.expose().trim().parse::<u64>().ok());
     let mut problems = Vec::new();
-    // 0 means no limit of messages.
+    // The value 0 means that the number of messages is unlimited.
     if let Some(messages @ 1..) = number("queue.buffering.max.messages")
         && messages < window.messages as u64
     {
@@ -191,12 +192,12 @@ pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window
     problems
 }
 
-/// Whether the name is so near to a property's that it is no secret.
+/// Returns whether a name is so close to a property's name that it cannot be a secret.
 pub fn is_like_one(name: &str) -> bool {
     nearest(name, passed_on().chain(java::names())).is_some()
 }
 
-/// What to say of a name that librdkafka does not have.
+/// Returns the error message for an unknown property.
 pub fn unknown(name: &str) -> String {
     let wrong = format!("{} is not a librdkafka property", redact::name(name, passed_on().chain(java::names())));
     if let Some(instead) = java::instead(name) {
@@ -208,7 +209,8 @@ pub fn unknown(name: &str) -> String {
     }
 }
 
-/// Credentials that nobody is shown. A warning: a broker that asks for none works all the same.
+/// Returns a warning if credentials are set but not used. This is not an error, because the broker may not require
+/// them.
 pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
     let set =
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
@@ -254,7 +256,7 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
     }
 }
 
-/// Whether the brokers are Azure Event Hubs, in the public cloud or in a national one.
+/// Returns whether the brokers are Azure Event Hubs, in the public cloud or in a national one.
 pub fn is_event_hubs(brokers: &str) -> bool {
     const DOMAINS: [&str; 3] =
         [".servicebus.windows.net", ".servicebus.usgovcloudapi.net", ".servicebus.chinacloudapi.cn"];
@@ -263,12 +265,12 @@ pub fn is_event_hubs(brokers: &str) -> bool {
     hosts.any(|host| DOMAINS.iter().any(|domain| host.trim_end_matches('.').ends_with(domain)))
 }
 
-/// What may be set, for suggestions.
+/// Returns the properties that can be set.
 pub fn passed_on() -> impl Iterator<Item = &'static str> {
     words(names::PRODUCER).filter(|name| !OWNED.iter().any(|(owned, _)| owned == name))
 }
 
-/// What librdkafka says, without the secrets that it repeats there.
+/// Removes the secrets that librdkafka quotes in its messages.
 pub fn without_secrets(text: &str) -> String {
     const REPEATS: &str = "sasl.oauthbearer.config beginning at: ";
     match text.split_once(REPEATS) {
@@ -277,7 +279,7 @@ pub fn without_secrets(text: &str) -> String {
     }
 }
 
-/// Each property of which some values are refused: its name, those that are kept, and why others are not.
+/// Returns each restricted property with its allowed values and the reason for the restriction.
 pub fn fixed() -> impl Iterator<Item = (&'static str, &'static [&'static str], &'static str)> {
     FIXED.iter().copied()
 }

@@ -1,6 +1,7 @@
-//! The layers become one [`Config`], or every problem at once. What a layer gives is checked also where a higher layer
-//! overrides it: a mistake in the file should not wait for the day on which a variable goes away. Variables of other
-//! programs are checked only where they count.
+//! Combines all sources into one [`Config`], or reports every problem at once.
+//!
+//! A value is validated even if another source overrides it, so that an error in the file does not stay hidden until a
+//! variable is removed. Variables of other programs are validated only if they take effect.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -16,46 +17,46 @@ use super::{Config, Secret, SecretSource, amounts, file, further, kafka, login, 
 use crate::diagnosis::ErrorText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
-/// What the command line gives.
+/// The settings from the command line.
 #[derive(Default)]
 pub struct CommandLineSettings {
-    /// Key, flag with dashes, value.
+    /// The key, the flag with its dashes, and the value of each setting.
     pub settings: Vec<(&'static str, String, Secret)>,
-    /// `-X name=value`: the name and the value.
+    /// The name and the value of each `-X name=value`.
     pub properties: Vec<(String, Secret)>,
     pub file: Option<PathBuf>,
 }
 
-/// Which ends a command cannot do without.
+/// The servers that must be configured for a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequiredServers {
     pub postgres: bool,
     pub kafka: bool,
 }
 
-/// A configuration, and how it came about.
+/// A configuration, with its warnings and the source of each value.
 #[derive(Debug)]
 pub struct LoadedConfig {
     pub config: Config,
-    /// For the log of anyone who starts: sentences that read alone.
+    /// The warnings, which the command logs at startup.
     pub warnings: Vec<String>,
     /// Every setting in the order of the table, then the properties that were given.
     pub sources: Vec<EffectiveSetting>,
 }
 
-/// The value that counts, ready to be shown: it holds no secret.
+/// The effective value of a setting, in a form that is safe to print.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EffectiveSetting {
-    /// With its section; a property as `kafka.properties.linger.ms`; a secret in a file with `_file`.
+    /// The full key, such as `window.bytes`, `kafka.properties.linger.ms` or `postgres.password_file`.
     pub key: String,
-    /// None: not set.
+    /// The value, or `None` if the setting is not set.
     pub value: Option<toml::Value>,
-    /// What being unset means, where it is.
+    /// The explanation of what happens if the setting is not set.
     pub unset: &'static str,
     pub source: SettingSource,
 }
 
-/// What a layer says about one setting.
+/// A value that one source assigns to one setting or property.
 pub(super) struct Assignment {
     pub target: AssignmentTarget,
     pub raw: RawValue,
@@ -67,7 +68,7 @@ pub(super) enum AssignmentTarget {
     Setting(&'static Setting),
     /// A secret setting, given as the path of a file.
     SettingFile(&'static Setting),
-    /// By its canonical name.
+    /// A librdkafka property, by its canonical name.
     Property(&'static str),
     PropertyFile(&'static str),
 }
@@ -77,7 +78,7 @@ impl AssignmentTarget {
         matches!(self, AssignmentTarget::SettingFile(_) | AssignmentTarget::PropertyFile(_))
     }
 
-    /// Whether the value is a secret itself.
+    /// Returns whether the assigned value is a secret, as opposed to the path of one.
     pub(super) fn is_secret(&self) -> bool {
         match self {
             AssignmentTarget::Setting(setting) => setting.is_secret(),
@@ -95,7 +96,7 @@ impl AssignmentTarget {
         }
     }
 
-    /// What is set, whichever way.
+    /// Returns the name of the setting or property, whether it is given as a value or as a file.
     pub(super) fn subject(&self) -> &'static str {
         match self {
             AssignmentTarget::Setting(setting) | AssignmentTarget::SettingFile(setting) => setting.key,
@@ -104,7 +105,7 @@ impl AssignmentTarget {
     }
 }
 
-/// Reads all layers. `needs` says what must be there in the end.
+/// Reads and validates all sources. `needs` specifies the servers that must be configured.
 pub fn load(
     given: &CommandLineSettings,
     environment: &Environment,
@@ -142,7 +143,7 @@ pub fn load(
     Ok(LoadedConfig { config, warnings, sources })
 }
 
-/// All entries of all layers, the further tables of the file; and whether that, if one is named, could be read.
+/// Returns the assignments of all sources, the file's table sections, and false if the file could not be read.
 fn gather(
     given: &CommandLineSettings,
     environment: &Environment,
@@ -183,7 +184,7 @@ fn gather(
     (entries, tables, file_is_known)
 }
 
-/// One layer may say a thing once: a secret not as itself and as a file, a property not under two names.
+/// Reports a setting that one source assigns twice, for example as a value and as a file, or under two names.
 fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
     let mut seen: BTreeMap<(u8, &str), &Assignment> = BTreeMap::new();
     for entry in entries {
@@ -299,7 +300,8 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
     effective.into_values().collect()
 }
 
-/// librdkafka reads these files itself, and has no limit. It also reports every other problem with them.
+/// Checks the size of a file that librdkafka reads without a limit. librdkafka reports every other problem with the
+/// file.
 fn within_size_limit(path: &Path) -> Result<(), String> {
     // A pipe can be read only once.
     if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {

@@ -1,4 +1,4 @@
-//! The settings of a login by token, the properties that they imply, and the credentials that Heroku provides. Pure.
+//! Validates the settings for token logins, adds the properties that they imply, and reads Heroku's credentials.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,8 @@ use super::load::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, SettingSource};
 use super::{Config, Secret};
 
-/// `token_file`, `token_command` and `aws_iam` of one server. In a valid configuration, at most one is set.
+/// The settings `token_file`, `token_command` and `aws_iam` of one server. In a valid configuration, at most one is
+/// set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenSettings {
     pub file: Option<PathBuf>,
@@ -18,7 +19,7 @@ pub struct TokenSettings {
     pub aws_iam: bool,
 }
 
-/// Where the tokens for one server come from.
+/// The source of the tokens for one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenMethod {
     File(PathBuf),
@@ -27,7 +28,7 @@ pub enum TokenMethod {
 }
 
 impl TokenMethod {
-    /// The setting's key, without its section.
+    /// Returns the setting's key, without its section.
     pub fn key(&self) -> &'static str {
         match self {
             TokenMethod::File(_) => "token_file",
@@ -38,7 +39,7 @@ impl TokenMethod {
 }
 
 impl TokenSettings {
-    /// None if the login uses no token.
+    /// Returns the source of the tokens, or `None` if the login uses no token.
     pub fn method(&self) -> Option<TokenMethod> {
         self.methods().next()
     }
@@ -49,7 +50,8 @@ impl TokenSettings {
         [file, command, self.aws_iam.then_some(TokenMethod::AwsIam)].into_iter().flatten()
     }
 
-    /// Splits a command line at spaces, with the quoting rules of a shell. Returns what may be shown of it.
+    /// Splits a command line with the quoting rules of a shell, and stores it. Returns the placeholder that is printed
+    /// instead of it.
     pub(super) fn set_command(&mut self, text: &str) -> Result<String, String> {
         let words = shlex::split(text).ok_or("has an unterminated quote, or ends with a backslash")?;
         if words.is_empty() {
@@ -102,7 +104,7 @@ pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], pr
     }
 }
 
-/// Heroku's variables, the property that each sets, and the properties that take its place if the user sets one.
+/// Heroku's variables, each with the property that it sets and the prefixes of the properties that override it.
 const HEROKU: [(&str, &str, &[&str]); 3] = [
     ("KAFKA_TRUSTED_CERT", "ssl.ca.pem", &["ssl.ca."]),
     ("KAFKA_CLIENT_CERT", "ssl.certificate.pem", CLIENT_IDENTITY),
@@ -110,7 +112,7 @@ const HEROKU: [(&str, &str, &[&str]); 3] = [
 ];
 const CLIENT_IDENTITY: &[&str] = &["ssl.certificate.", "ssl.key.", "ssl.keystore."];
 
-/// The certificates that belong to `KAFKA_URL`. They apply only if the brokers come from that variable.
+/// Returns the assignments for Heroku's certificates. They apply only if the brokers come from `KAFKA_URL`.
 pub(super) fn heroku_certificates(entries: &[Assignment], environment: &Environment) -> Vec<Assignment> {
     let brokers = entries.iter().rfind(|entry| entry.target.subject() == "kafka.brokers");
     if !brokers.is_some_and(|entry| matches!(&entry.source, SettingSource::Foreign(name) if name == "KAFKA_URL")) {

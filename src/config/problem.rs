@@ -1,10 +1,10 @@
-//! What can be wrong with a configuration, and where it was written. Every problem reads alone: where it came from,
-//! what is wrong, what would be right. A secret is never part of one.
+//! Defines configuration errors. Each one states where the value came from, what is wrong, and what is expected. It
+//! never includes a secret.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// Where a value came from, in the order of precedence: a later one wins.
+/// The source of a value. Later variants take precedence over earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingSource {
     Default,
@@ -34,7 +34,7 @@ impl fmt::Display for SettingSource {
 }
 
 impl SettingSource {
-    /// The layer alone: two values of one layer contradict each other, two of different layers do not.
+    /// Returns the precedence of the source. Two values conflict only if they have the same precedence.
     pub(super) fn layer(&self) -> u8 {
         match self {
             SettingSource::Default => 0,
@@ -46,14 +46,14 @@ impl SettingSource {
     }
 }
 
-/// One thing that is wrong.
+/// One error in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// None where nothing was written: a setting that is missing.
+    /// The source of the invalid value, or `None` if a required setting is missing.
     pub source: Option<SettingSource>,
-    /// The setting in question, as in the file.
+    /// The key of the setting, as in the file.
     pub key: Option<String>,
-    /// What is wrong, and what would be right.
+    /// The description of what is wrong and what is expected.
     pub text: String,
 }
 
@@ -68,7 +68,7 @@ impl fmt::Display for Problem {
         if let Some(source) = &self.source {
             write!(f, "{source}: ")?;
         }
-        // A flag or a variable names its setting already; a place in a file does not.
+        // A flag or a variable already identifies its setting, but a line number does not.
         let key = self.key.as_deref().filter(|key| !key.is_empty());
         if let (Some(key), None | Some(SettingSource::File { .. } | SettingSource::Default)) = (key, &self.source) {
             write!(f, "{key}: ")?;
@@ -77,7 +77,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All that is wrong with a configuration, in the order of the layers. Its `Display` is one line for each.
+/// All errors in a configuration. The `Display` implementation prints one line for each.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
     pub problems: Vec<Problem>,
@@ -97,7 +97,7 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// The name among `known` that was probably meant by `wrong`, if any is near enough to be a slip of the pen.
+/// Returns the name in `known` that is closest to `wrong`, if the difference could be a typo.
 pub(super) fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (wrong.chars().count() / 3).clamp(1, 4);
     known
@@ -108,7 +108,7 @@ pub(super) fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>)
         .map(|(_, name)| name)
 }
 
-/// `a, b or c`.
+/// Joins names in the form `a, b or c`.
 pub(super) fn alternatives<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.into_iter().collect();
     match names.as_slice() {

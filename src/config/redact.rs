@@ -1,24 +1,24 @@
-//! What may be printed of a text that somebody wrote. This is the one place that decides it: a password is easily put where a
-//! path, a broker, a flag or a name belongs, and nothing tells it from a misspelt one.
+//! Decides which parts of the user's input may be printed. A password is easily entered in place of a path, a broker, a
+//! flag or a name, and cannot be distinguished from a misspelling.
 //!
-//! What was understood may be printed. What was not is never repeated, only described: where it stands, how long it is, what
-//! was expected instead.
+//! Input that was understood may be printed. Other input is only described, by its position, its length and what was
+//! expected.
 
 use std::path::{Component, Path, PathBuf};
 
 use super::problem::nearest;
 
-/// Ends of the names of files that people configure: no password ends like this.
+/// The extensions of common configuration files. A value that ends with one of them is assumed not to be a password.
 const EXTENSIONS: [&str; 16] = [
     "toml", "conf", "cfg", "ini", "env", "json", "yaml", "yml", "txt", "pem", "crt", "cer", "key", "p12", "pfx", "jks",
 ];
 
-/// A value that could not be used, as the subject of a sentence: `the value (6 characters, not shown)`.
+/// Describes an invalid value as the subject of a sentence: `the value (6 characters, not shown)`.
 pub fn value(text: &str) -> String {
     format!("the value ({}, not shown)", length(text))
 }
 
-/// `6 characters`.
+/// Describes the length of a value, as in `6 characters`.
 pub fn length(text: &str) -> String {
     match text.chars().count() {
         1 => "1 character".to_owned(),
@@ -26,8 +26,8 @@ pub fn length(text: &str) -> String {
     }
 }
 
-/// A name that is none of `known`, in quotes. It is repeated where it is like one of them; else it may be a value that stands
-/// where its name belongs, and is described.
+/// Quotes an unknown name if it resembles one in `known`. Otherwise, it only describes the name, which may be a
+/// misplaced secret.
 pub fn name<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     match nearest(text, known) {
         Some(_) => format!("{text:?}"),
@@ -35,14 +35,14 @@ pub fn name<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> String 
     }
 }
 
-/// The first character that may not stand in `text`, and its place: `a space as character 7 of 12`. Letters and digits are not
-/// named, because they may be a part of a secret.
+/// Describes the first invalid character and its position, as in `a space as character 7 of 12`. Letters and digits are
+/// not quoted, because they may be part of a secret.
 pub fn first(text: &str, wrong: impl Fn(char) -> bool) -> Option<String> {
     let (position, found) = text.chars().enumerate().find(|(_, character)| wrong(*character))?;
     Some(format!("{} as character {} of {}", character(found), position + 1, text.chars().count()))
 }
 
-/// What a character is called, also one that cannot be seen.
+/// Describes a character, even an invisible one.
 pub fn character(character: char) -> String {
     let name = match character {
         ' ' => "a space",
@@ -63,8 +63,8 @@ pub fn character(character: char) -> String {
     name.to_owned()
 }
 
-/// A path that could not be used. What of it exists on this machine is shown, and a name that ends like that of a file (`.pem`);
-/// the rest may be the secret itself, put where the path of its file belongs.
+/// Formats an unusable path. It shows the part that exists on this machine, or the whole path if it has a known
+/// extension. The rest is hidden, because it may be the secret itself instead of its path.
 pub fn path(path: &Path) -> String {
     let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-~ ".contains(c));
     let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
@@ -79,8 +79,7 @@ pub fn path(path: &Path) -> String {
     if shown.as_os_str().is_empty() { hidden } else { format!("{}/{hidden}", shown.display()) }
 }
 
-/// A text with the logins of the addresses in it taken away: `https://***@host`. For what was understood, and for what a library
-/// says.
+/// Removes the credentials from the URLs in a valid value or a library's message, as in `https://***@host`.
 pub fn addresses(text: &str) -> String {
     let mut parts = text.split("://");
     let mut shown = parts.next().unwrap_or_default().to_owned();

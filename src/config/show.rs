@@ -1,5 +1,5 @@
-//! The effective settings, each with where it came from, as TOML or JSON. What is shown comes from [`LoadedConfig::sources`],
-//! which holds no secret.
+//! Formats the effective settings and their sources as TOML or JSON. The values come from [`LoadedConfig::sources`],
+//! which contains no secrets.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use super::LoadedConfig;
 use super::kafka::PROPERTIES;
 use super::load::EffectiveSetting;
 
-/// TOML, the source of each value behind it as a comment.
+/// Formats the settings as TOML, with the source of each value in a comment.
 pub fn toml(loaded: &LoadedConfig) -> String {
     let mut lines: Vec<(String, String)> = Vec::new();
     let mut section = "";
@@ -38,7 +38,7 @@ pub fn toml(loaded: &LoadedConfig) -> String {
     text
 }
 
-/// One member for each setting: `{"window.bytes": {"value": "32MiB", "source": "default"}}`.
+/// Formats the settings as a JSON object, as in `{"window.bytes": {"value": "32MiB", "source": "default"}}`.
 pub fn json(loaded: &LoadedConfig) -> serde_json::Value {
     let member = |effective: &EffectiveSetting| {
         let value = serde_json::to_value(&effective.value).unwrap_or(serde_json::Value::Null);
@@ -48,7 +48,7 @@ pub fn json(loaded: &LoadedConfig) -> serde_json::Value {
     serde_json::Value::Object(loaded.sources.iter().map(member).collect())
 }
 
-/// Section and rest; a property's name has dots and is quoted.
+/// Splits a key into its section and its name. The name of a property contains dots, so it is quoted.
 fn split(key: &str) -> (&str, String) {
     if let Some(name) = key.strip_prefix(PROPERTIES).and_then(|rest| rest.strip_prefix('.')) {
         return (PROPERTIES, format!("\"{name}\""));

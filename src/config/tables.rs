@@ -2,7 +2,7 @@
 
 use super::{Config, Environment, Problem};
 
-/// In `route.topic`, this begins the name of an environment variable.
+/// The start of a reference to an environment variable in `route.topic`.
 const VARIABLE: &str = "{env:";
 
 pub(super) fn complete(config: &mut Config, environment: &Environment, problems: &mut Vec<Problem>) {
@@ -10,7 +10,7 @@ pub(super) fn complete(config: &mut Config, environment: &Environment, problems:
         config.connect.complete();
         match with_variables(&config.route.topic, environment) {
             Ok(topic) => config.route.topic = topic,
-            // The tables may share one template.
+            // Several tables can share one template, whose problem is reported only once.
             Err(text) if problems.iter().any(|problem| problem.text == text) => {}
             Err(text) => problems.push(Problem { source: None, key: Some("route.topic".to_owned()), text }),
         }

@@ -1,4 +1,4 @@
-//! How values are spelled: choices, addresses, names. Pure; an error says what is wrong and what is right.
+//! Parses and validates choices, addresses and names. Each error states what is wrong and what is expected.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -7,7 +7,7 @@ use super::written::{self, fold};
 use super::{TopicsCreate, amounts, redact};
 use crate::names::TableName;
 
-/// The one of `names` that is meant, or the sentence that lists them.
+/// Returns the entry of `names` that matches `text`, or an error that lists them.
 pub fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> Result<&'a str, String> {
     let exact = names.clone().find(|name| *name == text);
     if let Some(name) = exact.or_else(|| names.clone().find(|name| fold(name) == fold(text))) {
@@ -16,7 +16,7 @@ pub fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> R
     Err(none_of(text, &format!("one of {}", alternatives(names.clone())), names))
 }
 
-/// `text` is not what was expected. It is repeated where it is like one of `names`.
+/// Returns the error for an unexpected value. It quotes the value only if that resembles one of `names`.
 fn none_of<'a>(text: &str, expected: &str, names: impl Iterator<Item = &'a str>) -> String {
     match nearest(&text.to_lowercase(), names) {
         Some(name) => format!("{text:?} is not {expected}; did you mean {name}?"),
@@ -24,7 +24,7 @@ fn none_of<'a>(text: &str, expected: &str, names: impl Iterator<Item = &'a str>)
     }
 }
 
-/// `true` or `false`, in all the words that other programs have for them.
+/// Parses a boolean, and also accepts words such as `yes` and `off`.
 pub fn switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "y" | "t" | "1" | "enabled" | "enable" => Ok(true),
@@ -33,7 +33,7 @@ pub fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
-/// `off`, an IP address with a port, `localhost:9464`, or `:9464` for every IPv4 interface.
+/// Parses `off`, an IP address with a port, `localhost:9464`, or `:9464` for all IPv4 interfaces.
 pub fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
     if matches!(switch(text), Ok(false)) && text != "0" || fold(text) == "none" {
         return Ok(None);
@@ -55,7 +55,7 @@ pub fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
     }
 }
 
-/// `broker`, `never`, or `partitions=6,replication=3`.
+/// Parses `broker`, `never`, or a value such as `partitions=6,replication=3`.
 pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     const FORM: &str = "broker, never or partitions=6,replication=3";
     match fold(text).as_str() {
@@ -88,7 +88,7 @@ pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     }
 }
 
-/// Postgres' own rule for the names of replication slots.
+/// Validates a slot name by the rules of Postgres.
 pub fn slot_name(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
     if !(1..=63).contains(&text.len()) || !text.bytes().all(legal) {
@@ -99,7 +99,7 @@ pub fn slot_name(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A name of SQL, unquoted: Postgres keeps 63 bytes and would cut the rest off silently.
+/// Validates an unquoted SQL name. Postgres would silently truncate a name that is longer than 63 bytes.
 pub fn sql_name(text: &str) -> Result<(), String> {
     if !(1..=63).contains(&text.len()) || text.contains('\0') {
         return Err(format!("{} is not a valid Postgres name: it must have 1 to 63 bytes", redact::value(text)));
@@ -107,7 +107,8 @@ pub fn sql_name(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A table's name as SQL writes it, with or without a schema. Double quotes are a part of it, others were left around it.
+/// Normalizes a table name in SQL syntax. Double quotes are part of that syntax, and other surrounding quotes are
+/// removed.
 pub fn table_name(text: &str) -> Result<String, String> {
     let text = if text.starts_with('"') { text } else { written::clean(text) };
     match TableName::parse(text) {
@@ -115,13 +116,13 @@ pub fn table_name(text: &str) -> Result<String, String> {
         Ok(TableName { schema: None, name }) if name.contains('.') => {
             Err(format!("{text} is a single name that contains a dot; write {name} without quotes, or put the schema in front of it"))
         }
-        // Quotes without need.
+        // The quotes are unnecessary.
         Ok(table) if text.starts_with('"') && !table.to_string().contains('"') => Ok(table.to_string()),
         Ok(_) => Ok(text.to_owned()),
     }
 }
 
-/// `http://collector:4318`.
+/// Validates a URL such as `http://collector:4318`.
 pub fn web_address(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     match rest {
@@ -140,13 +141,15 @@ pub fn printable(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A header's name; empty switches the header off.
+/// Validates a header name. An empty name disables the header.
 pub fn header_name(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { printable(text) }
 }
 
-/// Comma-separated directives, each a level or `target=level`. A bare word that is no level would be taken for a target
-/// by the logger, which silences all others: most likely a misspelt level, so it is refused unless it is one of ours.
+/// Normalizes comma-separated directives, each of which is a level or `target=level`.
+///
+/// The logger would treat any other word as a target, and silence all other targets. Such a word is probably a
+/// misspelled level, so it is rejected unless it names one of walpost's modules.
 pub fn log_filter(text: &str) -> Result<String, String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let mut directives = Vec::new();
@@ -175,7 +178,7 @@ pub fn log_filter(text: &str) -> Result<String, String> {
     Ok(directives.join(","))
 }
 
-/// Whether an address of Postgres carries a password.
+/// Returns whether a Postgres connection string contains a password.
 pub fn holds_password(address: &str) -> bool {
     if let Some((_, rest)) = address.split_once("://") {
         let (before_query, query) = rest.split_once('?').unwrap_or((rest, ""));

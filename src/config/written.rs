@@ -1,14 +1,14 @@
-//! What editors, shells, Windows, Docker and Kubernetes leave around a value, taken away: the one place through which every text
-//! of a setting passes, from whichever source. Pure, but for [`file()`].
+//! Removes the quotes, whitespace and encodings that editors, shells, Docker and Kubernetes leave around a value. The
+//! values from all sources pass through this module. Only [`file()`] performs I/O.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// Opening and closing quotes, also those that editors and chats put in the place of plain ones.
+/// Pairs of opening and closing quotes, including the typographic ones that editors and chat programs substitute.
 const QUOTES: [(char, char); 6] = [('"', '"'), ('\'', '\''), ('“', '”'), ('„', '“'), ('‘', '’'), ('«', '»')];
 
-/// Blanks, line ends, byte order marks, and the marks of DOS for the end of a file.
+/// Returns whether a character is whitespace, a byte order mark or a DOS end-of-file mark.
 fn is_blank(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\0' | '\u{1a}' | '\u{200b}' | '\u{feff}')
 }
@@ -17,19 +17,19 @@ pub fn trim(text: &str) -> &str {
     text.trim_matches(is_blank)
 }
 
-/// The value alone. One pair of quotes around it goes: `docker --env-file` and many a template keep them.
+/// Removes whitespace and one pair of surrounding quotes, which `docker --env-file` and many templates keep.
 pub fn clean(text: &str) -> &str {
     let text = trim(text);
     quoted(text).map_or(text, trim)
 }
 
-/// What stands between one pair of quotes.
+/// Returns the text inside a pair of surrounding quotes.
 fn quoted(text: &str) -> Option<&str> {
     let between = |(open, close)| text.strip_prefix(open)?.strip_suffix(close).filter(|inside| !inside.contains(close));
     QUOTES.into_iter().find_map(between)
 }
 
-/// Takes away the comment that `docker --env-file` keeps: `shop # the shop`. Inside of quotes it is a part of the value.
+/// Removes a trailing comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted value is left intact.
 pub fn without_comment(text: &str) -> &str {
     let text = trim(text);
     if quoted(text).is_some() {
@@ -39,7 +39,8 @@ pub fn without_comment(text: &str) -> &str {
     comment.map_or(text, |(at, _)| trim(&text[..at]))
 }
 
-/// A secret as it is meant, or why that cannot be known. In quotes it may have blanks at its ends.
+/// Extracts a secret, or returns the reason why the input is ambiguous. A quoted secret keeps the whitespace at its
+/// ends.
 pub fn secret(text: &str) -> Result<&str, &'static str> {
     let text = trim(text);
     if text.contains("-----BEGIN ") {
@@ -69,23 +70,23 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
     }
 }
 
-/// The value of `POSTGRES_PASSWORD=...`: somebody saved the line of an `.env` file.
+/// Extracts the value from a line of an `.env` file, such as `POSTGRES_PASSWORD=...`.
 fn of_env_file(text: &str) -> Option<&str> {
     const LAST: [&str; 7] = ["URL", "URI", "DSN", "PASSWORD", "SECRET", "TOKEN", "PASSPHRASE"];
     let (name, value) = text.strip_prefix("export ").unwrap_or(text).split_once('=')?;
     let is_name = name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
-    // What ends in `==` is Base64.
+    // A value that ends with `==` is base64 and not an assignment.
     (is_name && !value.trim_matches('=').is_empty() && LAST.iter().any(|last| name.ends_with(last)))
         .then(|| trim(value))
 }
 
-/// A name without what people write differently: `on-poison`, `onPoison` and `ON_POISON` are one.
+/// Removes case and punctuation from a name, so that `on-poison`, `onPoison` and `ON_POISON` are equal.
 pub fn fold(name: &str) -> String {
     name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
-/// The items of a list in one line: `a,b`, `["a", "b"]`, and with further separators where no item can hold them. An empty item is a
-/// comma too many.
+/// Splits a list such as `a,b` or `["a", "b"]`. `separators` are accepted in addition to commas, and empty items are
+/// ignored.
 pub fn items(text: &str, further: &[char]) -> Vec<String> {
     if let Ok(items) = serde_json::from_str::<Vec<String>>(text) {
         return items;
@@ -97,7 +98,7 @@ pub fn items(text: &str, further: &[char]) -> Vec<String> {
     text.split(separates).map(clean).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// The members of a map in one line: `a=b,c=d`, `{"a": "b"}`.
+/// Splits a map such as `a=b,c=d` or `{"a": "b"}`.
 pub fn members(text: &str) -> Result<Vec<(String, String)>, String> {
     if let Ok(members) = serde_json::from_str::<BTreeMap<String, String>>(text) {
         return Ok(members.into_iter().collect());
@@ -110,7 +111,7 @@ pub fn members(text: &str) -> Result<Vec<(String, String)>, String> {
     items(text, &[]).iter().enumerate().map(member).collect()
 }
 
-/// The path of a file that somebody wrote, from `base` where it is relative.
+/// Converts a setting's value to a path, and resolves a relative path against `base`.
 pub fn path(text: &str, base: &Path) -> PathBuf {
     let text = clean(text);
     let text = text.strip_prefix("file://").unwrap_or(text);
@@ -120,12 +121,12 @@ pub fn path(text: &str, base: &Path) -> PathBuf {
     }
 }
 
-/// The text of a file: UTF-8, or UTF-16 with its byte order mark, as PowerShell and Notepad save it.
+/// Reads a text file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell and Notepad save it.
 pub fn file(path: &Path, limit: u64) -> io::Result<String> {
     decode(crate::files::read_limited(path, limit)?)
 }
 
-/// The same for the bytes of a file.
+/// Decodes the bytes of a text file in the same way as [`file()`].
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes[2..].as_chunks::<2>();

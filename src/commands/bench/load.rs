@@ -1,4 +1,4 @@
-//! The writers of the measurement.
+//! Generates the load for `walpost bench`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,19 +13,19 @@ use crate::postgres::{Connector, query};
 use crate::sql::fill;
 use crate::units::Lsn;
 
-/// Rows per statement of the backlog, so that progress shows and a signal is handled.
+/// The number of backlog rows per statement. It is limited so that the progress bar moves and signals are handled.
 const ROWS_AT_ONCE: u32 = 20_000;
-/// The JSON around a payload's text.
+/// The size of the JSON that surrounds the text of a payload.
 const FRAME_BYTES: u32 = 40;
 
-/// Writes to the scratch table.
+/// Inserts rows into the temporary table.
 pub struct LoadGenerator<'a> {
     pub connector: &'a Connector,
     pub table: &'a str,
     pub args: BenchArgs,
 }
 
-/// What was written at a steady rate.
+/// The number of rows that the steady load wrote, and the time that it took.
 pub struct WrittenRows {
     pub rows: u64,
     pub took: Duration,
@@ -40,10 +40,10 @@ impl LoadGenerator<'_> {
     pub async fn backlog(&self, progress: impl Fn(u64)) -> CommandResult<u64> {
         let BenchArgs { rows, rows_per_commit, keys, .. } = self.args;
         let session = self.connector.sql("walpost bench").await?;
-        // Written, flushed or not: the backlog's commits do not flush.
+        // This reads the insert position, because the commits of the backlog do not flush the WAL.
         let end_of_wal = || query::read(&session, "the end of the WAL").one::<Lsn>(statement!(bench, log), &[]);
         let before = end_of_wal().await?;
-        // A statement ends with a transaction.
+        // Each statement must end at a transaction boundary.
         let at_once = ROWS_AT_ONCE.next_multiple_of(rows_per_commit);
         for first in (1..=rows).step_by(at_once as usize) {
             let last = rows.min(first + at_once - 1);
@@ -74,7 +74,7 @@ impl LoadGenerator<'_> {
         let tasks = (0..).zip(sessions).map(|(index, session)| async move {
             let failed = |error| query::write(&session, "the temporary table").failed(error);
             let insert = session.prepare(statement).await.map_err(failed)?;
-            // Staggered: all at once would be a burst.
+            // The writers start at different times to avoid bursts.
             let mut pace = interval_at(started + every * index / writers, every);
             while started.elapsed() < time {
                 pace.tick().await;

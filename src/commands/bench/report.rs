@@ -1,4 +1,4 @@
-//! What was measured, and what it means. Pure.
+//! Holds the results of `walpost bench`, determines the bottleneck, and formats the report. It performs no I/O.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use serde_json::json;
 
 use crate::status::{Activity, LatencyHistogram, Metrics, human_bytes, human_count};
 
-/// Above this share of the time the loop itself is the limit.
+/// If the main loop works for more than this fraction of the time, walpost is the bottleneck.
 const BUSY: f64 = 0.7;
-/// Above this share the brokers are.
+/// If the main loop waits for Kafka for more than this fraction of the time, Kafka is the bottleneck.
 const WAITS: f64 = 0.35;
-/// Below this share of what was asked for the writers have not kept up.
+/// The writers have kept up if they reach this fraction of the requested rate.
 const REACHED: f64 = 0.95;
 
-/// Everything that was measured.
+/// The results of all measurements.
 #[derive(Debug, Default)]
 pub struct BenchReport {
     pub payload_bytes: u32,
@@ -22,38 +22,38 @@ pub struct BenchReport {
     pub steady: Option<SteadyResult>,
 }
 
-/// A backlog that was drained.
+/// The result of draining a backlog.
 #[derive(Debug)]
 pub struct BacklogResult {
     pub rows: u64,
     pub rows_per_commit: u32,
     pub wal_bytes: u64,
-    /// From the start of the relay to the first acknowledgement that was seen.
+    /// The time from the start of the relay to the first acknowledgement.
     pub first_after: Duration,
-    /// Acknowledged since then, in the time that it took.
+    /// The number of rows that were acknowledged after that point, during `took`.
     pub rows_measured: u64,
     pub took: Duration,
-    /// Of all records: key, value, headers.
+    /// The total size of the keys, values and headers of all records.
     pub bytes: u64,
     pub shares: LoopTime,
 }
 
-/// A steady load.
+/// The result of relaying a steady load.
 #[derive(Debug)]
 pub struct SteadyResult {
     pub asked: u32,
-    /// Commits a second.
+    /// The commits per second that the writers achieved.
     pub reached: f64,
-    /// Acknowledged a second.
+    /// The rows per second that Kafka acknowledged.
     pub published: f64,
     pub seconds: u32,
     pub latencies: LatencyHistogram,
-    /// The server's clock minus ours, in seconds: part of every latency.
+    /// The server's clock minus this machine's, in seconds. The difference distorts every latency.
     pub clock_skew: Option<f64>,
     pub shares: LoopTime,
 }
 
-/// What the relay's loop did, in seconds, then as shares of one.
+/// How the relay's main loop spent its time, either in seconds or as fractions of the total.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LoopTime {
     pub work: f64,
@@ -62,7 +62,7 @@ pub struct LoopTime {
 }
 
 impl LoopTime {
-    /// Seconds so far.
+    /// Returns the seconds since the relay started.
     pub fn of(metrics: &Metrics) -> LoopTime {
         LoopTime {
             work: metrics.seconds(Activity::Work),
@@ -71,7 +71,7 @@ impl LoopTime {
         }
     }
 
-    /// The shares of the time since `before`; nothing where no time has passed.
+    /// Returns the fractions of the time since `before`, or zeros if no time has passed.
     pub fn since(self, before: LoopTime) -> LoopTime {
         let [work, postgres, kafka] =
             [self.work - before.work, self.postgres - before.postgres, self.kafka - before.kafka];
@@ -83,7 +83,7 @@ impl LoopTime {
     }
 }
 
-/// Who could not go faster.
+/// The component that limited the throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bottleneck {
     Postgres,
@@ -92,7 +92,7 @@ pub enum Bottleneck {
 }
 
 impl Bottleneck {
-    /// Of a drain: whom the loop waited for, or itself.
+    /// Determines the bottleneck from how the main loop spent its time while it drained the backlog.
     pub fn of(shares: LoopTime) -> Bottleneck {
         if shares.kafka > WAITS && shares.kafka >= shares.work {
             Bottleneck::Kafka
@@ -181,7 +181,7 @@ impl BenchReport {
     }
 }
 
-/// Three digits behind the point are more than was measured.
+/// Rounds to three decimal places, which exceeds the precision of the measurement.
 fn rounded(value: f64) -> f64 {
     (value * 1e3).round() / 1e3
 }

@@ -12,17 +12,17 @@ use crate::kafka::properties;
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector, query};
 
-/// Of the scratch topic, where there are so many brokers.
+/// The replication factor of the temporary topic, if the cluster has that many brokers.
 const REPLICATION: usize = 3;
-/// A relay that was told to stop may need its `shutdown.timeout`, and its walsender so much longer to notice.
+/// The time beyond `shutdown.timeout` that the WAL sender may need to release the slot of a stopped relay.
 const FREE_WITHIN: Duration = Duration::from_secs(10);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// All objects share one name.
+/// The temporary table, publication, slot and topic of a benchmark, which all have the same name.
 pub struct ScratchOutbox {
     /// The settings of the measured relay.
     pub config: Config,
-    /// There was a schema `walpost` before.
+    /// Whether the schema `walpost` existed before the benchmark.
     schema_existed: bool,
 }
 
@@ -36,7 +36,7 @@ impl ScratchOutbox {
 
         let session = connector.sql("walpost bench").await?;
         for slot in query::read(&session, "the slots").all::<String>(statement!(bench, left), &[]).await? {
-            // Not a warning: those are hidden during the measurement.
+            // This is logged as an error, because warnings are hidden during the measurement.
             tracing::error!(
                 "slot {slot} belongs to a benchmark, is inactive, and retains WAL. Unless another benchmark is starting, it was left by one that was killed. Remove it with SELECT pg_drop_replication_slot('{slot}'), and then drop the table and the publication of the same name"
             );
@@ -54,7 +54,7 @@ impl ScratchOutbox {
         config.route.topic = name;
         config.preset = Some(Preset::Walpost);
         config.columns = Config::default().columns;
-        // Of the user's own table.
+        // These columns belong to the user's own table.
         config.headers.columns.clear();
         config.connect = Config::default().connect;
         config.http.listen = None;
@@ -70,8 +70,8 @@ impl ScratchOutbox {
         &self.config.postgres.slot
     }
 
-    /// Makes the table, the publication and the slot, and says so on standard error: a slot may have to wait for a
-    /// transaction of somebody else.
+    /// Creates the table, the publication and the slot. Progress goes to standard error, because creating a slot can
+    /// wait for other transactions.
     pub async fn make(&self, connector: &Connector) -> CommandResult {
         let session = connector.sql("walpost bench").await?;
         let args = &SetupArgs { create_table: true, ..SetupArgs::default() };
@@ -79,7 +79,7 @@ impl ScratchOutbox {
         created.map_err(|error| error.context("the temporary table, slot and publication could not be created"))
     }
 
-    /// Deletes whatever was created: the slot first, because it holds the log.
+    /// Deletes every object that was created. It drops the slot first, because the slot retains WAL.
     pub async fn clean(&self, connector: &Connector) -> CommandResult {
         let name = self.name();
         let session = connector.sql("walpost bench").await.map_err(|error| {
@@ -91,7 +91,7 @@ impl ScratchOutbox {
         let teardown = self.tear_down(client).await;
         let dropped = client.batch_execute(&format!("DROP TABLE IF EXISTS {}", quote_ident(self.name()))).await;
         if !self.schema_existed {
-            // Where it is not there, or not ours to drop, nothing was made in it.
+            // If the schema is missing or belongs to another role, the benchmark created nothing in it.
             if let Err(error) = client.batch_execute(statement!(bench, schema_drop)).await {
                 tracing::debug!(%error, "the schema walpost was not dropped");
             }

@@ -1,5 +1,5 @@
-//! A program that runs beside the demo and must never outlive it: stopped when its guard is dropped, also on a failure or
-//! a signal, and by the kernel where the demo itself is killed.
+//! Manages the child processes of the demo, which must never outlive it. A process is stopped when its [`Child`] is
+//! dropped, or by the kernel if the demo itself is killed.
 
 use std::fs::File;
 use std::io;
@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 use super::screen::Screen;
 use crate::commands::{CommandError, CommandResult, exit};
 
-/// For a start or an orderly end. Generous: a cold disk and a busy machine are slow.
+/// The timeout for starting or stopping a program. It is generous, to allow for a cold disk and a busy machine.
 const WAIT_AT_MOST: Duration = Duration::from_secs(90);
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(50);
-/// How long a program that was asked to end is waited for before it is killed.
+/// The time that a program has to exit after its stop signal, before it is killed.
 const END_WITHIN: Duration = Duration::from_secs(10);
-/// How much of a log is shown when its program fails.
+/// The number of log lines that are shown when a program fails.
 const TAIL_LINES: usize = 15;
 
-/// Such as `libc::SIGTERM`.
+/// A signal number, such as `libc::SIGTERM`.
 pub type Signal = libc::c_int;
 
-/// A running program. Dropped, it is stopped and waited for.
+/// A running program. Dropping this value stops the program and waits for it to exit.
 pub struct Child {
-    /// For messages.
+    /// The name of the program in messages.
     name: String,
     process: process::Child,
     log: PathBuf,
@@ -34,14 +34,14 @@ pub struct Child {
 }
 
 impl Child {
-    /// Starts `command` with all its output in the file `log`; `stop` is the signal that ends it.
+    /// Starts `command` with its output redirected to the file `log`. `stop` is the signal that stops it.
     ///
-    /// The parent-death signal is tied to the *thread* that starts a program: call this on one that lasts as long as
-    /// the demo, not on one of a pool.
+    /// The parent-death signal is tied to the *thread* that starts a program, so call this function on a thread that
+    /// lives as long as the demo, and not on a pool thread.
     pub fn spawn(name: &str, mut command: Command, log: PathBuf, stop: Signal) -> io::Result<Child> {
         let output = File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        // Ctrl-C on a terminal goes to a whole group of processes; this one is to be stopped by us, in order.
+        // Ctrl-C signals the whole process group. A separate group lets the demo stop its programs in the right order.
         command.process_group(0);
         #[cfg(target_os = "linux")]
         // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl is a bare system call.
@@ -58,22 +58,22 @@ impl Child {
         self.process.id()
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status if the program has exited.
     fn ended(&mut self) -> Option<ExitStatus> {
         self.process.try_wait().ok().flatten()
     }
 
-    /// An error that quotes the end of its log.
+    /// Returns an error that quotes the end of the program's log.
     pub fn failure(&self, what: &str) -> CommandError {
         CommandError::new(exit::FOUND, format!("{} {what}; its log ends with:\n{}", self.name, tail(&self.log)), "")
     }
 
-    /// Fails if it is no longer running.
+    /// Fails if the program is no longer running.
     pub fn check(&mut self) -> CommandResult {
         self.ended().map_or(Ok(()), |status| Err(self.failure(&format!("exited ({status})"))))
     }
 
-    /// Waits until it exits with 0.
+    /// Waits until the program exits, and fails unless its exit code is 0.
     pub async fn wait_success(&mut self) -> CommandResult {
         let started = Instant::now();
         while started.elapsed() < WAIT_AT_MOST {
@@ -86,7 +86,7 @@ impl Child {
         Err(self.failure(&format!("did not exit within {WAIT_AT_MOST:?}")))
     }
 
-    /// Waits until `not_ready` has no more reason to give, and shows that reason meanwhile.
+    /// Waits until `not_ready` returns `None`, and periodically prints the reason that it returns until then.
     pub async fn wait_ready(&mut self, screen: &Screen, not_ready: impl AsyncFn() -> Option<String>) -> CommandResult {
         let (started, mut reported) = (Instant::now(), Instant::now());
         while let Some(reason) = not_ready().await {
@@ -104,16 +104,16 @@ impl Child {
     }
 
     pub fn signal(&mut self, signal: Signal) {
-        // A process that has been waited for is gone, and its number may be somebody else's.
+        // After a process has been reaped, its id may belong to another process.
         if self.ended().is_none()
             && let Ok(pid) = libc::pid_t::try_from(self.process.id())
         {
-            // SAFETY: no memory is involved.
+            // SAFETY: kill takes no pointers.
             unsafe { libc::kill(pid, signal) };
         }
     }
 
-    /// Kills it without asking, and waits until it is gone.
+    /// Kills the program, and waits until it has exited.
     pub fn kill(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -133,7 +133,7 @@ impl Drop for Child {
     }
 }
 
-/// The last lines of the file, each indented.
+/// Returns the last lines of the file, indented.
 fn tail(log: &Path) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     const TAIL_BYTES: u64 = 64 << 10;
@@ -151,7 +151,7 @@ fn tail(log: &Path) -> String {
     }
 }
 
-/// A command without the variables that begin with `prefixes`: the user set those for their own servers and relay.
+/// Returns a command without the variables that begin with `prefixes`, which the user has set for other servers.
 pub fn command(program: &Path, prefixes: &[&str]) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {

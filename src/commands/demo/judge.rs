@@ -1,54 +1,53 @@
-//! What was written, what has arrived, and whether that is what walpost promises. Pure: it is told everything, and knows
-//! no clock, no Postgres and no Kafka.
+//! Compares the rows that the demo wrote with the messages that arrived. It performs no I/O and reads no clock.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// An outbox row that the writer has written.
+/// An outbox row that the demo has written.
 #[derive(Clone, Debug)]
 pub struct WrittenRow {
-    /// `message_id`.
+    /// The row's `message_id`.
     pub id: String,
-    /// `aggregate_id`: the record's key.
+    /// The row's `aggregate_id`, which becomes the record's key.
     pub key: String,
     pub event: String,
-    /// When its COMMIT, or its ROLLBACK, was sent.
+    /// The time at which the COMMIT or ROLLBACK was sent.
     pub at: Instant,
 }
 
-/// What an arriving message is.
+/// The classification of an arriving message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArrivalKind {
-    /// It was committed, so long ago.
+    /// The message is the first copy of a row that was committed `wait` ago.
     New {
         wait: Duration,
     },
-    /// It arrived before.
+    /// The message has arrived before.
     Duplicate,
-    /// A later message of its key arrived first.
+    /// A later message with the same key arrived first.
     OutOfOrder,
     RolledBack,
-    /// Its `id` was never written, or is missing.
+    /// The message has no `id`, or an id that was never written.
     Unknown,
     WrongKey,
 }
 
-/// Among which messages a latency counts.
+/// Determines in which statistic a message's latency is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LatencyClass {
     Normal,
-    /// A relay that was killed held it up.
+    /// The restart of the relay delayed the message.
     Delayed,
-    /// Not at all: the first one waits for its topic to be made.
+    /// The first message is not counted, because it waits for its topic to be created.
     First,
 }
 
-/// Matches arrivals with what was written.
+/// Matches arriving messages with the rows that were written.
 #[derive(Default)]
 pub struct DeliveryLedger {
-    /// In commit order: there is one writer.
+    /// The committed rows, which are in commit order because there is only one writer.
     committed: Vec<WrittenRow>,
-    /// Of `committed`, by id.
+    /// The index of each row in `committed`, by id.
     indices: HashMap<String, usize>,
     rolled_back: HashSet<String>,
     arrived: HashSet<usize>,
@@ -59,7 +58,7 @@ pub struct DeliveryLedger {
     delayed: Vec<Duration>,
 }
 
-/// How it went.
+/// The summary of what was written and what arrived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeliveryReport {
     pub committed: usize,
@@ -70,11 +69,11 @@ pub struct DeliveryReport {
     pub rolled_back_arrived: usize,
     pub unknown: usize,
     pub wrong_key: usize,
-    /// First arrivals only are counted above. A repeat breaks no promise: after a kill some may come.
+    /// The number of duplicates. They violate no guarantee, and are not included in the counts above.
     pub repeated: usize,
-    /// Of the messages that were not held up by a kill.
+    /// The latency of the messages that the restart did not delay.
     pub latency: Option<Latency>,
-    /// How many were held up, and for how long at most.
+    /// The number of messages that the restart delayed.
     pub delayed: usize,
     pub delay_max: Duration,
 }
@@ -87,18 +86,18 @@ pub struct Latency {
 }
 
 impl DeliveryLedger {
-    /// A row whose COMMIT is about to be sent. Must be told before the row can arrive.
+    /// Records a row whose COMMIT is about to be sent. It must be called before the row can arrive.
     pub fn committed(&mut self, row: WrittenRow) {
         self.indices.insert(row.id.clone(), self.committed.len());
         self.committed.push(row);
     }
 
-    /// A row whose ROLLBACK is about to be sent.
+    /// Records a row whose ROLLBACK is about to be sent.
     pub fn rolled_back(&mut self, row: WrittenRow) {
         self.rolled_back.insert(row.id);
     }
 
-    /// A message has arrived. `pace` is asked for the pace of one that was committed at that time.
+    /// Records an arriving message. `pace` returns the latency class for a given commit time.
     pub fn arrived(
         &mut self,
         id: Option<&str>,
@@ -140,12 +139,12 @@ impl DeliveryLedger {
         }
     }
 
-    /// How many were committed.
+    /// Returns the number of committed rows.
     pub fn written(&self) -> usize {
         self.committed.len()
     }
 
-    /// How many were committed and have not arrived.
+    /// Returns the number of committed rows that have not arrived.
     pub fn missing(&self) -> usize {
         self.committed.len() - self.arrived.len()
     }
@@ -173,7 +172,7 @@ impl DeliveryLedger {
 }
 
 impl DeliveryReport {
-    /// What is not as promised; empty when all is.
+    /// Describes each violation of a guarantee.
     pub fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         if self.committed == 0 {
@@ -193,7 +192,7 @@ impl DeliveryReport {
     }
 }
 
-/// The nearest rank of sorted values.
+/// Returns a percentile of sorted values, by the nearest-rank method.
 fn percentile(sorted: &[Duration], percent: usize) -> Option<Duration> {
     sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).copied()
 }

@@ -1,5 +1,5 @@
-//! The application that the demo plays: orders are placed, paid and shipped, each step in one transaction with its event.
-//! Every seventh transaction is rolled back, and its step comes again in the next one.
+//! Simulates the demo's application, in which orders are placed, paid and shipped. Each step is one transaction that
+//! also writes an event. Every seventh transaction is rolled back, and the next transaction repeats its step.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::postgres::{Session, SqlError};
 use super::judge::WrittenRow;
 use super::screen::Screen;
 
-/// The statement that makes the table of the business.
+/// The statement that creates the application's table.
 pub const ORDERS_TABLE: &str = "\
 CREATE TABLE orders (
     id     bigint PRIMARY KEY,
@@ -20,7 +20,7 @@ CREATE TABLE orders (
     status text NOT NULL
 );";
 
-/// Where the events of orders go, by walpost's default template.
+/// The topic of the orders' events under the default template.
 pub const TOPIC: &str = "outbox.event.order";
 
 const PLACE: &str = "INSERT INTO orders (id, total, status) VALUES ($1, $2::text::numeric, $3)";
@@ -32,10 +32,10 @@ RETURNING message_id::text";
 
 const BETWEEN: Duration = Duration::from_millis(100);
 const ROLLED_BACK_EVERY: usize = 7;
-/// Orders that are open at the same time.
+/// The number of orders that are open at the same time.
 const OPEN_MAX: usize = 5;
 
-/// Its transaction is about to end.
+/// Announces that the transaction of a row is about to commit or roll back.
 #[derive(Debug)]
 pub enum TransactionEnd {
     Commit(WrittenRow),
@@ -85,7 +85,7 @@ impl OrderChange {
     }
 }
 
-/// The shop.
+/// Writes the orders and their events.
 pub struct OrderWriter {
     next_id: i64,
     open: VecDeque<OrderChange>,
@@ -96,14 +96,14 @@ impl OrderWriter {
         OrderWriter { next_id: 1001, open: VecDeque::new() }
     }
 
-    /// What happens next.
+    /// Returns the next step, without applying it.
     fn next(&self) -> OrderChange {
         match self.open.front() {
             Some(order) if self.open.len() >= OPEN_MAX => {
                 let status = if order.status == OrderStatus::Placed { OrderStatus::Paid } else { OrderStatus::Shipped };
                 OrderChange { status, ..order.clone() }
             }
-            // Any amount will do, as long as the orders differ.
+            // The amount is arbitrary, and only has to differ between orders.
             _ => OrderChange {
                 id: self.next_id,
                 cents: 1_990 + self.next_id * 7_919 % 20_000,
@@ -112,7 +112,7 @@ impl OrderWriter {
         }
     }
 
-    /// It has happened.
+    /// Applies a step that was committed.
     fn done(&mut self, step: OrderChange) {
         match step.status {
             OrderStatus::Placed => self.next_id += 1,
@@ -123,7 +123,7 @@ impl OrderWriter {
         }
     }
 
-    /// Runs one transaction as a user would type it, and shows it.
+    /// Runs one transaction as a user would type it, and prints its SQL.
     pub async fn example(&mut self, session: &Session, screen: &Screen) -> CommandResult<WrittenRow> {
         let step = self.next();
         let sql = format!(
@@ -149,8 +149,8 @@ impl OrderWriter {
         Ok(written)
     }
 
-    /// Runs so many transactions, one after the other at a steady pace. Each is announced before its end is sent, so that
-    /// the receiver knows a message before it can arrive. The last one commits.
+    /// Runs the given number of transactions at a steady rate, of which the last always commits. Each transaction is
+    /// announced on `endings` before it ends, so that the receiver knows a message before it can arrive.
     pub async fn write_orders(
         &mut self,
         session: &Session,
@@ -167,7 +167,7 @@ impl OrderWriter {
             let row = session.query_one(EVENT, &[&step.key(), &step.event(), &step.payload()]).await?;
             let id = row.try_get(0)?;
             let written = WrittenRow { id, key: step.key(), event: step.event(), at: Instant::now() };
-            // A receiver that is gone does not await the result either.
+            // If the receiver was dropped, the demo is ending anyway.
             if n % ROLLED_BACK_EVERY == 0 && n < transactions {
                 let _ = endings.send(TransactionEnd::Rollback(written)).await;
                 session.batch_execute("ROLLBACK").await?;

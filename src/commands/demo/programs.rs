@@ -1,5 +1,6 @@
-//! Which programs the demo has: Postgres' own from `PG_BINDIR`, the PATH or a distribution's folders; Kafka's jars from
-//! `KAFKA_CLASSPATH`, with a Java that is new enough. Fetches nothing: `make demo` does, and sets both variables.
+//! Finds the server programs for the demo. Postgres comes from `PG_BINDIR`, the PATH or a distribution's directories,
+//! and Kafka comes from `KAFKA_CLASSPATH`. This module downloads nothing; `make demo` does that, and sets both
+//! variables.
 
 use std::env;
 use std::ffi::OsString;
@@ -10,25 +11,25 @@ use std::process::Command;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::subprocess::output_limited;
 
-/// The oldest Postgres that walpost relays from.
+/// The oldest major version of Postgres that walpost supports.
 const POSTGRES_MIN: u32 = 14;
-/// The oldest Java that Kafka 4's broker runs on.
+/// The oldest version of Java that a Kafka 4 broker supports.
 const JAVA_MIN: u32 = 17;
 
-/// Postgres' programs.
+/// An installation of Postgres.
 #[derive(Clone, Debug)]
 pub struct PostgresPrograms {
     pub bindir: PathBuf,
-    /// `17.11`
+    /// The version, such as `17.11`.
     pub version: String,
 }
 
-/// A Java and the jars of a broker.
+/// A Java runtime and the jars of a Kafka broker.
 #[derive(Clone, Debug)]
 pub struct KafkaPrograms {
     pub java: PathBuf,
     pub classpath: OsString,
-    /// `4.3.1`, if the jars tell.
+    /// The version, such as `4.3.1`, if the names of the jars contain it.
     pub version: Option<String>,
 }
 
@@ -45,7 +46,7 @@ impl PostgresPrograms {
                 return Err(unusable(format!("PG_BINDIR is {}, which does not contain `postgres` and `initdb`", named.display())));
             }
             None => on_path("postgres")
-                // A link in a folder of links says little; the programs lie beside each other where it points to.
+                // The entry on the PATH may be a symbolic link, and `initdb` is next to the link's target.
                 .and_then(|postgres| Some(fs::canonicalize(postgres).ok()?.parent()?.to_owned()))
                 .filter(|folder| has_postgres(folder))
                 .or_else(packaged)
@@ -64,7 +65,7 @@ impl PostgresPrograms {
 }
 
 impl KafkaPrograms {
-    /// Finds them, or says why there are none.
+    /// Finds Java and the jars, or returns the reason why they are unavailable.
     pub fn find() -> Result<KafkaPrograms, String> {
         let classpath = env_value("KAFKA_CLASSPATH")
             .ok_or("KAFKA_CLASSPATH does not name the jars of a broker (`make demo` downloads them)")?;
@@ -73,7 +74,7 @@ impl KafkaPrograms {
         let java = java.or_else(|| on_path("java")).ok_or("Java is not on the PATH (`make deps` installs it)")?;
         let output = output_limited(Command::new(&java).arg("-version"));
         let output = output.map_err(|error| format!("cannot start {}: {error}", java.display()))?;
-        // Java tells its version on standard error.
+        // Java prints its version on standard error.
         match java_major(&String::from_utf8_lossy(&output.stderr)) {
             Some(major) if major < JAVA_MIN => {
                 return Err(format!("Java {major} is installed, but Kafka 4 needs Java {JAVA_MIN} (`make deps` installs it)"));
@@ -97,7 +98,7 @@ fn on_path(program: &str) -> Option<PathBuf> {
     env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(program)).find(|path| path.is_file())
 }
 
-/// The newest Postgres among a distribution's packages.
+/// Returns the directory of the newest Postgres that is installed from a distribution's packages.
 fn packaged() -> Option<PathBuf> {
     let debian =
         folders("/usr/lib/postgresql").filter_map(|folder| Some((number(folder.file_name()?.to_str()?)?, folder)));
@@ -119,19 +120,19 @@ fn leading_number(text: &str) -> Option<u32> {
     number(text.split(|c: char| !c.is_ascii_digit()).next()?)
 }
 
-/// `17.11` of `postgres (PostgreSQL) 17.11 (Debian 17.11-1)`.
+/// Extracts `17.11` from `postgres (PostgreSQL) 17.11 (Debian 17.11-1)`.
 fn postgres_version(text: &str) -> Option<String> {
     let after = text.split_once("(PostgreSQL)")?.1;
     after.split_whitespace().next().map(str::to_owned)
 }
 
-/// 17 of `openjdk version "17.0.15" 2025-04-15`, 8 of `java version "1.8.0_392"`.
+/// Extracts 17 from `openjdk version "17.0.15" 2025-04-15`, and 8 from `java version "1.8.0_392"`.
 fn java_major(text: &str) -> Option<u32> {
     let version = text.split_once("version \"")?.1;
     leading_number(version.strip_prefix("1.").unwrap_or(version))
 }
 
-/// `4.3.1`, of the client's jar in a folder of jars (`folder/*`) or a jar by itself.
+/// Extracts the version from the name of the client's jar. `entry` is a jar, or a directory of jars (`directory/*`).
 fn kafka_version(entry: &Path) -> Option<String> {
     let version = |path: &Path| {
         let name = path.file_name()?.to_str()?.strip_prefix("kafka-clients-")?.strip_suffix(".jar")?;

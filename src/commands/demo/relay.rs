@@ -1,4 +1,4 @@
-//! The relay of the demo: this same program as a child, `walpost run`, so that what is shown is what a user runs.
+//! Starts the demo's relay as a child process, `walpost run`, so that the demo shows what a user would run.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::commands::CommandResult;
 use crate::config::Http;
 use crate::status::client::{TIMEOUT, request_status};
 
-/// How the relay is started.
+/// The arguments with which the demo starts and restarts the relay.
 pub struct RelayLauncher<'a> {
     pub postgres: &'a Postgres,
     pub brokers: String,
@@ -24,7 +24,7 @@ impl RelayLauncher<'_> {
         [format!("run --setup --database-url {}", postgres.url), format!("--brokers {brokers} --http {http}")]
     }
 
-    /// As a user would type it.
+    /// Returns the command line as a user would type it.
     pub fn command_line(&self) -> String {
         let arguments = self.arguments().join(" \\\n      ");
         format!("$ walpost {arguments}\n# the password is in the environment, as WALPOST_POSTGRES_PASSWORD")
@@ -38,7 +38,7 @@ impl RelayLauncher<'_> {
         Child::spawn("the relay", command, self.log.clone(), libc::SIGKILL).map_err(failed("cannot start the relay"))
     }
 
-    /// Why the relay is not ready, if it is not.
+    /// Returns the reason why the relay is not ready, or `None` if it is ready.
     pub async fn not_ready(&self) -> Option<String> {
         match request_status(&Http { listen: Some(self.http), ..Http::default() }, TIMEOUT).await {
             Ok(response) => (!response.status.state.is_ready()).then(|| response.status.reason().to_owned()),

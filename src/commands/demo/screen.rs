@@ -1,4 +1,4 @@
-//! What the demo prints: steps with the seconds since its start, SQL, and one row for each message.
+//! Prints the demo's output: timestamped steps, SQL, and a table with one row for each message.
 
 use std::cell::Cell;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -8,7 +8,7 @@ use crate::kafka::reader::ConsumedRecord;
 
 const PAYLOAD_WIDTH: usize = 40;
 
-/// Standard output.
+/// The demo's standard output.
 pub struct Screen {
     started: Instant,
     styled: bool,
@@ -16,7 +16,7 @@ pub struct Screen {
     heading_shown: Cell<bool>,
 }
 
-/// SGR codes of the terminal.
+/// The terminal's SGR codes.
 enum Style {
     Bold = 1,
     Dim = 2,
@@ -35,7 +35,7 @@ impl Screen {
         }
     }
 
-    /// Lines as they are.
+    /// Prints text without a style.
     pub fn print(&self, text: &str) -> io::Result<()> {
         writeln!(io::stdout().lock(), "{text}")
     }
@@ -44,24 +44,24 @@ impl Screen {
         self.print(&format!("\n{}", self.style(Style::Bold, text)))
     }
 
-    /// Something has happened.
+    /// Prints a step with the seconds since the start.
     pub fn step(&self, text: &str) -> io::Result<()> {
         self.print(&format!("{:>6.1} s  {text}", self.started.elapsed().as_secs_f64()))
     }
 
-    /// Lines that must not be overlooked.
+    /// Prints a highlighted block.
     pub fn warning(&self, text: &str) -> io::Result<()> {
         let lines: Vec<String> = text.lines().map(|line| self.style(Style::Yellow, &format!("  ! {line}"))).collect();
         self.print(&format!("\n{}\n", lines.join("\n")))
     }
 
-    /// SQL or a command line.
+    /// Prints SQL or a command line.
     pub fn code(&self, text: &str) -> io::Result<()> {
         let lines: Vec<String> = text.trim_end().lines().map(|line| format!("    {line}")).collect();
         self.print(&self.style(Style::Dim, &lines.join("\n")))
     }
 
-    /// A message has arrived, `wait` after its commit.
+    /// Prints the table row for a message that arrived `wait` after its commit.
     pub fn row(&self, arrival: &ConsumedRecord, wait: Option<Duration>, note: &str) -> io::Result<()> {
         if !self.heading_shown.replace(true) {
             let heading = table_row(["time", "topic", "part", "key", "event", "payload", "commit to", ""]);
@@ -79,12 +79,12 @@ impl Screen {
         self.print(row.trim_end())
     }
 
-    /// Something between the rows of the table.
+    /// Prints a note between the rows of the table.
     pub fn note(&self, text: &str) -> io::Result<()> {
         self.print(&self.style(Style::Dim, &self.between(text)))
     }
 
-    /// As [`Screen::note`], for what must not be overlooked.
+    /// Prints a highlighted note between the rows of the table.
     pub fn important_note(&self, text: &str) -> io::Result<()> {
         self.print(&self.style(Style::Yellow, &self.between(text)))
     }
@@ -93,7 +93,7 @@ impl Screen {
         format!("{:>7.2}  {text}", self.started.elapsed().as_secs_f64())
     }
 
-    /// The result.
+    /// Prints the final result.
     pub fn verdict(&self, good: bool, text: &str) -> io::Result<()> {
         self.print(&self.style(if good { Style::Green } else { Style::Red }, text))
     }
@@ -104,7 +104,7 @@ impl Screen {
     }
 }
 
-/// `6 ms`, `6.3 s`.
+/// Formats a duration as `6 ms` or `6.3 s`.
 pub fn milliseconds(duration: Duration) -> String {
     match duration.as_millis() {
         0 => "<1 ms".to_owned(),
@@ -123,7 +123,7 @@ fn text(bytes: Option<&[u8]>) -> String {
     bytes.map_or_else(|| "-".to_owned(), |bytes| String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// At most `width` characters of one line; nothing in it moves a terminal's cursor.
+/// Truncates text to `width` characters, and replaces control characters.
 fn shortened(text: &str, width: usize) -> String {
     let is_cut = text.chars().nth(width).is_some();
     let kept = text.chars().take(width - usize::from(is_cut)).map(|c| if c.is_control() { '.' } else { c });

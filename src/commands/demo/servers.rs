@@ -1,5 +1,5 @@
-//! The servers of the demo: a Postgres, and a Kafka or its stand-in, on free ports of the loopback, with their data in a
-//! temporary folder. All of it is gone when the values are dropped.
+//! Starts the demo's servers on free loopback ports, with their data in a temporary directory. Dropping the values
+//! stops the servers and deletes the data.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -22,12 +22,12 @@ use super::failed;
 use super::programs::{KafkaPrograms, PostgresPrograms};
 use super::screen::Screen;
 
-/// Below the range from which the kernel takes source ports, so that no outgoing connection can be there first.
+/// These ports are below the kernel's ephemeral range, so an outgoing connection cannot take one of them.
 const PORTS: std::ops::Range<u16> = 20_000..30_000;
-/// A cluster's id is 16 bytes in base64. This one lives for half a minute.
+/// A cluster id consists of 16 bytes in base64. The demo's cluster is short-lived, so a constant is enough.
 const KAFKA_CLUSTER_ID: &str = "walpostDemoClusterAAAA";
 
-/// A temporary folder. Dropped, it is deleted with all that is in it: drop what writes to it first.
+/// A temporary directory that is deleted when this value is dropped. Stop the processes that write to it first.
 pub struct TempDir {
     path: PathBuf,
 }
@@ -35,7 +35,7 @@ pub struct TempDir {
 impl TempDir {
     pub fn create() -> CommandResult<TempDir> {
         let path = std::env::temp_dir().join(format!("walpost-demo-{}-{:08x}", std::process::id(), random() as u32));
-        // Readable, because Postgres may run as another user; its own data are readable to that user only.
+        // Postgres may run as another user, who must be able to enter the directory. Its data directory is private.
         fs::DirBuilder::new().mode(0o755).create(&path).map_err(failed(format!("cannot create {}", path.display())))?;
         Ok(TempDir { path })
     }
@@ -51,16 +51,16 @@ impl Drop for TempDir {
     }
 }
 
-/// A running Postgres.
+/// A running Postgres server.
 pub struct Postgres {
-    /// Without the password.
+    /// The connection string, without the password.
     pub url: String,
     pub password: Secret,
     _child: Child,
 }
 
 impl Postgres {
-    /// Makes a database cluster and starts it; returns when it takes connections.
+    /// Creates a database cluster, starts it, and waits until it accepts connections.
     pub async fn start(programs: &PostgresPrograms, folder: &TempDir, screen: &Screen) -> CommandResult<Postgres> {
         let version = &programs.version;
         screen.step(&format!("Postgres {version}: creating a database cluster (initdb)"))?;
@@ -83,9 +83,9 @@ impl Postgres {
             postgres.args(["-c", setting]);
         }
         postgres.args(["-c", &format!("port={port}")]);
-        // SIGQUIT: at once, but with its own children.
+        // SIGQUIT stops Postgres and its child processes immediately.
         let mut child = spawn(postgres, "postgres", folder, SIGQUIT, owner.as_ref())?;
-        // Postgres writes its state into this file, as pg_ctl knows.
+        // Postgres writes its state to this file, which pg_ctl also reads.
         let state = data.join("postmaster.pid");
         let not_ready = async || {
             let state = fs::read_to_string(&state).unwrap_or_default();
@@ -97,18 +97,18 @@ impl Postgres {
     }
 }
 
-/// Where records go.
+/// The broker that receives the demo's records.
 pub enum Broker {
     Kafka {
         port: u16,
         _child: Child,
     },
-    /// Not a Kafka.
+    /// librdkafka's mock broker, which is used if Kafka is not installed.
     StandIn(MockBroker),
 }
 
 impl Broker {
-    /// Starts a Kafka, or where there are no programs for one the stand-in, and says so.
+    /// Starts Kafka. If Kafka is not installed, it starts the mock broker and prints a warning.
     pub async fn start(folder: &TempDir, screen: &Screen) -> CommandResult<Broker> {
         match KafkaPrograms::find() {
             Ok(programs) => Broker::kafka(&programs, folder, screen).await,
@@ -137,7 +137,7 @@ impl Broker {
 
         let java = || {
             let mut java = program(&programs.java, &home, None);
-            // A start is worth more than speed here.
+            // These options favor a fast start over throughput.
             java.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", "-Xmx512m", "-cp"]);
             java.arg(&programs.classpath);
             java
@@ -148,12 +148,12 @@ impl Broker {
 
         let mut kafka = java();
         kafka.arg("kafka.Kafka").arg(&file);
-        // Its data go with it, so it need not be asked to end in order.
+        // The data is deleted afterwards, so the broker does not need a graceful shutdown.
         let mut child = spawn(kafka, "kafka", folder, SIGKILL, None)?;
         let brokers = format!("127.0.0.1:{port}");
         let not_ready = async || {
             let brokers = brokers.clone();
-            // The port is open before the broker answers; asked too early, the client would wait and try again.
+            // A client that connects before the port is open would back off, so the port is probed first.
             let answers = tokio::net::TcpStream::connect(&brokers).await.is_ok()
                 && tokio::task::spawn_blocking(move || reader::answers(&brokers)).await.unwrap_or(false);
             (!answers).then(|| "still starting".to_owned())
@@ -163,7 +163,7 @@ impl Broker {
         Ok(Broker::Kafka { port, _child: child })
     }
 
-    /// For `--brokers`.
+    /// Returns the value for `--brokers`.
     pub fn brokers(&self) -> String {
         match self {
             Broker::Kafka { port, .. } => format!("127.0.0.1:{port}"),
@@ -196,7 +196,7 @@ fn server_properties(home: &Path, port: u16, controller: u16) -> String {
     )
 }
 
-/// The user that Postgres runs as if we are root, which it refuses.
+/// The user that runs Postgres if the demo runs as root, because Postgres refuses to run as root.
 struct SystemUser {
     name: String,
     uid: u32,
@@ -212,7 +212,7 @@ impl SystemUser {
         is_root.then(|| ["postgres", "nobody"].iter().find_map(|name| SystemUser::parse(&users, name)))?
     }
 
-    /// Of `name:x:uid:gid:...`.
+    /// Finds a user among lines of the form `name:x:uid:gid:...`.
     fn parse(users: &str, name: &str) -> Option<SystemUser> {
         let fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
         let fields = fields.into_iter().find(|fields| fields.first() == Some(&name))?;
@@ -221,7 +221,8 @@ impl SystemUser {
     }
 }
 
-/// `path`, run in `folder` as `owner`, in English and without the settings of other Postgres and Java programs.
+/// Returns a command that runs `path` in `folder` as `owner`, in the C locale and without the user's variables for
+/// Postgres and Java.
 fn program(path: &Path, folder: &Path, owner: Option<&SystemUser>) -> Command {
     let mut command = child::command(path, &["PG", "KAFKA_", "JAVA_TOOL_OPTIONS"]);
     command.current_dir(folder).env("LC_ALL", "C");
@@ -249,7 +250,8 @@ fn spawn(
     })
 }
 
-/// Creates the folder of Postgres and a random password: every local user reaches the loopback, and a superuser may run programs.
+/// Creates the directory for Postgres and a random password. The password is needed because every local user can reach
+/// the loopback interface, and a superuser can run programs.
 fn create_home(home: &Path, password_file: &Path, owner: Option<&SystemUser>) -> io::Result<Secret> {
     let mut bytes = [0; 16];
     openssl::rand::rand_bytes(&mut bytes)?;
@@ -264,7 +266,8 @@ fn create_home(home: &Path, password_file: &Path, owner: Option<&SystemUser>) ->
     Ok(password)
 }
 
-/// A port that nobody listens on. Somebody else may take it before its user does; a range of ten thousand makes that rare.
+/// Returns a port that is currently free. Another process can take it before it is used, but the large range makes that
+/// unlikely.
 pub fn free_port() -> CommandResult<u16> {
     let size = u64::from(PORTS.end - PORTS.start);
     let candidates = std::iter::repeat_with(|| PORTS.start + (random() % size) as u16).take(100);
@@ -272,7 +275,7 @@ pub fn free_port() -> CommandResult<u16> {
     free.next().ok_or(CommandError::new(exit::UNREACHABLE, format!("no port in {PORTS:?} is free on 127.0.0.1"), ""))
 }
 
-/// Differs from call to call and from process to process; no secret.
+/// Returns a number that differs between calls and between processes. It is not suitable for secrets.
 fn random() -> u64 {
     use std::hash::{BuildHasher as _, RandomState};
     RandomState::new().hash_one(0)

@@ -1,4 +1,4 @@
-//! Whether published rows can be marked or deleted, where the settings ask for it.
+//! Checks that published rows can be marked or deleted, if cleanup is configured.
 
 use super::Check;
 use crate::commands::outbox;
@@ -10,7 +10,7 @@ use crate::table::cleanup::CleanupMode;
 
 const NAME: &str = "after_publish";
 
-/// The check, where there is something to check.
+/// Returns the check, or `None` if no cleanup is configured.
 pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
     let modes = CleanupMode::asked_for(config);
     if modes.is_empty() {
@@ -27,7 +27,7 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
     })
 }
 
-/// The table, or what is in the way.
+/// Returns the name of the table, or the problem that prevents cleanup.
 async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
     let mut table = String::new();
     for mode in modes {
@@ -37,7 +37,7 @@ async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) 
             return Err(format!("the role lacks the privilege to {} {table}", mode.verb()));
         }
     }
-    // Constraints and triggers show only when rows are written, so the running relay is asked as well.
+    // Constraints and triggers fail only when rows are written, so the running relay is asked for its last error.
     let status = request_status(&config.http, TIMEOUT).await.ok().map(|answer| answer.status);
     let status = status.filter(|status| status.slot.name.as_ref().is_none_or(|slot| *slot == config.postgres.slot));
     status.and_then(|status| status.cleanup_error).map_or(Ok(table), |error| Err(format!("the relay reports: {error}")))

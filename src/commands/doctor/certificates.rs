@@ -1,4 +1,4 @@
-//! Certificates that should have been renewed by now.
+//! Checks for certificates that have expired or will expire soon.
 
 use super::Check;
 use crate::commands::certificates::shown;
@@ -7,9 +7,10 @@ use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, Pem};
 use crate::units::human_estimate;
 
-/// One check for each that expires soon, and one for all where none does. None where no certificate is shown.
+/// Returns one check for each certificate that expires soon. If there is none, it returns one passing check, or no
+/// check if no certificate is configured.
 pub(super) fn checks(config: &Config) -> Vec<Check> {
-    // An address that cannot be used is reported by another check.
+    // Another check reports an invalid connection string.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
     let (name, shown) = ("certificates", shown(config, &connector));
     let known: Vec<_> =

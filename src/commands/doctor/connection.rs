@@ -1,4 +1,5 @@
-//! Do the SQL and the replication connection both reach Postgres itself, the same server, and encrypted?
+//! Checks that the SQL connection and the replication connection reach the same Postgres server, directly and with
+//! encryption.
 
 use super::Check;
 use crate::catalog::DatabaseIdentity;
@@ -7,10 +8,10 @@ use crate::diagnosis::ErrorText as _;
 use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
 
-/// A replication connection, tried for real.
+/// The result of opening a replication connection.
 pub type Replication = Result<ReplicationProbe, Box<ConnectError>>;
 
-/// What a replication connection told before it was closed again.
+/// The facts that a test replication connection reported.
 #[derive(Clone, Debug)]
 pub struct ReplicationProbe {
     pub identity: SystemIdentity,
@@ -24,7 +25,7 @@ pub(super) async fn try_replication(connector: &Connector) -> Replication {
     Ok(ReplicationProbe { identity, target: connection.target().to_owned(), tls: connection.is_tls() })
 }
 
-/// The checks when there is no SQL session.
+/// Returns the checks for the case that the SQL connection failed.
 pub fn failed(address: &str, error: &ConnectError, replication: &Replication) -> Vec<Check> {
     let mut checks = vec![Check::fail(
         "connection.sql",
@@ -39,7 +40,7 @@ pub fn failed(address: &str, error: &ConnectError, replication: &Replication) ->
     checks
 }
 
-/// The checks when there is one.
+/// Returns the checks for the case that the SQL connection succeeded.
 pub fn checks(
     address: &str,
     target: &str,
@@ -53,7 +54,7 @@ pub fn checks(
         Err(error) => {
             let mut check = no_replication(error);
             if error.kind() == ErrorKind::NotPermitted {
-                // What gives the right differs between providers.
+                // The way to grant the privilege differs between providers.
                 "see rights.replication".clone_into(&mut check.remedy);
             }
             checks.push(check);
@@ -88,7 +89,7 @@ fn no_replication(error: &ConnectError) -> Check {
             "the connection goes through a pooler, which forwards SQL but not replication",
             "connect directly to Postgres (the provider's \"direct\" or \"session\" endpoint, usually on port 5432)",
         ),
-        // It may pass: what was asked for is allowed, and somebody else has it now.
+        // This is only a warning, because the connection is permitted and a WAL sender may become available.
         ErrorKind::TooManyConnections => {
             Check::warn(name, error.text(), "no WAL sender was available for this check", error.remedy())
         }

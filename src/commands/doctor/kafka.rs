@@ -16,12 +16,12 @@ mod access;
 
 use access::TopicPattern;
 
-/// Further topics are not checked.
+/// At most this many topics are checked.
 const TOPICS_MAX: usize = 20;
-/// One producer writes to all of them, so a few show how it places keys.
+/// One producer writes to all topics, so a few of them show how it assigns keys to partitions.
 const READ_MAX: usize = 3;
 
-/// Runs on its own thread, because each request blocks.
+/// Runs the Kafka checks on a separate thread, because each request blocks.
 pub async fn look(config: &Config) -> Findings {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
@@ -79,7 +79,7 @@ fn check_cluster(config: &Config) -> Findings {
     Findings { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
 }
 
-/// Whether the brokers are those that the checkpoint names. None if either is unknown.
+/// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
 pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option<Check> {
     let (recorded, answering) = (postgres.kafka_cluster_id.as_ref()?, kafka.kafka_cluster_id.as_ref()?);
     let name = "kafka.cluster";
@@ -96,10 +96,10 @@ pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option
     ))
 }
 
-/// The requests that the topic checks need; tests replace it.
+/// The requests that the topic checks make. Tests provide their own implementation.
 trait TopicInspector {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
-    /// Empty if the topic cannot be read.
+    /// Returns recent records, or an empty sample if the topic cannot be read.
     fn sample(&self, config: &Config, topic: &str) -> TopicSample;
     fn access(&self, topic: &str) -> TopicAccess;
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;

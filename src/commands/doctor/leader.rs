@@ -1,4 +1,5 @@
-//! Does the relay that holds the slot publish? Only that relay knows what blocks it, such as a topic that a row names.
+//! Checks that the relay that holds the slot is publishing. Only that relay knows what blocks it, such as a missing
+//! topic that a row names.
 
 use super::Check;
 use crate::status::LeaderStatus;

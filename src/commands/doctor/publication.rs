@@ -1,4 +1,5 @@
-//! Does the publication carry every row and every mapped column of the outbox, and nothing that hurts others?
+//! Checks that the publication includes every row and every mapped column of the outbox, and has no harmful side
+//! effects.
 
 use super::{Check, Outcome};
 use crate::catalog::setup_plan::{alter_locked, altered_by_hand};
@@ -7,21 +8,23 @@ use crate::names::quote_ident;
 use crate::store::shards::reopened;
 use crate::units::counted;
 
-/// The input of the checks.
+/// The facts that the publication checks need.
 #[derive(Clone, Debug)]
 pub struct PublicationInput<'a> {
     pub name: &'a str,
     pub publication: Option<&'a PublicationFacts>,
     pub table: Option<&'a TableFacts>,
-    /// The mapped columns; None: not known.
+    /// The mapped columns, or `None` if they are unknown.
     pub columns: Option<&'a [String]>,
-    /// The SQL that adds what is missing; empty if there is none.
+    /// The SQL that repairs the publication, or an empty string if there is none.
     pub script: String,
-    /// It is to pass the rows of one shard.
+    /// Whether the publication should include only the rows of one shard.
     pub is_shard: bool,
-    /// The settings name a row filter. Whether it is the same one is checked with the judgement of `run`.
+    /// Whether the settings specify a row filter. The check that `run` shares compares it with the publication's
+    /// filter.
     pub wants_filter: bool,
-    /// The checkpoint says that it carried the rows before: some may have been missed, and `setup` leaves that to the operator.
+    /// Whether the publication has changed since the checkpoint. Rows may then be missing, so `setup` leaves the
+    /// decision to the operator.
     pub is_changed: bool,
 }
 
@@ -53,7 +56,7 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
     checks
 }
 
-/// The statements of the plan for the publication, if it has some.
+/// Returns a remedy with the repair script, or `otherwise` if there is no script.
 fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
     match (input.script.as_str(), input.is_changed) {
         ("", _) => otherwise.to_owned(),
@@ -139,7 +142,8 @@ fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> C
     }
 }
 
-/// Tables that inherit by hand, as chunks of time-series extensions: each must be published by itself.
+/// Checks the tables that inherit from the outbox, such as the chunks of a time-series extension. Each of them must be
+/// in the publication.
 fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check> {
     let (check, count) = ("publication.children", counted(table.children.len() as u64, "table"));
     match publication.unpublished_children(table) {
@@ -148,7 +152,8 @@ fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check>
     }
 }
 
-/// A row filter blocks only its own columns, and is there because the user wants it, so only a column list is a warning.
+/// Checks whether the publication blocks schema changes. Only a column list causes a warning, because a row filter is
+/// deliberate and blocks changes only to its own columns.
 fn migrations(publication: &PublicationFacts, name: &str) -> Option<Check> {
     let (check, blocked) = ("publication.migrations", publication.blocked_migrations()?);
     if !publication.has_column_list {
@@ -171,7 +176,7 @@ fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
     )
 }
 
-/// What it publishes beyond the outbox's inserts.
+/// Checks whether the publication includes more than the inserts into the outbox.
 fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
     let check = "publication.only_inserts";
     let surplus = publication.surplus_operations();

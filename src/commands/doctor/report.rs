@@ -1,4 +1,4 @@
-//! The result of each check, and the report as text and as JSON.
+//! Defines the result of a check, and formats the report as text or JSON.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -12,11 +12,11 @@ use crate::units::counted;
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     Ok,
-    /// It works, but has a risk.
+    /// walpost works, but there is a risk.
     Warn,
-    /// It does not work, or will lose rows or hurt the database.
+    /// walpost does not work, or it will lose rows or harm the database.
     Fail,
-    /// It could not be checked.
+    /// The check could not run.
     Skip,
 }
 
@@ -34,13 +34,13 @@ impl Outcome {
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// `concern.thing`, stable: scripts look for it.
+    /// The name, in the form `subject.detail`. It is stable, because scripts depend on it.
     pub name: &'static str,
     pub outcome: Outcome,
     pub saw: String,
-    /// Empty if the check passed.
+    /// Why the finding matters. It is empty if the check passed.
     pub why: String,
-    /// The statement or setting that fixes it; empty if the check passed.
+    /// The statement or setting that fixes the problem. It is empty if the check passed.
     pub remedy: String,
 }
 
@@ -76,11 +76,11 @@ impl Check {
     }
 }
 
-/// What was found at one of the two ends.
+/// The checks of either Postgres or Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     pub checks: Vec<Check>,
-    /// The id of the Kafka cluster: the one that answers, or the one that the checkpoint names.
+    /// The id of the Kafka cluster, as the brokers report it or as the checkpoint records it.
     pub kafka_cluster_id: Option<String>,
 }
 
@@ -90,14 +90,14 @@ impl From<Vec<Check>> for Findings {
     }
 }
 
-/// All checks.
+/// The results of all checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub checks: Vec<Check>,
 }
 
 impl Report {
-    /// Whether the exit code is 1.
+    /// Returns whether any check failed.
     pub fn failed(&self) -> bool {
         self.count(Outcome::Fail) > 0
     }
@@ -110,7 +110,7 @@ impl Report {
         serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
     }
 
-    /// For people: the checks that passed, and then the problems, with failures last so that they stay on the screen.
+    /// Writes the report as text. Failures come last, so that they stay on the screen.
     pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let mut sorted = self.clone();
         let order = [Outcome::Ok, Outcome::Skip, Outcome::Warn, Outcome::Fail];
@@ -120,8 +120,8 @@ impl Report {
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
     }
 
-    /// One line for each check, followed by the reason and the remedy. A problem that was found several times, such as for each topic,
-    /// is printed once with all its findings.
+    /// Writes one line for each check, followed by its reason and remedy. A problem that was found several times, for
+    /// example for each topic, is written once with all its findings.
     pub fn lines(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let width = self.checks.iter().map(|check| check.name.len()).max().unwrap_or(0);
         for group in self.groups() {
@@ -138,7 +138,7 @@ impl Report {
         Ok(())
     }
 
-    /// No group is empty.
+    /// Groups the checks that report the same problem. No group is empty.
     fn groups(&self) -> Vec<Vec<&Check>> {
         let mut groups: Vec<Vec<&Check>> = Vec::new();
         for check in &self.checks {
@@ -158,7 +158,7 @@ fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {
     texts.filter(|text| seen.insert(*text)).collect::<Vec<_>>().join("\n")
 }
 
-/// The lines after the first, as far in as the first.
+/// Indents every line except the first.
 fn indented(text: &str, by: usize) -> String {
     text.replace('\n', &format!("\n{:by$}", ""))
 }

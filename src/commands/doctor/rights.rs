@@ -1,4 +1,5 @@
-//! May the role do what a relay does? Replication was tried for real; attributes only explain a failure.
+//! Checks that the role has the privileges that a relay needs. The replication check relies on a real connection, and
+//! uses the role's attributes only to explain a failure.
 
 use super::Check;
 use super::connection::Replication;
@@ -17,7 +18,7 @@ pub fn checks(
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
     checks.push(checkpoint(role, checkpoint_error));
-    // Without walpost's schema that is said already.
+    // The checkpoint check already reports a missing schema.
     if checkpoint_error.is_none() {
         checks.push(park(role));
     }
@@ -56,7 +57,7 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
     )
 }
 
-/// Streaming does not read the table; recovery does.
+/// Checks the privilege to read the table, which recovery needs but streaming does not.
 fn read_table(role: &RoleFacts) -> Option<Check> {
     let name = "rights.table";
     let (usage, select) = (role.table_schema_usage?, role.table_select?);

@@ -1,28 +1,29 @@
-//! Is the server one that can be relayed from, has it room for us, and what will it do to a slot that falls behind?
+//! Checks the server's version and settings, its capacity for another slot, and how it treats a slot that falls behind.
 
 use super::Check;
 use crate::catalog::server::ServerFacts;
 use crate::commands::setup::OLDEST_VERSION;
 use crate::units::{human_bytes, human_estimate};
 
-/// Beyond this, times in the checkpoint and in headers mislead.
+/// A larger clock difference makes latencies and recorded times misleading.
 const SKEW_SECONDS: f64 = 5.0;
-/// What an inactive slot of somebody else may hold before it is worth a warning.
+/// An inactive slot of another program causes a warning if it retains this much WAL.
 const FOREIGN_RETAINED: i64 = 1 << 30;
-/// Feedback goes out every second; a server that gives up sooner than this mistakes a short pause for a dead relay.
+/// walpost sends feedback every second. With a shorter timeout than this, the server mistakes a brief pause for a dead
+/// relay.
 const SENDER_TIMEOUT_MS: i64 = 10_000;
-/// A relay that is stopped for a release or a weekend must find its slot again.
+/// The slot must survive a relay that is stopped for a weekend.
 const IDLE_TIMEOUT_SECONDS: u64 = 3 * 86_400;
 
-/// The input of the checks.
+/// The facts that the server checks need.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerInput<'a> {
     pub server: &'a ServerFacts,
-    /// Our slot's name.
+    /// The name of walpost's slot.
     pub slot: &'a str,
     pub skew_seconds: f64,
     pub skew_error_seconds: f64,
-    /// What the configuration files say of wal_level, where it waits for a restart and the role may see it.
+    /// The value that `wal_level` will have after a restart, if a change is pending and the role may see it.
     pub wal_level_pending: Option<&'a str>,
 }
 
@@ -54,7 +55,7 @@ fn version(server: &ServerFacts) -> Check {
     Check::fail("server.version", saw, "walpost requires PostgreSQL 14 or later", "upgrade the server to 14 or later")
 }
 
-/// Where its remedies come from.
+/// Reports the managed provider, which determines the remedies of the other checks.
 fn provider(server: &ServerFacts) -> Option<Check> {
     let name = server.provider().name()?;
     Some(Check::ok("server.provider", format!("{name}, detected from its roles and settings")))
@@ -128,7 +129,7 @@ fn senders(input: &ServerInput<'_>) -> Check {
     let server = input.server;
     let (used, limit) = (i64::from(server.senders_used), server.number("max_wal_senders").unwrap_or(0));
     let saw = format!("{used} of {limit} WAL senders in use");
-    // A relay that streams has the one it needs.
+    // A relay that is streaming already has its WAL sender.
     if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
         return Check::ok(name, saw);
     }
@@ -150,7 +151,7 @@ fn encoding(server: &ServerFacts) -> Check {
             "this database does not validate text, so rows can contain invalid UTF-8, which reaches Kafka unchanged",
             "make sure that applications write UTF-8, or move to a database with the encoding UTF8",
         ),
-        // Every byte of these has a character in Unicode.
+        // In these encodings, every byte maps to a Unicode character.
         other @ ("LATIN1" | "LATIN2" | "LATIN4" | "LATIN5" | "LATIN6" | "LATIN7" | "LATIN8" | "LATIN9" | "LATIN10"
         | "ISO_8859_5" | "KOI8R" | "KOI8U" | "WIN866" | "WIN1256") => {
             Check::ok(name, format!("{other}, converted to UTF-8 by the server"))
@@ -222,7 +223,8 @@ fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
     Some(Check::warn(name, saw, "if the relay is stopped for longer, its slot is invalidated", remedy))
 }
 
-/// Where the server waits for standbys before it sends to us, a standby that is down looks like silence.
+/// Checks the standbys in `synchronized_standby_slots`. While one of them is down, Postgres silently sends walpost
+/// nothing.
 fn standby_barrier(server: &ServerFacts) -> Option<Check> {
     let name = "server.synchronized_standby_slots";
     let listed = server.setting("synchronized_standby_slots").filter(|listed| !listed.trim().is_empty())?;
@@ -244,7 +246,8 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
     })
 }
 
-/// Commits wait for the named walsenders, or with `*` for any.
+/// Checks `synchronous_standby_names`. Commits wait for the WAL senders that it names, or for any WAL sender if it is
+/// `*`.
 fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
     let name = "server.synchronous_standby_names";
     let standbys = &server.synchronous;
@@ -264,7 +267,7 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
     (!standbys.names.trim().is_empty()).then(|| Check::ok(name, saw))
 }
 
-/// Slots that nobody reads hold WAL for ours, too.
+/// Checks for other inactive slots, whose WAL fills the same disk.
 fn foreign_slots(input: &ServerInput<'_>) -> Option<Check> {
     let (names, heavy): (Vec<&str>, Vec<String>) = (input.server.slots.iter())
         .filter(|slot| !slot.active && slot.name != input.slot)

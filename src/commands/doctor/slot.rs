@@ -1,4 +1,5 @@
-//! Does the slot exist, is it ours, is it intact, who holds it, and how much does it hold?
+//! Checks that the slot exists, belongs to this relay and is intact, and reports its reader and the WAL that it
+//! retains.
 
 use super::{Check, Outcome};
 use crate::catalog::checkpoint::CheckpointState;
@@ -7,16 +8,16 @@ use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
 
-/// Retained WAL beyond this is worth a warning, bound or no bound.
+/// Retaining more WAL than this causes a warning, even if the server has a limit.
 const RETAINED_BYTES: u64 = 10 << 30;
-/// Below this share of the cap, what is left may go in one burst.
+/// If less than one part in this many of the limit remains, one burst of writes can invalidate the slot.
 const LEFT_SHARE: u64 = 5;
-/// A slot that nobody has read for longer was forgotten, or its relay is down.
+/// A slot that is inactive for longer has been forgotten, or its relay is down.
 const IDLE_SECONDS: f64 = 600.0;
-/// Vacuum of the catalogs has been held back for this many transactions.
+/// A `catalog_xmin` that is older than this many transactions causes a warning.
 const XMIN_AGE: i64 = 50_000_000;
 
-/// `open` are the open transactions, oldest first.
+/// Returns the checks of the slot. `open` contains the open transactions, oldest first.
 pub fn checks(seen: &SlotHistory<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<Check> {
     let mut checks = vec![history(seen)];
     let Some(slot) = seen.slot.filter(|slot| slot.lost().is_none()) else { return checks };
@@ -27,7 +28,7 @@ pub fn checks(seen: &SlotHistory<'_>, server: &ServerFacts, open: &[OpenTransact
     checks
 }
 
-/// Whether a relay could stream now: the same judgement that `run` makes.
+/// Checks whether a relay could stream now, with the same logic as `run`.
 fn history(seen: &SlotHistory<'_>) -> Check {
     let name = "slot.position";
     let slot_name = seen.slot_name;
@@ -109,7 +110,7 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let advice = "start the relay, or run `walpost status` to see why it does not confirm its position";
     if slot.wal_status == Some(WalStatus::Unreserved) {
         let why = "the slot exceeds max_slot_wal_keep_size, so the next checkpoint may invalidate it";
-        // Above the cap it holds more than that already.
+        // The slot already retains more than the limit, so the proposal starts from the larger value.
         let more = format!("{}MB", cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20));
         let setting = server.provider().setting("max_slot_wal_keep_size", &more);
         let then = if slot.held_by().is_some() {
@@ -131,7 +132,7 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     Check::ok(name, saw)
 }
 
-/// WAL that is held although everything is confirmed is held by an open transaction, not by the relay.
+/// Checks for WAL that is retained although it is confirmed. The cause is then an open transaction and not the relay.
 fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
     let (retained, lag) = (slot.retained_bytes()?, slot.lag_bytes()?);
     let oldest = open.first()?;

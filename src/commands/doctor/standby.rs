@@ -1,22 +1,22 @@
-//! Would the slot be on a standby that is promoted, and would Kafka then hold nothing that the new primary never had? Judged from
-//! the primary: of a standby's settings it sees what the standby's physical slot shows.
+//! Checks that the slot would survive a failover, and that Kafka would then contain no event that the new primary
+//! lacks. The checks run on the primary, which can infer a standby's settings only from its physical slot.
 
 use super::Check;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
-/// The input of the checks.
+/// The facts that the standby checks need.
 #[derive(Clone, Copy, Debug)]
 pub struct StandbyInput<'a> {
     pub server: &'a ServerFacts,
-    /// Ours, which is not lost.
+    /// walpost's slot, which must not be invalidated.
     pub slot: &'a SlotFacts,
     pub followers: &'a [PhysicalReplica],
 }
 
 pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
     if seen.server.provider().standby_settings("").is_none() {
-        // There, replicas never take over: the server that does has the disk, and all slots on it.
+        // With this provider, a failover moves the disk with all its slots, and never promotes a replica.
         return Vec::new();
     }
     let standbys: Vec<&PhysicalReplica> = seen.followers.iter().filter(|follower| follower.is_standby()).collect();
@@ -55,7 +55,7 @@ fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
     })
 }
 
-/// Whether this standby has what the copy of a slot needs, as far as it shows here.
+/// Checks that a standby is configured to synchronize slots, as far as the primary can tell.
 fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     let name = "standby.settings";
     let who = label(standby);
@@ -66,7 +66,7 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     if !standby.feedback {
         lacks.push("sends no feedback (hot_standby_feedback)");
     }
-    // Without these two nothing is copied; with them, it follows within seconds.
+    // With a physical slot and feedback, a correctly configured standby synchronizes the slot within seconds.
     if lacks.is_empty() && seen.slot.failover && !standby.has_logical_slots {
         lacks.push(
             "has not synchronized a logical slot yet (it needs sync_replication_slots, a dbname in primary_conninfo, and before PostgreSQL 19, wal_level = logical)",
@@ -99,7 +99,8 @@ fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
     })
 }
 
-/// Nothing holds the relay back from publishing what no standby has. A list that is there is looked at with the server's settings.
+/// Warns if `synchronized_standby_slots` is empty, so that the relay can publish rows that no standby has. The server
+/// checks validate a list that is not empty.
 fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check> {
     let listed = server.setting("synchronized_standby_slots")?;
     let slots: Vec<&str> = standbys.iter().filter_map(|standby| standby.slot.as_deref()).collect();

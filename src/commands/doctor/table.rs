@@ -1,4 +1,4 @@
-//! Does the outbox exist, are its rows in the WAL, and do the settings find their columns?
+//! Checks that the outbox table exists, that its rows reach the WAL, and that its columns can be mapped.
 
 use super::{Check, Outcome};
 use crate::catalog::columns::{self, ColumnsError};
@@ -58,7 +58,8 @@ pub fn checks(
     checks
 }
 
-/// The stream has each row as it was inserted. A table with a mark is expected to have one update for each row.
+/// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
+/// for each row.
 pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<Check> {
     let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
@@ -84,7 +85,7 @@ fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Chec
     })
 }
 
-/// Streaming is not subject to row security; a SELECT that silently leaves rows out is.
+/// Checks for row security. It does not affect streaming, but it makes a SELECT silently omit rows.
 fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
     let hidden = table.row_security && !role.bypass_row_security && role.table_owner != Some(true);
     hidden.then(|| {

@@ -1,13 +1,10 @@
-//! The steps of a recovery:
+//! Performs a recovery. It takes the lock, sets the checkpoint's state to `recovering`, and drops the old slot. It then
+//! creates a slot in a transaction, publishes the rows at risk that this transaction sees, waits for Kafka, and writes
+//! the new checkpoint.
 //!
-//! ```text
-//!  lock ▸ the checkpoint says `recovering` ▸ drop the old slot ▸ create a slot, in a transaction
-//!       ▸ read the rows at risk in that transaction, publish them, wait for Kafka ▸ write the new slot's checkpoint
-//! ```
-//!
-//! The transaction's snapshot is the slot's consistent point: a row that committed before it is read from the table, one that
-//! commits after it comes through the slot. The checkpoint keeps the old horizon until the last step, so after an interruption
-//! the next run starts over: rows repeat, none is lost.
+//! The transaction's snapshot corresponds to the slot's consistent point. A row that committed before that point is
+//! read from the table, and a later row comes through the slot. The checkpoint keeps the old horizon until the last
+//! step, so an interrupted recovery starts over. It can duplicate rows, but it cannot lose any.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,12 +30,13 @@ use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
 use crate::units::Lsn;
 
-/// Requests of a relay that has died may reach the brokers for this long.
+/// Requests from a relay that has died can still reach the brokers for this long.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 const SLOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Recovery<'_> {
-    /// `is_recovering` mirrors the checkpoint's state, for a caller that cancels this or gets an error.
+    /// Runs the recovery. It keeps `is_recovering` equal to the checkpoint's state, so that the caller knows that state
+    /// after an error or a cancellation.
     pub(super) async fn execute(
         &self,
         sink: &mut KafkaSink,
@@ -52,7 +50,7 @@ impl Recovery<'_> {
         definition::forget_refused_run(&self.control, self.config, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.config)).await?;
         publisher.keep_receipts(&self.control, self.config, self.receipt_policies(plan).await?).await?;
-        // Wrong settings and missing privileges must show before the slot is dropped.
+        // Invalid settings and missing privileges must be detected before the slot is dropped.
         let mut sources = Vec::new();
         for rows in plan.tables() {
             sources.push((rows, TableSource::new(rows.config, &rows.relation)?));
@@ -84,7 +82,8 @@ impl Recovery<'_> {
         self.print_result(plan, &publisher.tally, new_epoch, console)
     }
 
-    /// A slot from another tool that cannot send every row has no checkpoint yet, and the recovery needs one.
+    /// Stores a checkpoint for a slot that another tool created and that cannot send every row, because the recovery
+    /// needs one.
     async fn save_inferred_checkpoint(&self) -> CommandResult {
         let Ok(None) = checkpoint::read(&self.control, &self.config.postgres.slot).await else { return Ok(()) };
         let database = self.inspect(self.config).await?;
@@ -102,7 +101,7 @@ impl Recovery<'_> {
         Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
     }
 
-    /// Rows that are outside the horizon's scope need receipts, even in a plain table.
+    /// Returns the receipt policy of each table. Rows outside the horizon's scope need receipts, even in a plain table.
     async fn receipt_policies(&self, plan: &RecoveryPlan<'_>) -> CommandResult<Vec<Arc<ReceiptPolicy>>> {
         let mut policies = Vec::new();
         for rows in plan.tables() {
@@ -116,7 +115,7 @@ impl Recovery<'_> {
         Ok(policies)
     }
 
-    /// Takes all existing rows out of the horizon's scope.
+    /// Removes all existing rows from the horizon's scope.
     async fn reset_first_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let (client, outbox) = (&self.control, self.config.postgres.outbox());
         let forgotten = first_rows::forget(client, outbox, None).await;
@@ -133,11 +132,12 @@ impl Recovery<'_> {
     async fn begin(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let control = &self.control;
         checkpoint::make_durable(control).await?;
-        // A backend that waits for a lock must not write the checkpoint long after this process has ended. Where the server's
-        // platform cannot check for that, the backend keeps the recovery's lock, and so cannot disturb another recovery.
+        // A backend that waits for a lock must not write the checkpoint long after this process has exited. If the
+        // server's platform does not support this check, the backend keeps the recovery's lock, so it cannot interfere
+        // with another recovery.
         let _ = control.batch_execute("SET client_connection_check_interval = '2s'").await;
         tracing::info!("{}: publishing from the table {}", plan.reason, plan.first.table.sql());
-        // The earlier publication may have left rows out, so no existing row counts as published any more.
+        // The earlier publication may have omitted rows, so no existing row can be assumed to be published.
         if plan.publication_changed() {
             self.reset_first_rows(plan).await?;
         }
@@ -146,7 +146,8 @@ impl Recovery<'_> {
         if begun { Ok(()) } else { try_again("the checkpoint was changed by another process") }
     }
 
-    /// Returns the new slot's consistent point. `reader` is left in its snapshot, with a lock on each table.
+    /// Recreates the slot, and returns its consistent point. `reader` stays in the slot's snapshot, with a lock on each
+    /// table.
     async fn recreate_slot(&self, plan: &RecoveryPlan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
         let (control, name) = (&self.control, &self.config.postgres.slot);
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
@@ -178,7 +179,7 @@ impl Recovery<'_> {
         Ok(lsn)
     }
 
-    /// Drops the lost or moved slot, or the one that an interrupted recovery created.
+    /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
     async fn drop_slot(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
         let (name, deadline) = (&self.config.postgres.slot, Instant::now() + RELEASE_TIMEOUT);
         while let Some(existing) = slot::facts(&self.control, name).await? {
@@ -188,7 +189,8 @@ impl Recovery<'_> {
                 }
                 Err(held) => return Err(held.into()),
                 Ok(()) => match slot::drop(&self.control, name).await {
-                    // undefined_object is fine: the slot of a recovery that is killed while creating it disappears.
+                    // undefined_object is expected, because a slot disappears if its recovery is killed while creating
+                    // it.
                     Err(error) if error.sqlstate() != Some("42704") => return Err(error.into()),
                     _ => {
                         tracing::info!("slot {name}: dropped the old slot");
@@ -200,7 +202,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Ends only when the new slot, if there is one, can no longer take over.
+    /// Watches the new slot, if there is one, and returns an error as soon as it becomes unusable.
     async fn watch_slot(&self, consistent_point: Option<Lsn>) -> CommandResult<Infallible> {
         let Some(consistent_point) = consistent_point else { return std::future::pending().await };
         loop {
@@ -248,7 +250,7 @@ fn try_again<T>(reason: impl Into<String>) -> CommandResult<T> {
     Err(CommandError::new(exit::TEMPORARY, reason, "run this command again"))
 }
 
-/// Postgres is silent while a statement waits for a lock.
+/// Runs a statement and logs while it is waiting, because Postgres does not report a wait for a lock.
 async fn log_lock_wait<T>(object: &str, statement: impl Future<Output = T>) -> T {
     let (mut statement, mut pause) = (std::pin::pin!(statement), FIRST_PROGRESS);
     loop {

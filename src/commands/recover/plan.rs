@@ -17,15 +17,15 @@ use crate::store::checkpoint::Checkpoint;
 use crate::store::{backlog, shard_layout};
 use crate::table::recovery::{self, RiskUnknown, RowsAtRisk};
 
-/// Which rows are published, and why.
+/// Describes which rows a recovery publishes, and why.
 pub(super) struct RecoveryPlan<'a> {
     pub reason: String,
-    /// The slot is healthy and has been streamed from: only rows from before it are published.
+    /// Whether the slot is kept, because it is healthy and in use. Only rows from before the slot are then published.
     pub keeps_slot: bool,
     pub database: Inspection,
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
-    /// Of `postgres.table`.
+    /// The rows of `postgres.table`.
     pub first: TableRows<'a>,
     others: Vec<TableRows<'a>>,
 }
@@ -35,25 +35,25 @@ impl RecoveryPlan<'_> {
         std::iter::once(&self.first).chain(&self.others)
     }
 
-    /// See [`TableRows::given_up`].
+    /// Returns the sum of [`TableRows::given_up`] for all tables.
     pub fn given_up(&self) -> u64 {
         self.tables().map(|rows| rows.given_up).sum()
     }
 
-    /// Then the earlier publication may have left out rows that are older than those at risk.
+    /// Returns whether the publication has changed. If so, it may have omitted rows that are older than those at risk.
     pub fn publication_changed(&self) -> bool {
         self.checkpoint.fingerprint != self.database.fingerprint
     }
 }
 
-/// What has to be done, with the reason.
+/// Whether rows must be published, with the reason.
 enum RecoveryAction {
     Nothing(String),
     Publish(String),
 }
 
 impl Recovery<'_> {
-    /// None: there is nothing to do, which has been printed.
+    /// Returns the plan. If there is nothing to do, it prints that and returns `None`.
     pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan<'_>>> {
         let (client, slot) = (&self.control, &self.config.postgres.slot);
         if self.args.backfill
@@ -75,7 +75,7 @@ impl Recovery<'_> {
                 RecoveryAction::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
                 RecoveryAction::Publish(reason) => reason,
             };
-            // The session of an interrupted recovery is waited for when the slot is dropped.
+            // After an interrupted recovery, the step that drops the slot waits for that recovery's session.
             let was_interrupted = recovery::is_under_way(database.checkpoint.as_ref());
             let Err(held) = require_free(database.slot.as_ref().filter(|_| !was_interrupted)) else {
                 return self.select_rows(database, reason, is_late && !was_interrupted).await.map(Some);
@@ -96,14 +96,15 @@ impl Recovery<'_> {
         let mut database = database.permitted()?;
         database.usable_table()?;
         refuse_if(database.other_outbox(&self.control, &config.postgres.publication).await?)?;
-        // Without walpost's schema there is nothing to recover with, and `walpost setup` says what is missing.
+        // A recovery is impossible without the schema `walpost`, and `walpost setup` reports what is missing.
         if database.schema_version.is_some() {
             database.infer_checkpoint(&self.control, config, true).await?;
         }
         Ok(database)
     }
 
-    /// Whether this is a backfill after a relay has streamed, of a table whose rows from before the slot were never backfilled.
+    /// Returns whether this is a late backfill: a relay has already streamed, and the rows from before the slot were
+    /// never backfilled.
     async fn is_late_backfill(&self, database: &Inspection) -> CommandResult<bool> {
         if !self.args.backfill || database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused) {
             return Ok(false);
@@ -111,7 +112,7 @@ impl Recovery<'_> {
         Ok(backlog::is_pending(&self.control, &self.config.postgres.slot).await?)
     }
 
-    /// For `walpost recover`.
+    /// Decides what `walpost recover` does.
     fn action(&self, database: &Inspection) -> CommandResult<RecoveryAction> {
         let slot = &self.config.postgres.slot;
         match database.verdict(self.config, self.cluster_id.as_deref()) {
@@ -124,7 +125,7 @@ impl Recovery<'_> {
                 ),
                 "first run `walpost setup`, which adopts the slot or reports what is missing",
             ),
-            // A recovery would miss what the polling relay left before the slot was created.
+            // A recovery would miss the rows that the polling relay left unpublished before the slot was created.
             ResumeVerdict::Recovering(diagnosis) if is_backfill(database) => {
                 refuse(diagnosis.reason, format!("run `{BACKFILL} --where-unpublished` again"))
             }
@@ -142,7 +143,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// For `walpost backfill`. `is_late` is [`Recovery::is_late_backfill`].
+    /// Decides what `walpost backfill` does. `is_late` is the result of [`Recovery::is_late_backfill`].
     fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RecoveryAction> {
         let slot = &self.config.postgres.slot;
         let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
@@ -168,11 +169,12 @@ impl Recovery<'_> {
                     "rows from before slot {slot} are not marked as published; they will arrive after newer messages with the same keys"
                 )))
             }
-            // The slot's state does not matter: it is recreated, and the marks say what is missing.
+            // The slot's state does not matter, because the slot is recreated and the marks identify the missing rows.
             _ if is_unused => Ok(RecoveryAction::Publish(
                 "the polling relay has left rows that are not marked as published".to_owned(),
             )),
-            // walpost marks its own rows later, if at all (`after_publish`).
+            // The marks are no longer reliable, because walpost marks its own rows later or not at all
+            // (`after_publish`).
             _ => refuse(
                 format!("walpost has already streamed from slot {slot}, so {MARK} no longer identifies the unpublished rows"),
                 "to start over and duplicate everything that walpost has published, run `walpost teardown`, `walpost setup`, and this command",
@@ -229,7 +231,7 @@ impl Recovery<'_> {
     }
 }
 
-/// A backfill is running, was interrupted, or is done and no relay has started since.
+/// Returns whether a backfill is running, was interrupted, or has finished with no relay started since.
 fn is_backfill(database: &Inspection) -> bool {
     let holder = database.checkpoint.as_ref().and_then(|checkpoint| checkpoint.holder.as_deref());
     holder.is_some_and(|holder| holder.starts_with(BACKFILL))

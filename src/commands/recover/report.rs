@@ -1,4 +1,4 @@
-//! What a recovery prints on standard output, as text or as one JSON object.
+//! Prints the preview and the result of a recovery, as text or as one JSON object.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,11 +12,11 @@ use crate::store::checkpoint::EpochStart;
 use crate::table::recovery::RowsAtRisk;
 use crate::units::counted;
 
-/// The text form only counts the topics beyond these.
+/// The text output lists this many topics, and only counts the rest.
 const TOPICS_SHOWN: usize = 20;
 
 impl Recovery<'_> {
-    /// `rows` is None if there was nothing to do. Every field is always present.
+    /// Prints the JSON result, which always has every field. `rows` is `None` if there was nothing to do.
     pub(super) fn print_json(
         &self,
         reason: &str,

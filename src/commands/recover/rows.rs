@@ -27,12 +27,13 @@ pub(super) struct TableRows<'a> {
     pub relation: Arc<Relation>,
     pub select: String,
     pub row_filter: Option<String>,
-    /// How many rows are left out because their messages were discarded, or in a late backfill also skipped or dead-lettered.
+    /// The number of rows that are omitted because their messages were discarded. In a late backfill, it also includes
+    /// skipped and dead-lettered messages.
     pub given_up: u64,
 }
 
 impl TableRows<'_> {
-    /// Replaces the reader's cursor. The table stays locked until the reader's transaction ends.
+    /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
     pub async fn open(&self, reader: &mut TableReader) -> CommandResult {
         let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
         let (ErrorKind::NotPermitted, Some(failure)) = (error.kind(), error.failure()) else {
@@ -73,7 +74,7 @@ impl Recovery<'_> {
         let mut conditions = Vec::from_iter(Some(is_at_risk.clone()).filter(|_| at_risk != RowsAtRisk::All));
         conditions.extend(self.filter_condition(config, &outbox, row_filter.as_deref(), &is_at_risk).await?);
         if is_late {
-            // The rows in the horizon's scope are those of the slot, whether or not it has sent them yet.
+            // The rows in the horizon's scope belong to the slot, whether or not it has sent them yet.
             conditions.extend(outbox.scope.condition.as_ref().map(|scope| format!("({scope}) IS NOT TRUE")));
             conditions.push(outbox.has_no_receipt(&self.control).await?);
         }
@@ -107,10 +108,11 @@ impl Recovery<'_> {
         Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter, given_up })
     }
 
-    /// Returns the condition that stands for the publication's row filter.
+    /// Returns the condition that corresponds to the publication's row filter.
     ///
-    /// The stream has evaluated the filter on each row as it was inserted, and the table shows only its present values. The
-    /// columns of an event never change. If the filter uses another column and excludes a row at risk, the operator must decide.
+    /// The stream evaluates the filter on each row as it was inserted, but the table has only the current values. The
+    /// columns of an event never change. If the filter uses any other column and excludes a row at risk, the operator
+    /// must decide.
     async fn filter_condition(
         &self,
         config: &Config,
@@ -152,7 +154,7 @@ impl Recovery<'_> {
     }
 }
 
-/// What commits after the new slot is created has to come through the publication.
+/// Returns the publication, and fails unless it will include the rows that commit after the new slot is created.
 pub(super) fn working_publication<'a>(
     config: &Config,
     database: &'a Inspection,

@@ -1,4 +1,4 @@
-//! Occupies the slots of an outbox, so that relays stand by during a replay.
+//! Holds the slots of an outbox, so that relays wait as standbys during a replay.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::store::checkpoint::{self, CheckpointState, CheckpointWriter};
 use crate::store::parked;
 use crate::units::Lsn;
 
-/// Requests of a relay that died may still reach the brokers for so long.
+/// Requests from a relay that has died can still reach the brokers for this long.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
-/// Detects a lost connection to a slot before its next holder publishes.
+/// This interval is short enough to detect a lost connection before the slot's next holder publishes.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Nothing is read from the slots, and nothing is confirmed.
+/// Replication connections that hold the slots, without reading from them or confirming a position.
 pub struct SlotLock {
-    /// Ends when a connection is lost.
+    /// The keepalive task, which ends when a connection is lost.
     task: JoinHandle<()>,
     recorders: Vec<CheckpointWriter>,
 }
@@ -42,7 +42,7 @@ impl SlotLock {
         table: &TableFacts,
     ) -> CommandResult<SlotLock> {
         let mut held = Vec::new();
-        // A key's rows may have come through any of them, whichever the settings name.
+        // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
         for config in shards::of(session, &Config { shard: None, ..config.clone() }).await? {
             let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
             let connection = Connection::connect(connector, APPLICATION_NAME).await?;
@@ -68,7 +68,7 @@ impl SlotLock {
             signed_off &= record.state == CheckpointState::SignedOff;
             let (version, table) = (session.server_version(), (table.schema.as_str(), table.name.as_str()));
             let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);
-            // Should this die, the next relay waits for what it may have sent.
+            // If this process dies, the next relay then waits for the requests that it left in flight.
             if !recorder.sign_on(session, None).await? {
                 return Err(in_use(slot));
             }
@@ -84,7 +84,7 @@ impl SlotLock {
         Ok(SlotLock { task: tokio::spawn(async move { keep_alive(&mut streams).await }), recorders })
     }
 
-    /// Records that nothing is in flight, so that a relay begins at once.
+    /// Records that nothing is in flight, so that the next relay can start immediately.
     pub async fn sign_off(&self, session: &Session) {
         for record in &self.recorders {
             if let Err(error) = record.sign_off(session).await {
@@ -97,7 +97,7 @@ impl SlotLock {
         }
     }
 
-    /// Ends when the slots are no longer held; never without a lock. Cancel-safe.
+    /// Returns when the slots are no longer held, and never if there is no lock. It is cancel-safe.
     pub async fn lost(held: &mut Option<SlotLock>) {
         match held {
             Some(held) => _ = (&mut held.task).await,

@@ -1,6 +1,7 @@
-//! `after_publish` and `prune.older_than` while the relay runs. They use their own thread and connection and rely only on what
-//! is committed in the database, so no message waits for them and a crash leaves nothing undone. One process does this for each
-//! table.
+//! Applies `after_publish` and `prune.older_than` while the relay runs.
+//!
+//! Cleanup has its own thread and connection, and relies only on committed data. It therefore never delays a message,
+//! and a crash leaves no work undone. For each table, only one process performs cleanup at a time.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -28,29 +29,29 @@ mod watchdog;
 
 use jobs::{AfterPublishJob, JobContext, PRUNE_EVERY, PruneJob};
 
-/// Shows up in `pg_stat_activity`.
+/// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost sweeper";
 const PASS_EVERY: Duration = Duration::from_secs(1);
-/// A change of the table, its partitions or the role's privileges is noticed after at most this long.
+/// The table, its partitions and the role's privileges are inspected again at this interval.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
-/// A table that needs no clean-up is looked at this often, because it may start to get receipts.
+/// A table that needs no cleanup is inspected at this interval, because it may start to get receipts.
 const IDLE_INSPECT_EVERY: Duration = Duration::from_secs(600);
-/// Fewer partitions ahead cause a warning.
+/// walpost warns if daily partitions exist for fewer days ahead than this.
 const DAYS_NEEDED: i32 = 3;
 const DAYS_RETRY_AFTER: Duration = Duration::from_secs(900);
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 const WARN_EVERY: Duration = Duration::from_secs(600);
 const UNDEFINED_COLUMN: &str = "42703";
 
-/// The threads of all tables.
+/// The cleanup threads of all tables.
 pub(super) struct CleanupThreads {
     last_pass: watch::Sender<bool>,
-    /// Those with `after_publish`.
+    /// The completion signals of the threads that apply `after_publish`.
     ends: Vec<oneshot::Receiver<()>>,
 }
 
 impl CleanupThreads {
-    /// Starts a thread for each table. It ends at shutdown, or as soon as it is clear that the table needs nothing.
+    /// Starts a thread for each table. A thread ends at shutdown, or when it finds that its table needs no cleanup.
     pub(super) fn start(
         config: &Config,
         status: &Arc<ProcessStatus>,
@@ -84,7 +85,7 @@ impl CleanupThreads {
         Ok(CleanupThreads { last_pass, ends })
     }
 
-    /// Lets `after_publish` handle the rows that were published last, for a relay that ends when it has caught up.
+    /// Waits while `after_publish` handles the last published rows. It is used by `run --until-caught-up`.
     pub(super) async fn finish(self) {
         let _ = self.last_pass.send(true);
         join_all(self.ends).await;
@@ -96,18 +97,18 @@ struct CleanupWorker {
     connector: Connector,
     status: Arc<ProcessStatus>,
     modes: Vec<CleanupMode>,
-    /// The exit code, as the class of the last failure, and when it was logged.
+    /// The kind of the last failure, as its exit code, and the time at which it was logged.
     warned: Option<(u8, Instant)>,
-    /// When to check for missing daily partitions.
+    /// The time of the next check for missing daily partitions.
     days_at: Instant,
-    /// Asks for one more pass, after which the worker ends.
+    /// The request for one last pass, after which the worker ends.
     last_pass: Shutdown,
 }
 
-/// Why a session of the worker has ended without an error.
+/// The reason why a session of the worker ended without an error.
 enum WorkerEnd {
     Done,
-    /// There is nothing to do now, but a partition may be attached.
+    /// There is nothing to do now, but a partition may be attached later.
     Idle,
 }
 
@@ -133,9 +134,10 @@ impl CleanupWorker {
                 }
                 Err(error) => error,
             };
-            // The first relay on a slot that SQL has created writes the checkpoint in a moment.
+            // If the slot was created with SQL, the first relay is about to write the checkpoint.
             let is_starting = matches!(error.cause(), Some(PublishedUnknown::NoCheckpoint(_)));
-            // Setup and a new division change the publication, and a migration renames columns. Then one retry is enough.
+            // Setup and resharding change the publication, and a migration can rename columns. One retry resolves these
+            // cases.
             let is_outdated = error.cause() == Some(&PublishedUnknown::PublicationChanged)
                 || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
             retry_quietly = !retry_quietly && (is_starting || is_outdated);
@@ -153,7 +155,7 @@ impl CleanupWorker {
         let _ = timeout(pause, self.last_pass.asked()).await;
     }
 
-    /// Works in one SQL session, for as long as its connection lives.
+    /// Performs cleanup in one SQL session, until the work ends or the connection fails.
     async fn session(&mut self, jobs: &mut (AfterPublishJob, PruneJob)) -> CommandResult<WorkerEnd> {
         let (connector, progress) = (self.connector.clone(), Cell::new(Instant::now()));
         let session = &connector.sql(APPLICATION_NAME).await?;
@@ -164,7 +166,7 @@ impl CleanupWorker {
     }
 
     fn report_failure(&mut self, error: &CommandError) {
-        // An error's detail quotes the row that violates a constraint, and a payload belongs neither in the status nor in the log.
+        // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
         let mut text = error.to_string();
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
         self.status.swept.set_failure(&self.config.postgres.table, Some(text.clone()));
@@ -174,7 +176,7 @@ impl CleanupWorker {
         }
     }
 
-    /// Runs until an error, or returns at once if the table needs nothing.
+    /// Runs passes until an error occurs. It returns immediately if the table needs no cleanup.
     async fn clean(
         &mut self,
         session: &Session,
@@ -190,7 +192,7 @@ impl CleanupWorker {
         if self.modes.is_empty() && !is_by_day && !has_receipts(&outbox::find(session, &self.config).await?) {
             return Ok(if table.kind == RelationKind::Partitioned { WorkerEnd::Idle } else { WorkerEnd::Done });
         }
-        // The lock lasts until this session ends.
+        // The lock is held until this session ends.
         let postgres = &self.config.postgres;
         let lock = match postgres.first_table {
             None => postgres.slot.clone(),
@@ -207,7 +209,7 @@ impl CleanupWorker {
         let mut inspected: Option<InspectedTable> = None;
         loop {
             let is_last_pass = self.last_pass.is_asked();
-            // First, because inserts depend on it and the rest may fail.
+            // Partitions are created first, because inserts depend on them and the remaining steps may fail.
             if is_by_day && self.days_at <= Instant::now() {
                 self.days_at = Instant::now() + self.create_partitions(session).await?;
             }
@@ -258,7 +260,7 @@ impl CleanupWorker {
         Ok(table)
     }
 
-    /// Returns when to check again.
+    /// Creates the partitions for the coming days, and returns the time until the next check.
     async fn create_partitions(&self, session: &Session) -> CommandResult<Duration> {
         let table = outbox::find_table(session, &self.config).await?;
         if !days::is_by_day(session, &table).await? {

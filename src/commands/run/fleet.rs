@@ -1,10 +1,5 @@
-//! One relay, or one for each shard where the outbox is divided: on a thread of its own each, so that as many cores can share the
-//! work. When the outbox is resharded, the relays end one after the other, and others replace them.
-//!
-//! ```text
-//!  the slot in the settings ──divided──▶ a relay for each shard ──all closed──▶ look again
-//!            └──── told to stop, or caught up ────┴──▶ done
-//! ```
+//! Runs one relay, or one relay for each shard if the outbox is sharded. Each shard has its own thread, so that the
+//! shards can use several cores. When the outbox is resharded, the old relays end and new ones replace them.
 
 use std::sync::Arc;
 
@@ -19,7 +14,7 @@ use crate::relay::{RunOptions, RunOutcome};
 use crate::status::{ProcessStatus, Telemetry, Traces};
 use crate::store::shard_layout::{ShardLayout, ShardState};
 
-/// Runs the relay of the slot in the settings, or those of its shards, until all is done.
+/// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
 pub(super) async fn run(
     config: &Config,
     mut options: RunOptions,
@@ -43,7 +38,7 @@ pub(super) async fn run(
     }
 }
 
-/// Runs a relay for each shard that this process serves. True: all of them are closed, and others have taken over.
+/// Runs a relay for each shard that this process serves. Returns true if all these shards were closed by a resharding.
 async fn shards(
     config: &Config,
     division: &ShardLayout,
@@ -58,7 +53,7 @@ async fn shards(
     // A relay that fails stops the others.
     let (stop, stopped) = watch::channel(false);
     let mut relays = Vec::new();
-    // Those that are open wait for those that close.
+    // Open shards wait for closing shards, so the two groups never stream at the same time.
     let open = places.iter().filter(|place| place.state == ShardState::Open).count();
     let at_once = open.max(places.len() - open);
     for place in &places {
@@ -101,7 +96,7 @@ async fn shards(
     Ok(is_closed && !shutdown.is_asked())
 }
 
-/// What the relays of one process may hold together is shared out among them.
+/// Divides the window among the relays of one process.
 fn share(mut config: Config, relays: usize) -> Config {
     let relays = relays.max(1);
     config.window.messages = (config.window.messages / relays).max(1);

@@ -1,6 +1,7 @@
-//! Notifications for systemd (`Type=notify`): that the process works, its state in one
-//! sentence, and that it is alive, as `/livez` judges it. On a thread of its own: the loop must neither wait for
-//! systemd nor be vouched for by itself.
+//! Notifies systemd (`Type=notify`) of the relay's readiness, its state and its liveness, as `/livez` determines it.
+//!
+//! The notifications come from a separate thread, so that the main loop never waits for systemd and cannot vouch for
+//! its own liveness.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,11 @@ use crate::commands::{CommandResult, background};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 
-/// Until the loop runs, so that `systemctl start` returns promptly.
+/// The interval until the main loop runs. It is short so that `systemctl start` returns promptly.
 const POLL_EVERY_AT_START: Duration = Duration::from_millis(50);
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
-/// Starts notifying, if systemd listens. Ends with the process.
+/// Starts the notifications if systemd is listening. They continue until the process exits.
 pub(super) fn start(process: Arc<ProcessStatus>, shutdown: Shutdown) -> CommandResult {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
@@ -24,7 +25,7 @@ pub(super) fn start(process: Arc<ProcessStatus>, shutdown: Shutdown) -> CommandR
     background::spawn("systemd", || async move { notify_loop(&process, shutdown).await }).map(drop)
 }
 
-/// Says that the process ends. May be repeated.
+/// Notifies systemd that the process is stopping. It can be called more than once.
 pub(super) fn stopping() {
     send(&[NotifyState::Stopping]);
 }
@@ -52,17 +53,17 @@ fn send(updates: &[NotifyState<'_>]) {
     }
 }
 
-/// What was already sent.
+/// Remembers which notifications were sent, and decides which are due.
 struct Notifier {
     is_ready: bool,
     status: String,
-    /// How often the watchdog is pinged. None: there is no watchdog.
+    /// The interval between watchdog notifications, or `None` if there is no watchdog.
     alive_every: Option<Duration>,
     alive_at: Option<Instant>,
 }
 
 impl Notifier {
-    /// `watchdog`: after how long a silence systemd ends the process.
+    /// `watchdog` is the time without a notification after which systemd kills the process.
     fn new(watchdog: Option<Duration>) -> Notifier {
         Notifier {
             is_ready: false,
@@ -78,7 +79,7 @@ impl Notifier {
     }
 
     fn updates(&mut self, has_begun: bool, is_live: bool, sentence: &str, now: Instant) -> Vec<NotifyState<'_>> {
-        // A line is a message of its own, and what a server said must not pass for one of ours.
+        // Each line is a separate notification, so text from a server must not be able to start a new line.
         let sentence = sentence.split(char::is_control).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ");
         let is_ready_now = has_begun && !self.is_ready;
         self.is_ready |= has_begun;

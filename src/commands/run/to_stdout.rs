@@ -1,8 +1,8 @@
-//! `run --until-caught-up --to-stdout`: for the tests of an application that has no Kafka at hand. The records go to a stand-in within this
-//! process, from which they are read again and printed, a JSON object on each line, in the order of the log.
+//! Implements `run --until-caught-up --to-stdout`, for testing an application without Kafka. The records go to a mock
+//! broker in this process, and are then read back and printed as JSON lines in commit order.
 //!
-//! The relay is the real one, so the slot moves on: it is refused where brokers are configured, and for a slot that has published to a real
-//! cluster.
+//! The relay is real, so the slot advances. The command therefore refuses to run if brokers are configured, or if the
+//! slot has published to a real cluster.
 
 use std::io::Write;
 
@@ -16,7 +16,7 @@ use crate::pgoutput::StoredText;
 use crate::relay::RunOptions;
 use crate::status::Events;
 
-/// Relays, then prints.
+/// Relays the pending rows to the mock broker, and prints their records.
 pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write + Send)) -> CommandResult {
     if let Some(brokers) = &config.kafka.brokers {
         return Err(CommandError::new(
@@ -37,7 +37,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     let mut records = read
         .expect("reading does not panic")
         .map_err(|error| CommandError::caused_by(exit::BUG, error).context("cannot read the records back"))?;
-    // Between topics and partitions only the token tells the order.
+    // Only the token determines the order across topics and partitions.
     records.sort_by(|a, b| a.header(&token).cmp(&b.header(&token)));
     for record in &records {
         writeln!(out, "{}", json(record))?;
@@ -45,7 +45,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     Ok(())
 }
 
-/// As `tail --json` shows a record.
+/// Formats a record in the same way as `tail --json`.
 fn json(record: &ConsumedRecord) -> serde_json::Value {
     let text = |bytes: Option<&Vec<u8>>| json!(StoredText::of(bytes.map(Vec::as_slice)));
     let headers: Map<_, _> = record.headers.iter().map(|(name, value)| (name.clone(), text(value.as_ref()))).collect();

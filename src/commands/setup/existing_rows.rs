@@ -1,5 +1,5 @@
-//! Rows that exist when a slot is created or a gap is accepted are not published. Setup saves which they are, so that nothing
-//! marks or deletes them as published, and so that `walpost backfill` can find them.
+//! Records which rows exist when a slot is created or a gap is accepted. These rows are not published, so cleanup must
+//! not mark or delete them, and `walpost backfill` must be able to find them.
 
 use super::Setup;
 use crate::catalog::columns;
@@ -13,8 +13,8 @@ use crate::store::{checkpoint, definition, first_rows, shard_layout};
 use crate::table::days;
 
 impl Setup<'_> {
-    /// Decides before setup whether a recorded first row stays valid. If it does not, a new one is recorded afterwards, so rows
-    /// that commit in between are outside the horizon's scope, which is the safe side.
+    /// Returns whether the recorded first row stays valid, and forgets it otherwise. Setup then records a new first row
+    /// at the end. Rows that commit in between are outside the horizon's scope, so cleanup keeps them.
     pub(super) async fn reset_first_row(&mut self, config: &Config) -> CommandResult<bool> {
         let outbox = &config.postgres.slot;
         let is_used = shard_layout::read(self.client, outbox).await?.is_divided()
@@ -23,15 +23,15 @@ impl Setup<'_> {
         if self.args.print || is_used && !self.args.accept_gap {
             return Ok(true);
         }
-        // However this run ends, no relay may take the rows of a gap for published ones.
+        // Even if this run fails, no relay may treat the rows of a gap as published.
         match first_rows::forget(self.client, outbox, None).await {
             Err(error) if self.args.accept_gap => Err(error.into()),
             _ => Ok(false),
         }
     }
 
-    /// Creates the next daily partitions and stores the table's definition and first row. Streaming needs neither the partitions
-    /// nor the first row, so a failure of those is only printed.
+    /// Creates the next daily partitions, and stores the table's definition and first row. Streaming needs neither the
+    /// partitions nor the first row, so a failure to create them is only printed.
     pub(super) async fn finish_table(&mut self, config: &Config, keeps_first_row: bool) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
@@ -60,7 +60,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Before the first run, compares the existing topics with what walpost would write for the existing rows.
+    /// Before the first run, compares the existing topics with the records that walpost would write for the existing
+    /// rows.
     pub(super) async fn warn_about_topics(&mut self, config: &Config) -> CommandResult {
         let checkpoint = checkpoint::read(self.client, &config.postgres.slot).await;
         if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {

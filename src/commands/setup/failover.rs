@@ -1,4 +1,4 @@
-//! `walpost setup --failover`: has the slots copied to standbys, and prints what else a lossless failover needs.
+//! `walpost setup --failover` lets standbys synchronize the slots, and prints what else a lossless failover needs.
 
 use super::{APPLICATION_NAME, Setup};
 use crate::catalog::provider::set_and_reload;
@@ -25,7 +25,7 @@ impl Setup<'_> {
         for config in shards::of(client, config).await? {
             let Some(mut slot) = slot::facts(client, &config.postgres.slot).await? else { continue };
             if !slot.failover {
-                // Only a walsender accepts this command, and only for a free slot.
+                // This command needs a replication connection and an inactive slot.
                 require_free(Some(&slot))?;
                 let mut connection = Connection::connect(&Connector::new(&config.postgres)?, APPLICATION_NAME).await?;
                 connection.simple_query(&mark_for_failover(&slot.name)).await?;

@@ -1,4 +1,5 @@
-//! If rows may be missing, setup stops. With `--accept-gap` it prints what is known about them and continues.
+//! Detects that rows may be missing, in which case setup stops. With `--accept-gap`, setup prints what is known about
+//! these rows and continues.
 
 use super::Setup;
 use crate::catalog::history::ResumeVerdict;
@@ -10,15 +11,16 @@ use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::table::recovery;
 
-/// Whether rows may be missing, and what follows for the slot.
+/// Whether rows may be missing, and what setup does with the slot as a result.
 #[derive(PartialEq)]
 pub(super) enum Gap {
     None,
-    /// Not accepted. Slot and checkpoint stay as they are; other missing objects may be created.
+    /// The gap is not accepted. The slot and the checkpoint stay unchanged, but other missing objects may be created.
     Undecided(Diagnosis),
-    /// Accepted, and the slot stays where it is.
+    /// The gap is accepted, and the slot keeps its position.
     KeepSlot,
-    /// Accepted, and the slot is gone, unreadable, or older than its publication. Advancing it would wait for standbys.
+    /// The gap is accepted, and the slot is missing, unreadable or older than its publication. It is recreated, because
+    /// advancing it would wait for standbys.
     RecreateSlot,
 }
 

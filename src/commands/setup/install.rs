@@ -1,4 +1,4 @@
-//! `walpost setup --install`: optional SQL objects for the application.
+//! `walpost setup --install` creates optional SQL objects for the application.
 
 use super::{Setup, step_failed_with};
 use crate::catalog::setup_plan::{self, SetupStep, StepKind};
@@ -75,7 +75,7 @@ impl Setup<'_> {
         let table = table.unwrap_or_else(|| setup_plan::preset_table(config.preset.unwrap_or(Preset::Walpost)));
         let mapping = columns::mapping(config, &table)?;
         let payload = mapping.column(Field::Payload).and_then(|index| table.columns.get(index));
-        // If one is refused, none is installed.
+        // If one object cannot be installed, none is.
         let steps: CommandResult<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(config, &name, mapping.preset(), payload)).collect();
         for (object, step) in objects.iter().zip(steps?) {
@@ -94,7 +94,7 @@ impl Setup<'_> {
                 continue;
             }
             match self.run_step(&step, None).await {
-                // duplicate_object: the constraint.
+                // duplicate_object means that the constraint exists.
                 Err(error) if step_failed_with(&error, "42710") => writeln!(self.out, "{}: exists", step.title)?,
                 result => result?,
             }

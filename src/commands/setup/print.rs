@@ -1,4 +1,4 @@
-//! `walpost setup --print`: the plan as SQL for a migration. Changes nothing.
+//! `walpost setup --print` prints the plan as SQL for a migration, and changes nothing.
 
 use std::io::{self, Write};
 
@@ -19,7 +19,7 @@ impl Setup<'_> {
             if !self.args.create_table {
                 database.usable_table()?;
             }
-            // The first table's steps create it.
+            // The first table's steps create the publication.
             database.publication.get_or_insert_with(|| PublicationFacts::empty(&config.postgres.publication));
             let steps = self.args.plan(config, &database, None)?.steps.into_iter();
             plan.steps.extend(steps.filter(|step| !matches!(step.kind, StepKind::Schema | StepKind::Slot)));
@@ -71,7 +71,7 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
     Ok(())
 }
 
-/// A line break in a name must not end the comment.
+/// Writes a SQL comment. Line breaks are replaced, so that a name cannot end the comment.
 pub(super) fn comment(out: &mut dyn Write, text: &str) -> io::Result<()> {
     writeln!(out, "-- {}", text.replace(['\n', '\r'], " "))
 }

@@ -1,13 +1,11 @@
-//! `walpost setup --shards N`: divides an outbox among N slots while relays stream and applications write. An interruption loses
-//! and reorders nothing, because the switch is one transaction:
+//! `walpost setup --shards N` divides an outbox among N slots while relays stream and applications write.
 //!
-//! ```text
-//!  create the new slots, with publications that pass no row yet
-//!  in one transaction, with writers locked out: the old publications pass nothing any more, the new ones their rows
-//!  the relays send what the old slots have left, drop them, and continue with the new ones
-//! ```
+//! It first creates the new slots, with publications that include no rows yet. It then locks out writers, and in one
+//! transaction makes the old publications exclude all rows and the new ones include theirs. The relays drain the old
+//! slots, drop them, and continue with the new ones. Because the switch is atomic, an interruption cannot lose or
+//! reorder rows.
 //!
-//! [`crate::store::shard_layout`] has the states of a shard.
+//! [`crate::store::shard_layout`] defines the states of a shard.
 
 use std::time::Duration;
 
@@ -32,14 +30,15 @@ use crate::store::{checkpoint, parked};
 use crate::table::recovery;
 use crate::units::counted;
 
-/// Each attempt waits only briefly for the table's lock: a long writer delays the switch, never the other way round.
+/// Each attempt waits only briefly for the table's lock, so a long transaction delays the switch but is never delayed
+/// by it.
 const SWITCH_ATTEMPTS: u32 = 12;
 const SWITCH_PAUSE: Duration = Duration::from_secs(2);
 /// Relays that keep up drain the old slots within seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Setup<'_> {
-    /// Sets up the one slot, or each shard.
+    /// Sets up the slot, or each shard if the outbox is sharded.
     pub(super) async fn each_shard(&mut self, config: &Config) -> CommandResult {
         let (client, outbox) = (self.client, &config.postgres.slot);
         let division = shard_layout::read(client, outbox).await?;
@@ -92,7 +91,7 @@ impl Setup<'_> {
             old.push(undivided(config));
         }
         let new = new_shards(config, &division, count)?;
-        // What each publication passes after the switch.
+        // This list holds the row filter that each publication has after the switch.
         let mut filters = Vec::new();
         for shard in &old {
             require_replaceable(client, config, shard).await?;
@@ -110,10 +109,11 @@ impl Setup<'_> {
             }
             for (shard, filter) in filters.iter().skip(old.len()) {
                 shard_layout::prepare(client, outbox, shard).await?;
-                // Without old slots, nothing else would have the rows that commit before the switch.
+                // Without old slots, the new slots must also receive the rows that commit before the switch.
                 let filter = if old.is_empty() { filter.clone() } else { Some(closed_filter(filter.as_deref())) };
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
-                // A shard of an outbox that has published makes no first run.
+                // If the outbox has already published, a new shard inherits its cluster and skips the checks of a first
+                // run.
                 if let Some(id) = &kafka_cluster {
                     checkpoint::set_kafka_cluster(client, &shard.slot, id).await?;
                 }
@@ -131,7 +131,7 @@ impl Setup<'_> {
         self.wait_until_drained(config, &old).await
     }
 
-    /// Creates the outbox table if asked to, schema `walpost`, and its table of shards.
+    /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
         if !config.further.is_empty() {
             let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table can be sharded";
@@ -178,7 +178,7 @@ impl Setup<'_> {
         let (client, out) = (self.client, &mut *self.out);
         for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
             let database = inspect(client, &shard.config(config)).await?;
-            // The slot first, because it retains WAL.
+            // The slot is dropped first, because it retains WAL.
             if shard.state == ShardState::Prepared {
                 if database.slot.is_some() {
                     require_free(database.slot.as_ref())?;
@@ -195,7 +195,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Waits until the relays, if any are running, have sent what the old slots have left.
+    /// Waits until the running relays, if there are any, have drained the old slots.
     async fn wait_until_drained(&mut self, config: &Config, old: &[ShardSlot]) -> CommandResult {
         let mut has_relay = false;
         for shard in old {
@@ -225,7 +225,7 @@ impl Setup<'_> {
 /// The old shards and then the new ones, each with its publication's row filter.
 type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 
-/// The transaction in which the new shards replace the old ones.
+/// Runs the transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
     let (mapped, mut has_list) = (columns::mapped_columns(config, table)?, false);
@@ -233,13 +233,13 @@ async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &
         let publication = catalog::publication(client, version, &shard.publication, Some(table)).await?;
         has_list |= publication.is_some_and(|publication| publication.has_column_list);
     }
-    // An existing list may keep columns private.
+    // An existing column list is kept, because it may hide private columns.
     let handover = PublicationSwitch { client, table, columns: has_list.then_some(&mapped) };
     handover.begin().await?;
     for (shard, filter) in filters {
         let checkpoint = checkpoint::read(client, &shard.slot).await?;
         let current = fingerprint::read(client, version, &shard.publication, &table.schema, &table.name).await?;
-        // The checkpoint follows this change, and must not hide one made by someone else.
+        // The checkpoint is updated for this change, and must not hide a change that someone else has made.
         let Some(checkpoint) = checkpoint.filter(|checkpoint| checkpoint.fingerprint == current) else {
             let reason = format!("publication {} or its checkpoint was changed in the meantime", shard.publication);
             return refuse(reason, "run `walpost doctor`, and then try again");
@@ -258,7 +258,7 @@ fn is_leftover(shard: &ShardSlot) -> bool {
     matches!(shard.state, ShardState::Prepared | ShardState::Closed)
 }
 
-/// The condition for the shard's rows, including `route.row_filter`. None: all rows.
+/// Returns the condition for the shard's rows, including `route.row_filter`, or `None` for all rows.
 fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> CommandResult<Option<String>> {
     let configured = Some(&config.route.row_filter).filter(|filter| !filter.is_empty());
     if shard.count == 1 {
@@ -268,7 +268,7 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
     let key = mapping.column_name(Field::AggregateId);
     let filter = match key.and_then(|key| table.columns.iter().find(|column| *column.name == **key)) {
         Some(key) => shard.row_filter(&key.name, key.type_oid, &key.type_name)?,
-        // This fails: a row filter cannot look into JSON.
+        // This call returns an error, because a row filter cannot read a JSON field.
         None => {
             let name = mapping.found(Field::AggregateId).map(|found| found.name().to_string());
             shard.row_filter(&name.unwrap_or_default(), 0, "a JSON field")?
@@ -277,7 +277,7 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
     Ok(Some(configured.map_or(filter.clone(), |configured| format!("({configured}) AND {filter}"))))
 }
 
-/// A single shard has the names from the settings again.
+/// Returns the new shards. A single shard uses the configured names again.
 fn new_shards(config: &Config, division: &ShardLayout, count: u32) -> CommandResult<Vec<ShardSlot>> {
     let generation = division.generation() + 1;
     let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
@@ -296,7 +296,7 @@ fn undivided(config: &Config) -> ShardSlot {
     ShardSlot { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
 }
 
-/// Whether new shards may take over from this one.
+/// Fails unless new shards can safely replace this shard.
 async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
     let config = shard.config(config);
     let database = inspect(client, &config).await?;
@@ -315,7 +315,7 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
         let reason = format!("messages are parked for slot {slot}, and later messages with the same keys are queued behind them");
         return refuse(reason, "first retry or discard them; see `walpost parked list` and `walpost parked retry --all`");
     }
-    // Without the setting, the new shards would pass rows that the old ones have left out.
+    // Without the setting, the new shards would include rows that the old ones exclude.
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
     if let Some(filter) = filter.filter(|_| shard.count > 1 && config.route.row_filter.is_empty()) {
         let reason = format!("the shards include only rows for which {filter}, but route.row_filter is not set");
@@ -334,7 +334,8 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     Ok(())
 }
 
-/// An existing object with a new shard's name would pass rows too early, or be dropped with the shard.
+/// Fails if an object already has a new shard's name, because it would send rows too early or be dropped with the
+/// shard.
 async fn require_unused_names(client: &Client, config: &Config, shard: &ShardSlot) -> CommandResult {
     let database = inspect(client, &shard.config(config)).await?;
     let taken = match (database.publication, database.slot) {

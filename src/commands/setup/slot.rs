@@ -13,7 +13,7 @@ use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
 impl Setup<'_> {
-    /// Returns the rows that are older than the slot, if it was created now and they are known.
+    /// Creates the slot if necessary. If it creates the slot and can identify the older rows, it returns them.
     pub(super) async fn ensure_slot(
         &mut self,
         config: &Config,
@@ -38,7 +38,7 @@ impl Setup<'_> {
         let creation = async {
             match create_with_snapshot(&connector, name).await {
                 Some(created) => Ok(created),
-                // If this fails too, its error has the reason.
+                // If this also fails, its error reports the reason.
                 None => slot::create(client, server.version, name, CREATION_TIMEOUT).await.map(|lsn| (lsn, None)),
             }
         };
@@ -68,7 +68,7 @@ impl Setup<'_> {
     }
 }
 
-/// What to do if `role` may not create a slot. `relay` is the role that `--grants` names.
+/// Returns the remedy for a `role` that may not create a slot. `relay` is the role that `--grants` names.
 fn replication_remedy(role: &str, relay: Option<&str>) -> String {
     let role = quote_ident(role);
     let relay = relay.map_or_else(|| "the relay's role".to_owned(), |relay| format!("role {}", quote_ident(relay)));
@@ -79,7 +79,7 @@ fn replication_remedy(role: &str, relay: Option<&str>) -> String {
     )
 }
 
-/// Only a replication connection tells which rows had committed before the slot.
+/// Creates the slot over a replication connection, which is the only way to learn which rows committed before the slot.
 async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<PreSlotRows>)> {
     let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;

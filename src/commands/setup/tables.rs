@@ -1,4 +1,4 @@
-//! The outbox tables of one relay. They share one publication and one slot.
+//! Sets up the outbox tables of one relay, which share one publication and one slot.
 
 use super::{Setup, following};
 use crate::catalog::server::ServerFacts;
@@ -13,7 +13,8 @@ use crate::store::steps::FingerprintUpdate;
 use crate::store::{checkpoint, first_rows};
 use crate::units::counted;
 
-/// A relay that streams while a table is added would mistake its rows for those of the first table.
+/// A table cannot be added while a relay streams, because the relay would mistake its rows for those of the first
+/// table.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its replicas, run this command, and restart them with the new settings (Postgres retains new rows in the meantime)"
@@ -29,7 +30,7 @@ impl Setup<'_> {
         Ok(lookup.found().cloned())
     }
 
-    /// The table, which is created first if it is missing and `--create-table` was given.
+    /// Returns the table, and creates it first if it is missing and `--create-table` is given.
     pub(super) async fn ensure_table(
         &mut self,
         config: &Config,
@@ -42,7 +43,7 @@ impl Setup<'_> {
         Ok(database.usable_table()?.clone())
     }
 
-    /// Before anything is created: whether the existing tables can be published, and can share a slot.
+    /// Checks that the existing tables can be published and can share a slot, before anything is created.
     pub(super) async fn check_tables(&mut self, config: &Config, server: &ServerFacts) -> CommandResult {
         let shares_slot = !config.further.is_empty();
         for config in config.tables() {
@@ -58,7 +59,8 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Adds the tables of `[tables]` to the publication. That loses no row, so the checkpoint follows the change.
+    /// Adds the tables in `[tables]` to the publication. This loses no rows, so the checkpoint is updated for the
+    /// change.
     pub(super) async fn add_tables(&mut self, config: &Config, of_first: &Inspection) -> CommandResult {
         let first = of_first.usable_table()?;
         for config in config.tables().skip(1) {
@@ -76,11 +78,12 @@ impl Setup<'_> {
                     let cause = TableUnknownToRelay { table: postgres.table.clone(), holder };
                     return Err(CommandError::caused_by(exit::TEMPORARY, cause));
                 }
-                // The previous step may have changed it.
+                // The previous step may have changed the checkpoint.
                 let current = checkpoint::read(self.client, &postgres.slot).await.ok().flatten();
                 let follow = current.as_ref().map(|it| following(it, &postgres.publication, first, database.version));
                 if is_new {
-                    // If the table was published earlier, that first row says nothing about the rows since.
+                    // If the table was published earlier, its recorded first row says nothing about the rows since
+                    // then.
                     first_rows::forget(self.client, &postgres.slot, Some(table.oid)).await?;
                 }
                 self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: true, ..follow })).await?;

@@ -1,5 +1,5 @@
-//! A polling relay marks the rows that it has published; we read the same rows from the WAL. Where the two differ, one of them
-//! has missed something: better known before the one replaces the other.
+//! Compares the rows in the WAL with the rows that a polling relay marks as published. A difference means that one of
+//! the two misses rows, which the user should know before walpost replaces the polling relay.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,17 +16,18 @@ use crate::postgres::Client;
 use crate::table::marks::PollerMarks;
 use crate::units::{Lsn, counted, human_count};
 
-/// A polling relay polls at intervals, and marks a batch when all of it is published.
+/// The time that a polling relay has to mark a row. It polls at intervals, and marks a batch only after publishing all
+/// of it.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Ids that are remembered.
+/// The maximum number of ids that are remembered.
 const SEEN_MAX: usize = 1_000_000;
 const IDS_PER_QUERY: usize = 10_000;
-/// Ids that are named.
+/// The maximum number of ids that the report lists.
 const NAMED: usize = 10;
 
 pub(super) struct Comparison {
     marks: PollerMarks,
-    /// The highest id at the start. None: rows that are missing from the WAL cannot be detected.
+    /// The highest id at the start. Without it, rows that are missing from the WAL cannot be detected.
     last_id: Option<i64>,
     seen: HashMap<String, Instant>,
     /// The counts that are known while reading.
@@ -34,29 +35,29 @@ pub(super) struct Comparison {
     marked: Vec<String>,
 }
 
-/// The result of a comparison.
+/// The result of comparing the WAL with the marks.
 #[derive(Debug, Default, Serialize, PartialEq, Eq)]
 pub(super) struct ComparisonReport {
-    /// Messages that were read from the WAL.
+    /// The number of messages that were read from the WAL.
     in_the_log: u64,
-    /// Of those, the ones that the polling relay has published.
+    /// The number of those messages that the polling relay has marked.
     marked: u64,
-    /// Still unmarked after the grace period.
+    /// The number of messages that are still unmarked after the grace period.
     unmarked: u64,
     first_unmarked: Vec<String>,
     too_recent: u64,
     not_looked_at: u64,
-    /// Messages that walpost could not send as they are.
+    /// The number of messages that walpost cannot send.
     unsendable: u64,
     first_unsendable: Option<String>,
-    /// Marked as published, and not in the log. None: unknown.
+    /// The number of marked rows that are not in the WAL, or `None` if it is unknown.
     marked_and_not_in_the_log: Option<u64>,
     first_not_in_the_log: Vec<String>,
 }
 
 impl Comparison {
-    /// Begins after the slot was made: what is inserted from now on is in the log behind it. Returns None if the table has no
-    /// mark and the comparison `is_optional`.
+    /// Starts a comparison. The slot must already exist, so that it receives every row that is inserted from now on.
+    /// Returns `None` if the table has no mark and the comparison `is_optional`.
     pub async fn begin(
         client: &Client,
         config: &Config,
@@ -92,7 +93,7 @@ impl Comparison {
         }
     }
 
-    /// Reads what is marked now. All of it is in the WAL before the returned position.
+    /// Reads the current marks, and returns a WAL position that is after all marked rows.
     pub async fn read_marks(&mut self, client: &Client) -> CommandResult<Lsn> {
         if let Some(last_id) = self.last_id.filter(|_| self.report.not_looked_at == 0) {
             self.marked = self.marks.marked_since(client, last_id).await?;
@@ -100,7 +101,7 @@ impl Comparison {
         Ok(self.marks.flushed(client).await?)
     }
 
-    /// What was seen less than a moment before `ended` may be unmarked yet.
+    /// Returns the result. A row that was read within the grace period before `ended` may still be unmarked.
     pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<ComparisonReport> {
         let mut unmarked = Vec::new();
         let ids: Vec<&String> = self.seen.keys().collect();
@@ -127,7 +128,7 @@ impl Comparison {
 }
 
 impl ComparisonReport {
-    /// Not where every message came too late to be compared.
+    /// Returns whether the two sides agree. A comparison in which every message was too recent has not passed.
     pub fn is_equal(&self) -> bool {
         let compared = self.marked > 0 || self.too_recent == 0;
         compared && self.unmarked == 0 && self.unsendable == 0 && self.marked_and_not_in_the_log.unwrap_or(0) == 0

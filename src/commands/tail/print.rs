@@ -1,5 +1,5 @@
-//! Writes on a thread of its own: a terminal that is paused, or a slow pipe, must not keep the loop from noticing how much log
-//! the server holds for it.
+//! Writes the output on a separate thread, so that the loop keeps monitoring the retained WAL while a paused terminal
+//! or a slow pipe blocks the output.
 
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::time::timeout;
 
 use crate::commands::{CommandResult, background};
 
-/// The length of the queue.
+/// The capacity of the queue.
 const LINES: usize = 1_000;
-/// For what is still queued at the end.
+/// The time allowed for writing the queued lines at the end.
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Printer {
@@ -31,17 +31,17 @@ impl Printer {
         Ok(Printer { lines, written })
     }
 
-    /// Returns the line if the queue is full.
+    /// Queues a line, or returns it if the queue is full.
     pub fn print(&self, line: String) -> Option<String> {
         self.lines.try_send(line).err().map(mpsc::error::TrySendError::into_inner)
     }
 
-    /// Waits for room in the queue. False: the output is closed. Cancel-safe.
+    /// Waits until the queue has capacity, and returns false if the output is closed. It is cancel-safe.
     pub async fn room(&self) -> bool {
         self.lines.reserve().await.is_ok()
     }
 
-    /// Waits for room, then prints. `finish` reports a failure.
+    /// Waits until the queue has capacity, and queues the text. `finish` reports any failure.
     pub async fn print_all(&self, text: String) {
         let _ = self.lines.send(text).await;
     }

@@ -1,5 +1,5 @@
-//! `tail --compare --records`: matches each row with the record that the old relay has written for it, and finds the first
-//! difference from the record that walpost would write.
+//! `tail --compare --records` matches each row with the old relay's record for it, and finds the first difference from
+//! the record that walpost would write.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use difference::RecordDifference;
 /// Only the most recent rows are compared, up to this number and size.
 const ROWS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 64 << 20;
-/// How many records of other rows may lie among and after those that are looked for, in each partition.
+/// The number of unrelated records that may be among or after the expected records in each partition.
 const OTHER_RECORDS: usize = 5_000;
-/// How many additional headers are named.
+/// The maximum number of additional headers that the report lists.
 const HEADERS_MAX: usize = 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,27 +39,27 @@ pub(super) struct RecordComparison {
     report: RecordReport,
 }
 
-/// What walpost would write for a row.
+/// The record that walpost would write for a row.
 struct ExpectedRecord {
     message_id: Bytes,
     record: Record,
     seen_at: Instant,
 }
 
-/// The result of the comparison.
+/// The result of comparing the records.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RecordReport {
     same: u64,
-    /// Only the value differs, and it is the same JSON.
+    /// The number of records that differ only in the formatting of their JSON value.
     same_json: u64,
     different: u64,
-    /// Rows for which the old relay has written nothing within the grace period.
+    /// The number of rows for which the old relay wrote no record within the grace period.
     without_record: u64,
     too_recent: u64,
     not_looked_at: u64,
     unsendable: u64,
     first_difference: Option<RecordDifference>,
-    /// The message id and the topic.
+    /// The message id and the topic of the first such row.
     first_without_record: Option<String>,
     first_unsendable: Option<String>,
     /// The headers that walpost writes and the old relay does not.
@@ -89,7 +89,7 @@ impl RecordComparison {
         }
     }
 
-    /// Reads the ends of the rows' topics, and compares.
+    /// Reads the most recent records of the rows' topics, and compares them with the expected records.
     pub async fn report(self) -> CommandResult<RecordReport> {
         tokio::task::spawn_blocking(move || self.compare()).await.expect("a panic ends the process")
     }
@@ -138,7 +138,7 @@ impl RecordComparison {
 }
 
 impl RecordReport {
-    /// A comparison of no record at all has not passed.
+    /// Returns whether all records are equal. A comparison without any record has not passed.
     pub fn is_equal(&self) -> bool {
         self.same > 0 && self.same_json + self.different + self.without_record + self.unsendable == 0
     }

@@ -1,4 +1,4 @@
-//! What would become of a row, and how that is shown: one line for people, or one JSON object.
+//! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::message::router::{Record, RouteResult, Router, TemplateError, Token};
 use crate::pgoutput::{Relation, Row, StoredText};
 use crate::units::Lsn;
 
-/// How much of a payload the text output shows. JSON has all of it.
+/// The number of characters of a payload that the text output shows. The JSON output is not truncated.
 const VALUE_CHARS: usize = 300;
 
 /// The position of a row in the WAL.
@@ -25,19 +25,19 @@ pub(super) struct RowPosition {
     pub ordinal: u32,
 }
 
-/// A row, and what would become of it.
+/// A row, together with what the relay would do with it.
 pub(super) struct RowPreview {
     place: RowPosition,
     outcome: RoutingOutcome,
-    /// None where the row's fields cannot be read.
+    /// The message id, or `None` if the row's fields cannot be read.
     pub message_id: Option<Bytes>,
-    /// None unless the brokers have told how many partitions the topic has.
+    /// The partition, or `None` if the topic's number of partitions is unknown.
     partition: Option<u32>,
 }
 
 enum RoutingOutcome {
     Publish(Record),
-    /// The settings leave it out.
+    /// The settings exclude the row.
     Skip {
         reason: &'static str,
         row: String,
@@ -48,7 +48,7 @@ enum RoutingOutcome {
     },
 }
 
-/// Routes rows as the relay does. Only the token's epoch is unknown before a relay has begun, and 0 here.
+/// Routes rows in the same way as the relay, except that the token's epoch is always 0.
 pub(super) struct Previewer {
     config: Config,
     router: Router,
@@ -63,7 +63,7 @@ impl Previewer {
         Ok(Previewer { config: config.clone(), router, table: None, partitions })
     }
 
-    /// Fails where the table's columns do not make an outbox.
+    /// Returns the preview of a row. It fails if the table's columns cannot be mapped.
     pub fn view(&mut self, row: &Row, place: &RowPosition) -> Result<RowPreview, MappingError> {
         if self.table.as_ref().is_none_or(|(relation, _)| !Arc::ptr_eq(relation, &row.relation)) {
             let mapping = Mapping::of_stream(&row.relation, &self.config)?;
@@ -97,7 +97,7 @@ impl RowPreview {
         if let RoutingOutcome::Publish(record) = &self.outcome { Some(record) } else { None }
     }
 
-    /// Why it cannot be sent as it is.
+    /// Returns the reason why the row cannot be sent, if there is one.
     pub fn poison(&self) -> Option<&Poison> {
         match &self.outcome {
             RoutingOutcome::Poison { poison, .. } => Some(poison),
@@ -105,7 +105,7 @@ impl RowPreview {
         }
     }
 
-    /// For people: topic, partition, key, headers, payload.
+    /// Formats the topic, partition, key, headers and payload as one line.
     pub fn line(&self) -> String {
         match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
@@ -149,7 +149,7 @@ impl RowPreview {
     }
 }
 
-/// On one line, truncated.
+/// Formats bytes as a single truncated line.
 fn plain(bytes: Option<&Bytes>, chars_max: usize) -> String {
     let Some(bytes) = bytes else { return "NULL".to_owned() };
     let text = String::from_utf8_lossy(bytes.get(..chars_max * 4).unwrap_or(bytes));

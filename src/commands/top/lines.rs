@@ -1,4 +1,4 @@
-//! What `walpost top` shows, as lines for a terminal of any size. Pure.
+//! Lays out the screen of `walpost top` for a terminal of any size. It performs no I/O.
 
 use crate::status::client::{RequestError, StatusResponse};
 use crate::status::{RecentActivity, Severity, Status, outbox_title, readiness, severity, state_title, summaries};
@@ -7,12 +7,12 @@ use crate::units::{ago, human_bytes, human_count, human_rate};
 /// The result of one status request.
 pub type StatusResult = Result<StatusResponse, RequestError>;
 
-/// Where the lines go.
+/// The size and capabilities of the terminal.
 #[derive(Clone, Copy)]
 pub struct Terminal {
     pub width: usize,
     pub height: usize,
-    /// Whether it shows more than ASCII.
+    /// Whether the terminal can show characters other than ASCII.
     pub is_unicode: bool,
 }
 
@@ -30,12 +30,13 @@ pub struct StyledLine {
     pub style: LineStyle,
 }
 
-/// Of the summary and the charts.
+/// The column widths of the summary and the charts.
 const LABEL_WIDTH: usize = 18;
 const VALUE_WIDTH: usize = 15;
 const CHART_WIDTH: usize = 60;
 
-/// As many lines as there is room for, the most important first. None: no request has ended yet.
+/// Returns as many lines as fit, with the most important first. `latest` is `None` until the first request has
+/// finished.
 pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
     let mut page = Page { terminal, lines: Vec::new() };
     match latest {
@@ -60,7 +61,7 @@ struct Page {
 }
 
 impl Page {
-    /// One line, cut at the edge. Control characters in foreign text are removed.
+    /// Adds one line, truncated to the terminal's width and without control characters.
     fn add(&mut self, style: LineStyle, text: &str) {
         let is_unicode = self.terminal.is_unicode;
         let shown = |character: char| match character {
@@ -76,12 +77,13 @@ impl Page {
         self.add(LineStyle::Heading, text);
     }
 
-    /// As many lines as it takes.
+    /// Adds text that wraps over as many lines as necessary.
     fn wrapped(&mut self, text: &str) {
         self.hanging(LineStyle::Plain, "", text);
     }
 
-    /// `text` after `prefix`, wrapped at spaces. Later lines are indented like the first, unless the terminal is too narrow for that.
+    /// Adds `text` after `prefix`, wrapped at spaces. Continuation lines are indented, unless the terminal is too
+    /// narrow.
     fn hanging(&mut self, style: LineStyle, prefix: &str, text: &str) {
         let (width, mut line) = (self.terminal.width.max(1), prefix.chars().collect::<Vec<_>>());
         let indent = if line.len() <= width / 2 { line.len() } else { 0 };
@@ -184,7 +186,7 @@ impl Page {
     }
 }
 
-/// A bar for each value or few, the newest at the right; a hole where nothing was known.
+/// Draws a bar chart with the newest value on the right. Unknown values leave a gap.
 fn bars(values: &[Option<f64>], width: usize, most: f64) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let each = values.len().div_ceil(width.max(1)).max(1);

@@ -1,10 +1,10 @@
-//! What editors, chats and other formats leave in a file that has to be TOML. Pure.
+//! Repairs characters that editors and chat programs introduce into TOML, and recognizes files in other formats.
 
-/// The same text, line by line, with what looks like a blank or a quote and is none made into one, and the comments of INI files made
-/// into those of TOML. What stands in quotes stays.
+/// Replaces unusual whitespace and typographic quotes with plain ones, and INI comments with TOML comments. Quoted text
+/// and line numbers stay unchanged.
 pub fn tidied(text: &str) -> String {
     let mut tidied = String::with_capacity(text.len());
-    // Line ends of an old Macintosh.
+    // Classic Mac OS ends lines with a carriage return.
     let text = if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") };
     for line in text.split_inclusive('\n') {
         let (start, rest) = line.split_at(line.len() - line.trim_start().len());
@@ -30,7 +30,7 @@ pub fn tidied(text: &str) -> String {
     tidied
 }
 
-/// The format that somebody took for the right one.
+/// Returns the name of the format if the text looks like JSON or YAML.
 pub fn other_format(text: &str) -> Option<&'static str> {
     let line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', ';']))?;
     let name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-.\"'".contains(c));

@@ -8,9 +8,9 @@ use crate::names::TableName;
 
 const UNUSED: &str = "the transformation or predicate does not apply to the rows of the outbox";
 
-/// One step of the chain.
+/// One transformation in the chain.
 pub(super) struct Transform {
-    /// `transforms.NAME.`
+    /// The prefix of its options, `transforms.NAME.`.
     prefix: String,
     /// The name of its class, without the package.
     class: String,
@@ -33,7 +33,7 @@ impl Import<'_> {
         transforms
     }
 
-    /// Returns None if the table's rows are dropped, or if they cannot be translated.
+    /// Returns how a table's rows are routed, or `None` if they are dropped or cannot be translated.
     pub(super) fn follow_chain(&mut self, transforms: &[Transform], table: &TableName) -> Option<Routing> {
         let mut routing: Option<Routing> = None;
         let mut inserted_headers = Vec::new();
@@ -49,7 +49,7 @@ impl Import<'_> {
                     return None;
                 }
                 ("EventRouter", None) => routing = Some(self.event_router(prefix)),
-                // A second router passes on what the first one has routed.
+                // A second router passes through the records that the first one has routed.
                 ("EventRouter", Some(_)) => {}
                 ("InsertHeader", _) => inserted_headers.extend(self.inserted_header(prefix)),
                 ("DropHeaders", Some(routing)) => {
@@ -121,7 +121,7 @@ impl Import<'_> {
         holds.map(|holds| holds != is_negated)
     }
 
-    /// The topic that a change has before the router.
+    /// Returns the topic that a change event has before the router.
     fn change_topic(&mut self, table: &TableName) -> String {
         let delimiter = self.options.peek("topic.delimiter").unwrap_or(".").to_owned();
         format!("{}{delimiter}{}", self.topic_prefix().unwrap_or_default(), dotted(table).replacen('.', &delimiter, 1))
@@ -152,7 +152,7 @@ impl Import<'_> {
             self.out.step(format!("Set WALPOST_HEADERS_FIXED to all fixed headers, including {name}=VALUE ({origin}), which may be a secret."));
             return None;
         }
-        // Connect parses the literal, and writes a fraction, a time or JSON in a form of its own.
+        // Kafka Connect parses the literal, and reformats fractions, times and JSON.
         let is_kept = |text: &str| {
             let is_integer = text.parse::<i64>().is_ok_and(|number| number.to_string() == text);
             is_integer

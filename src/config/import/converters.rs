@@ -77,7 +77,8 @@ impl Import<'_> {
         converter
     }
 
-    /// `is_payload`: the converter gets only the payload, which is never a decimal number.
+    /// Translates a converter's class. `is_payload` tells that the converter receives only the payload, which is never
+    /// a decimal number.
     fn converter_class(&mut self, key: &str, class: &str, is_payload: bool, origins: &mut Vec<String>) -> Converter {
         let (package, name) = class.rsplit_once('.').unwrap_or(("", class));
         let is_shipped = package.is_empty()
@@ -106,7 +107,7 @@ impl Import<'_> {
             "ByteArray" if is_shipped => Converter::Bytes,
             "BinaryData" | "ByteBuffer" if is_shipped && key == "value.converter" => {
                 let delegate_key = format!("{key}.delegate.converter.type");
-                // Any other delegate serves only for heartbeats, and `bytes` refuses a payload that is not a bytea.
+                // Any other delegate handles only heartbeats, and `bytes` rejects a payload that is not a bytea.
                 let is_known = |it: &str| it.ends_with(".JsonConverter") || it.ends_with(".StringConverter");
                 if !self.options.peek(&delegate_key).is_some_and(is_known) {
                     return Converter::Bytes;
@@ -134,7 +135,7 @@ impl Import<'_> {
         }
     }
 
-    /// The first of `keys` that is set says whether the JSON has a schema.
+    /// Returns the JSON converter. The first of `keys` that is set determines whether it writes a schema.
     fn json(&mut self, keys: &[String], origins: &mut Vec<String>) -> Converter {
         let Some(key) = keys.iter().find(|key| self.options.has(key)) else { return Converter::JsonWithSchema };
         origins.push(key.clone());

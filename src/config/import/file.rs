@@ -1,4 +1,4 @@
-//! Reads the options of a connector or a worker from a file. No error repeats the file's text, which may hold secrets.
+//! Reads the options of a connector or a worker from a file. Errors never quote the file, which may contain secrets.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -12,14 +12,14 @@ mod json;
 mod properties;
 mod yaml;
 
-/// A connector's configuration has a few kilobytes.
+/// The size limit is generous, because a connector's configuration has only a few kilobytes.
 const BYTES_MAX: u64 = 1 << 20;
 const CLASS: &str = "connector.class";
 
-/// Options by their names.
+/// A map from option names to values.
 pub(super) type Properties = BTreeMap<String, String>;
 
-/// A file does not hold the configuration of a connector or a worker.
+/// A file does not contain the configuration of a connector or a worker.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot import {}: {problem}", .path.display())]
 pub struct FileError {
@@ -83,10 +83,10 @@ pub(super) fn worker(text: &str) -> Result<Properties, String> {
         .to_owned())
 }
 
-/// Recognises the format by the first line that is not a comment.
+/// Parses the file, and detects its format from the first line that is not a comment.
 fn documents(text: &str) -> Result<Vec<Value>, String> {
     let text = written::trim(text).replace("\r\n", "\n").replace('\r', "\n");
-    // The fences of a block that was copied from a Markdown page.
+    // This removes the fences of a code block that was copied from Markdown.
     let text = Vec::from_iter(text.lines().map(|line| if line.starts_with("```") { "" } else { line })).join("\n");
     if text.contains('\0') {
         return Err("it is not a text file".to_owned());
@@ -106,7 +106,7 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
     properties::parse(&text).map(|options| vec![Value::Object(options)])
 }
 
-/// Collects the objects that are a connector's options, wherever an API or a manifest has put them.
+/// Collects the objects that contain a connector's options, wherever an API response or a manifest nests them.
 fn find_connectors(value: Value, found: &mut Vec<Map<String, Value>>) {
     match value {
         Value::Object(options)
@@ -114,7 +114,7 @@ fn find_connectors(value: Value, found: &mut Vec<Map<String, Value>>) {
         {
             found.push(options);
         }
-        // The specification of a KafkaConnector.
+        // This is the `spec` of a KafkaConnector.
         Value::Object(mut spec) if spec.contains_key("class") && spec.get("config").is_some_and(Value::is_object) => {
             let mut options = spec["config"].as_object_mut().map(std::mem::take).unwrap_or_default();
             options.insert(CLASS.to_owned(), spec["class"].take());

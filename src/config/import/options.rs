@@ -1,10 +1,10 @@
-//! A connector's options under the names that Kafka Connect has for them, and which of them the translation has dealt with.
+//! Holds a connector's options under their Kafka Connect names, and tracks which of them have been translated.
 
 use std::collections::BTreeMap;
 
 use super::file::Properties;
 
-/// Debezium Server's prefixes, and what Kafka Connect has in their place.
+/// The prefixes of Debezium Server, and their equivalents in Kafka Connect.
 const SERVER_PREFIXES: [(&str, &str); 4] = [
     ("debezium.source.", ""),
     ("debezium.transforms", "transforms"),
@@ -67,7 +67,7 @@ impl Options {
         self.entries.remove(key);
     }
 
-    /// Returns an option's value and marks the option as dealt with. An empty value counts as none.
+    /// Returns an option's value, and marks the option as handled. An empty value is treated as unset.
     pub fn take(&mut self, key: &str) -> Option<String> {
         let entry = self.entries.get_mut(key)?;
         entry.is_taken |= !entry.value.is_empty();
@@ -82,13 +82,13 @@ impl Options {
         self.peek(key).is_some()
     }
 
-    /// The name under which the file has an option, in a form that is safe to print.
+    /// Returns the name that an option has in the file, in a form that is safe to print.
     pub fn name(&self, key: &str) -> String {
         let name = self.entries.get(key).map_or(key, |entry| &entry.name);
         name.chars().map(|character| if character.is_control() { ' ' } else { character }).collect()
     }
 
-    /// The options with this prefix that were not dealt with.
+    /// Returns the options with this prefix that have not been handled.
     pub fn remaining(&self, prefix: &str) -> Vec<String> {
         let remaining = self.entries.iter().filter(|(key, entry)| !entry.is_taken && key.starts_with(prefix));
         remaining.map(|(key, _)| key.clone()).collect()

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use toml::Value;
 
 const WIDTH: usize = 110;
-/// The order of the sections. The empty name is that of the settings at the top.
+/// The order of the sections. The empty name stands for the top-level settings.
 const SECTIONS: [&str; 9] =
     ["", "postgres", "kafka", "kafka.properties", "topics", "route", "columns", "headers", "connect"];
 
@@ -17,7 +17,7 @@ pub(super) struct Output {
     steps: Vec<String>,
     assumptions: Vec<String>,
     differences: Vec<String>,
-    /// Reasons, each with its options.
+    /// The unnecessary options, grouped by reason.
     unnecessary: Vec<(&'static str, Vec<String>)>,
     refusals: Vec<String>,
 }
@@ -25,11 +25,11 @@ pub(super) struct Output {
 struct TranslatedSetting {
     key: String,
     value: Value,
-    /// The options that it comes from.
+    /// The connector options from which the setting is derived.
     origins: Vec<String>,
 }
 
-/// Returns a name from the user's file if it looks like one. Anything else may be a part of a secret.
+/// Returns text from the user's file if it looks like a name. Other text is hidden, because it may be part of a secret.
 pub(super) fn word(text: &str) -> &str {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "._-$\"%".contains(character);
     if (1..=120).contains(&text.len()) && text.chars().all(is_plain) { text } else { "(not shown)" }
@@ -108,7 +108,7 @@ impl Output {
     }
 }
 
-/// The name of a setting within `section`, if it belongs there.
+/// Returns the name of a setting within `section`, or `None` if it belongs to another section.
 fn name_in<'a>(section: &str, key: &'a str) -> Option<&'a str> {
     let own = SECTIONS.iter().rev().find(|own| key.starts_with(&format!("{own}."))).unwrap_or(&"");
     (*own == section).then(|| key[own.len()..].trim_start_matches('.'))
@@ -121,7 +121,7 @@ fn notes(title: &str, notes: &[String], text: &mut String) {
     notes.iter().for_each(|note| comment("# - ", "#   ", note, text));
 }
 
-/// Wraps `note` into comment lines. No character of it can end a comment.
+/// Wraps `note` into comment lines. Control characters are removed, so that they cannot end a comment.
 fn comment(first: &str, next: &str, note: &str, text: &mut String) {
     let mut line = String::new();
     for word in

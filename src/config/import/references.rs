@@ -1,4 +1,4 @@
-//! Recognises the parts of a value that a config provider or a deployment script replaces.
+//! Recognizes the parts of a value that a config provider or a deployment script replaces.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -8,24 +8,24 @@ use regex_lite::Regex;
 use super::output::word;
 use crate::config::Environment;
 
-/// `${...}`, `{{...}}` and `__NAME__` anywhere, and `$NAME`, `%NAME%` and `<name>` as a whole value.
+/// Matches `${...}`, `{{...}}` and `__NAME__` anywhere, and `$NAME`, `%NAME%` and `<name>` as a whole value.
 static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"\$\{([^}]*)\}|\{\{[^}]*\}\}|__([A-Z][A-Z0-9_]*[A-Z0-9])__|^\$([A-Z][A-Z0-9_]*)$|^%([A-Z][A-Z0-9_]*)%$|^<[^<>]*>$";
     Regex::new(pattern).expect("the pattern is valid")
 });
 
-/// A part of a value.
+/// A part of a value, which is either literal text or a reference.
 pub(super) enum ValuePart<'a> {
     Text(&'a str),
     Reference(Reference),
 }
 
-/// A value that stands somewhere else.
+/// A reference to a value that is stored elsewhere.
 #[derive(Debug, Default)]
 pub(super) struct Reference {
-    /// The environment variable that holds it.
+    /// The environment variable that contains the value.
     pub variable: Option<String>,
-    /// The file that holds it and nothing else.
+    /// The file that contains only the value.
     pub file: Option<String>,
     provider: Option<String>,
     default: Option<String>,
@@ -42,7 +42,7 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
-    /// `inside` is what stands between `${` and `}`.
+    /// Parses the text between `${` and `}`.
     fn of(inside: &str) -> Reference {
         let (first, rest) = inside.split_once(':').map_or((inside, None), |(first, rest)| (first, Some(rest)));
         let variable = |name: &str| is_variable(name).then(|| name.to_owned());

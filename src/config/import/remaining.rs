@@ -1,4 +1,4 @@
-//! Accounts for the options that no setting comes from.
+//! Reports the options that do not translate into a setting.
 
 use super::Import;
 use super::output::word;
@@ -7,7 +7,7 @@ pub(super) const OF_THE_PLATFORM: &str = "this configures Kafka Connect or Debez
 pub(super) const OF_THE_SLOT: &str = "walpost has its own slot and publication, and decodes with pgoutput";
 const OF_CHANGE_EVENTS: &str = "this affects only change events, which the event router replaces";
 
-/// Options that change no record of an outbox: the reason, and their names or, with a final dot, the beginnings of their names.
+/// The options that do not affect the records of an outbox, grouped by reason. A name that ends with a dot is a prefix.
 const UNNECESSARY: &[(&str, &str)] = &[
     (
         OF_THE_PLATFORM,
@@ -46,7 +46,7 @@ const UNNECESSARY: &[(&str, &str)] = &[
     ),
 ];
 
-/// Options that change records in a way that walpost cannot, by the beginnings of their names.
+/// The prefixes of options whose effect on records walpost cannot reproduce.
 const REFUSED: &[(&str, &str)] = &[
     ("column.mask.", "walpost does not mask columns; remove the option if no published column is masked"),
     ("column.truncate.", "walpost does not truncate columns; remove the option if no published column is truncated"),
@@ -71,7 +71,7 @@ impl Import<'_> {
             let matches = |name: &str| key == name || name.ends_with('.') && key.starts_with(name);
             let unnecessary = UNNECESSARY.iter().find(|(_, names)| names.split_ascii_whitespace().any(matches));
             let name = self.options.name(&key);
-            // A stray line of a properties file may be a part of a secret.
+            // A stray line in a properties file may be part of a secret.
             let name = if name.starts_with("the worker's")
                 || name.contains('.') && word(&name) == name
                 || unnecessary.is_some()
@@ -89,7 +89,7 @@ impl Import<'_> {
         }
     }
 
-    /// Reports what the connector does beside publishing the rows.
+    /// Reports what the connector does in addition to publishing the rows.
     fn note_differences(&mut self) {
         let is = |import: &Self, key: &str, wanted: &str| {
             import.options.peek(key).is_some_and(|it| it.eq_ignore_ascii_case(wanted))

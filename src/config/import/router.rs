@@ -17,14 +17,14 @@ const ROUTED_BY: &str = "{aggregate_type}";
 const PLACEMENT: &str = "table.fields.additional.placement";
 const IGNORED: &str = "the event router of Debezium 3.6 ignores this too";
 
-/// A group in a Java replacement: `$1` or `${name}`.
+/// Matches a group reference in a Java replacement string: `$1` or `${name}`.
 static GROUP: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\$(\d)|\$\{([a-z][A-Za-z0-9]*)\}").expect("the pattern is valid"));
 
-/// What the transformations make of a table's rows.
+/// Describes how the transformations turn a table's rows into records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Routing {
-    /// `transforms.NAME.` of the router.
+    /// The prefix of the router's options, `transforms.NAME.`.
     prefix: String,
     id: String,
     key: String,
@@ -35,22 +35,22 @@ pub(super) struct Routing {
     /// A template for `route.topic`.
     pub topic: String,
     pub has_id: bool,
-    /// Names and columns.
+    /// The names and columns of the additional headers.
     pub headers: Vec<(String, String)>,
     pub envelope: Vec<(String, String)>,
-    /// Names and values.
+    /// The names and values of the constant headers.
     pub fixed_headers: Vec<(String, String)>,
     expands_json: bool,
     keeps_json_nulls: bool,
     has_tombstones: bool,
     pub ignores_missing_columns: bool,
-    /// The options that have decided on the topic and on the headers.
+    /// The options that determined the topic.
     pub topic_origins: Vec<String>,
     pub header_origins: Vec<String>,
 }
 
 impl Routing {
-    /// The columns without which the router fails.
+    /// Returns the columns that the router requires.
     pub fn required_columns(&self) -> impl Iterator<Item = &String> {
         [&self.id, &self.key, &self.payload, &self.routed_by].into_iter().chain(&self.timestamp).chain(&self.partition)
     }

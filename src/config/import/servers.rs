@@ -1,4 +1,4 @@
-//! Translates how the connector reaches Postgres and Kafka, and how it creates topics.
+//! Translates the connector's connections to Postgres and Kafka, and its settings for creating topics.
 
 use std::fmt::Write as _;
 
@@ -39,7 +39,7 @@ impl Import<'_> {
             for part in references::parts(&value) {
                 is_literal &= matches!(part, ValuePart::Text(_));
                 match part {
-                    // A host with credentials in it is not repeated.
+                    // A host that contains credentials is not copied.
                     ValuePart::Text(text) if key == "database.hostname" && text.contains(['@', '/']) => {
                         is_literal = false;
                         url += "HOSTNAME";
@@ -80,7 +80,7 @@ impl Import<'_> {
         };
         self.out.step(format!("To continue where the connector stops, run `walpost take-over {slot}`{origin}."));
         for (key, setting) in [("slot.name", "postgres.slot"), ("publication.name", "postgres.publication")] {
-            // The connector has walpost's default name.
+            // The connector already uses walpost's default name, so walpost needs another one.
             if self.options.peek(key) == Some("walpost") {
                 self.set(setting, "walpost_relay", &[]);
             }
@@ -100,7 +100,7 @@ impl Import<'_> {
     fn password(&mut self) {
         let key = "database.password";
         let Some(password) = self.options.take(key) else { return };
-        // Only a value that is one reference is described. Any other may be the password itself.
+        // Only a value that consists of one reference is described. Any other value may be the password itself.
         let reference = match references::parts(&password).as_slice() {
             [ValuePart::Reference(_)] if password.starts_with("${") => references::first(&password),
             _ => None,

@@ -7,11 +7,11 @@ use super::{Import, ImportError};
 use crate::names::TableName;
 
 const INCLUDE: &str = "table.include.list";
-/// The name before Debezium 2.0.
+/// The name of the same option before Debezium 2.0.
 const WHITELIST: &str = "table.whitelist";
 const FILTERS: [&str; 3] = ["table.exclude.list", "schema.include.list", "schema.exclude.list"];
 
-/// What is known about the tables beside the connector's options.
+/// The information about the tables that is available in addition to the connector's options.
 #[derive(Clone, Copy)]
 pub enum TableSource<'a> {
     Unknown,
@@ -42,7 +42,7 @@ impl Import<'_> {
             }
             let Some(mut routing) = self.follow_chain(&transforms, &table) else { continue };
             self.apply_column_lists(&table, &mut routing);
-            // The router fails at a table without its columns, so such a table gets no rows.
+            // The router fails on a table that lacks its columns, so such a table cannot be an outbox.
             let has = |column: &String| columns.is_none_or(|columns| columns.contains(column));
             if has(&routing.payload) && has(&routing.routed_by) {
                 outboxes.push((table, routing));
@@ -67,7 +67,7 @@ impl Import<'_> {
         Ok(Some(routing))
     }
 
-    /// The captured tables, with their columns if those are known.
+    /// Returns the captured tables, with their columns if those are known.
     fn captured<'c>(&mut self, key: &str, source: TableSource<'c>) -> Result<Vec<CapturedTable<'c>>, ImportError> {
         if let TableSource::Named(table) = source {
             [key].iter().chain(&FILTERS).for_each(|key| _ = self.options.take(key));
@@ -108,7 +108,7 @@ impl Import<'_> {
         Ok(tables)
     }
 
-    /// The router leaves out a placed column that the connector does not capture, or fails at it.
+    /// Applies the connector's column filters. The router either omits a placed column that is not captured, or fails.
     fn apply_column_lists(&mut self, table: &TableName, routing: &mut Routing) {
         for (key, includes) in [("column.include.list", true), ("column.exclude.list", false)] {
             let patterns = self.patterns(key);
@@ -132,7 +132,7 @@ impl Import<'_> {
         }
     }
 
-    /// Whether the table is that of Debezium's heartbeats or signals.
+    /// Returns whether Debezium uses the table for its heartbeats or signals.
     fn is_own_table(&self, table: &TableName) -> bool {
         let is_signals =
             self.options.peek("signal.data.collection").is_some_and(|it| it.eq_ignore_ascii_case(&dotted(table)));
@@ -141,7 +141,7 @@ impl Import<'_> {
 
     /// Returns the entries of a comma-separated option.
     pub(super) fn list(&mut self, key: &str) -> Vec<String> {
-        /// Far more than a connector has. Every table is taken through every transformation.
+        /// This limit bounds the work, because every table is passed through every transformation.
         const ENTRIES_MAX: usize = 100;
         let value = self.value(key).unwrap_or_default();
         let entries: Vec<String> =
@@ -157,7 +157,7 @@ impl Import<'_> {
         self.list(key).iter().filter_map(|entry| self.pattern(key, entry, true)).collect()
     }
 
-    /// Compiles a Java regular expression that must match a whole text.
+    /// Compiles a Java regular expression that must match a whole string.
     pub(super) fn pattern(&mut self, key: &str, text: &str, ignores_case: bool) -> Option<Regex> {
         let pattern =
             RegexBuilder::new(&format!("^(?:{text})$")).case_insensitive(ignores_case).size_limit(1 << 16).build();
@@ -169,7 +169,7 @@ impl Import<'_> {
 
 type CapturedTable<'a> = (TableName, Option<&'a [String]>);
 
-/// The name as Debezium writes it, without quotes.
+/// Returns the name as Debezium writes it, without quotes.
 pub(super) fn dotted(table: &TableName) -> String {
     format!("{}.{}", table.schema.as_deref().unwrap_or("public"), table.name)
 }
@@ -178,7 +178,7 @@ fn matches(patterns: &[Regex], text: &str) -> bool {
     patterns.iter().any(|pattern| pattern.is_match(text))
 }
 
-/// Returns the one table that a pattern is meant to name.
+/// Returns the table that a pattern names, if the pattern is a plain name.
 fn literal_name(pattern: &str) -> Option<TableName> {
     let name = pattern.trim_start_matches('^').trim_end_matches('$').replace("\\.", ".").replace('"', "");
     let (schema, name) = name.split_once('.')?;

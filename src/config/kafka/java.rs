@@ -1,8 +1,8 @@
-//! Properties that only the Java client and the programs around it have. Pure.
+//! Explains the properties that only the Java client and its related programs have.
 
 use crate::config::written::fold;
 
-/// What to do instead.
+/// The properties for which there is specific advice.
 const INSTEAD: &[(&str, &str)] = &[
     ("max.request.size", "use message.max.bytes instead"),
     ("buffer.memory", "set window.bytes instead"),
@@ -36,7 +36,7 @@ const INSTEAD: &[(&str, &str)] = &[
     ),
 ];
 
-/// What has nothing like it in librdkafka.
+/// The properties that have no equivalent in librdkafka.
 const ALONE: &str = "
     auto.register.schemas interceptor.classes metadata.max.idle.ms metric.reporters metrics.num.samples metrics.recording.level
     metrics.sample.window.ms partitioner.adaptive.partitioning.enable partitioner.availability.timeout.ms
@@ -47,12 +47,12 @@ const ALONE: &str = "
     ssl.keymanager.algorithm ssl.provider ssl.secure.random.implementation ssl.trustmanager.algorithm transaction.two.phase.commit.enable
 ";
 
-/// All of them.
+/// Returns the names of all these properties.
 pub fn names() -> impl Iterator<Item = &'static str> {
     INSTEAD.iter().map(|(name, _)| *name).chain(ALONE.split_ascii_whitespace())
 }
 
-/// What to do instead of setting this one; None: the Java client has no such property either.
+/// Returns the advice for a Java property, or `None` if the Java client has no such property either.
 pub fn instead(name: &str) -> Option<&'static str> {
     let name = fold(name);
     let listed = INSTEAD.iter().find(|(java, _)| fold(java) == name).map(|(_, instead)| *instead);

@@ -1,7 +1,7 @@
-//! The names of librdkafka's properties, as its CONFIGURATION.md of version 2.16 lists them. A name that is not here is
-//! refused with the nearest one; a newer librdkafka needs its new names added.
+//! Lists the properties of librdkafka 2.16, from its CONFIGURATION.md. Any other name is rejected, so the lists must be
+//! extended when librdkafka is upgraded.
 
-/// A producer has these.
+/// The properties of a producer.
 pub const PRODUCER: &str = "
     acks allow.auto.create.topics api.version.fallback.ms api.version.request api.version.request.timeout.ms
     batch.num.messages batch.size bootstrap.servers broker.address.family broker.address.ttl broker.version.fallback
@@ -39,7 +39,7 @@ pub const PRODUCER: &str = "
     transaction.timeout.ms transactional.id
 ";
 
-/// Only a consumer has these.
+/// The properties that only a consumer has.
 pub const CONSUMER: &str = "
     auto.commit.enable auto.commit.interval.ms auto.offset.reset check.crcs consume.callback.max.messages
     coordinator.query.interval.ms enable.auto.commit enable.auto.offset.store enable.partition.eof
@@ -50,7 +50,7 @@ pub const CONSUMER: &str = "
     queued.max.messages.kbytes queued.min.messages session.timeout.ms share.acknowledgement.mode
 ";
 
-/// Only a program can set these: they are functions and pointers.
+/// The callbacks and pointers, which can be set only through librdkafka's API.
 pub const PROGRAM: &str = "
     background_event_cb closesocket_cb connect_cb consume_cb default_topic_conf dr_cb dr_msg_cb error_cb
     interceptors log_cb msg_order_cmp oauthbearer_token_refresh_cb offset_commit_cb opaque open_cb partitioner_cb

@@ -1,4 +1,5 @@
-//! Values of librdkafka's properties, which it takes in one spelling each: `lz4`, `true`, a number of milliseconds. Pure.
+//! Normalizes the values of librdkafka's properties to the spelling that it accepts, such as `lz4`, `true` or a number
+//! of milliseconds.
 
 use std::path::Path;
 
@@ -41,7 +42,7 @@ const CHOICES: &[(&str, &[&str])] = &[
 ];
 pub(super) const MECHANISMS: &[&str] = &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"];
 
-/// The value as librdkafka takes it, or what is wrong with it. `name` is canonical.
+/// Returns the normalized value, or the reason why it is invalid. `name` must be canonical.
 pub fn plain(name: &str, text: &str) -> Result<String, String> {
     if is_secret(name) {
         let secret = not_empty(written::secret(text)?)?;
@@ -52,7 +53,7 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
         return pem(name, text);
     }
     if text.is_empty() && name == "ssl.endpoint.identification.algorithm" {
-        // So does the Java client say it.
+        // The Java client uses an empty value to disable the check.
         return Ok("none".to_owned());
     }
     let text = not_empty(text)?;
@@ -78,7 +79,7 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
         Some("kbytes") => (AmountKind::Size, 1_024),
         _ => return Ok(text),
     };
-    // Some know -1. Without a unit it is the property's own.
+    // A plain number is already in the property's own unit, and some properties accept -1.
     if text.parse::<i64>().is_ok() {
         return Ok(text);
     }
@@ -100,7 +101,7 @@ fn unsupported_mechanism(mechanism: &str) -> Option<&'static str> {
     }
 }
 
-/// A variable often has its line breaks as `\n`.
+/// Validates PEM text, and restores line breaks that an environment variable has as `\n`.
 fn pem(name: &str, text: &str) -> Result<String, String> {
     match text.contains("-----BEGIN") {
         true => Ok(text.replace("\\n", "\n")),
@@ -115,12 +116,12 @@ fn not_empty(text: &str) -> Result<String, String> {
     if text.is_empty() { Err("is empty; remove it or give it a value".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Whether the value is the path of a file or folder.
+/// Returns whether the property's value is the path of a file or a directory.
 pub fn is_path(name: &str) -> bool {
     is_in(PATHS, name)
 }
 
-/// `probe` has librdkafka look for the system's own.
+/// Returns whether the value is `probe`, which makes librdkafka search for the system's CA certificates.
 pub fn is_probe(name: &str, text: &str) -> bool {
     name.ends_with(".ca.location") && text == "probe"
 }

@@ -1,5 +1,5 @@
-//! Checks the rights of walpost's principal on its topics. Otherwise a missing right shows only when it is needed: at the
-//! first row, after a crash, or for a new topic.
+//! Checks the ACLs of walpost's principal on its topics. Without this check, a missing ACL would appear only when it is
+//! needed: at the first row, after a crash, or for a new topic.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::kafka::refusal::{TopicProblem, is_denied};
 use crate::kafka::rights::{Rights, TopicAccess};
 
 const NAME: &str = "kafka.rights";
-/// Represents a future topic. It is never created.
+/// The name that stands for a future topic in requests. This topic is never created.
 pub const SAMPLE: &str = "walpost-doctor";
 
 struct Right {
@@ -43,13 +43,13 @@ const RIGHTS: [Right; 3] = [
 
 /// The topic names that `route.topic` can produce.
 pub struct TopicPattern<'a> {
-    /// The template up to its first column.
+    /// The part of the template before its first column.
     pub prefix: &'a str,
-    /// There is no column in it.
+    /// Whether the template contains no column.
     pub is_literal: bool,
 }
 
-/// Of topics that exist.
+/// Checks the ACLs on existing topics.
 pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<Check> {
     let commands = AdminCommands::new(config);
     let lacks = |right: &Right| {
@@ -68,7 +68,8 @@ pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>,
     RIGHTS.iter().filter_map(lacks).collect()
 }
 
-/// If no topic matches: topics without any right are not listed. `sample`: one that does not exist.
+/// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
+/// access to a topic that does not exist.
 pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<Check> {
     let template = &config.route.topic;
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
@@ -81,7 +82,7 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
     })
 }
 
-/// For future topics, which the brokers would not create.
+/// Returns the check for the case that the brokers would refuse to create a future topic.
 pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<Check> {
     let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });

@@ -1,4 +1,4 @@
-//! The two recurring jobs of clean-up: `after_publish` every second, and pruning every minute.
+//! Implements the two recurring cleanup jobs: `after_publish` every second, and pruning every minute.
 
 use std::time::Duration;
 
@@ -16,16 +16,17 @@ use crate::table::sweep::CleanupScan;
 use crate::table::{days, recovery};
 
 pub(super) const PRUNE_EVERY: Duration = Duration::from_secs(60);
-/// Between two deletions, so that vacuum and replicas keep up.
+/// The pause between two deletions, which lets VACUUM and replicas keep up.
 const PRUNE_PAUSE: Duration = Duration::from_millis(100);
 /// A sweep from the start of the table is followed by a pause of twenty times its duration, within these bounds.
 const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
-/// Receipts roughly follow time, so pruning leaves a stage after this many batches in a row that are mostly too young.
+/// Receipts are roughly ordered by time, so pruning leaves a stage after this many consecutive batches that are mostly
+/// too recent.
 const YOUNG_BATCHES: u32 = 2;
-/// Each pass also handles this many batches beyond that point, so that all receipts are reached in the end.
+/// Each pass also handles this many batches beyond that point, so that every receipt is eventually reached.
 const ROTATING_BATCHES: u32 = 10;
 
-/// What a job works with.
+/// The session, table and metrics that a cleanup job uses.
 pub(super) struct JobContext<'a> {
     pub session: &'a Session,
     pub outbox: &'a Outbox,
@@ -40,7 +41,7 @@ impl JobContext<'_> {
         Ok(self.outbox.horizon(self.session, false).await??)
     }
 
-    /// Counts the rows of one statement, and pauses if they were pruned.
+    /// Counts the rows that one statement changed, and pauses if they were pruned.
     async fn on_changed(&self, mode: CleanupMode, rows: u64) {
         let counter = if mode == CleanupMode::Mark { &self.metrics.marked } else { &self.metrics.deleted };
         if rows > 0 && counter.get() == 0 && mode != CleanupMode::Mark {
@@ -55,7 +56,7 @@ impl JobContext<'_> {
         }
     }
 
-    /// Sweeps the rows that the horizon covers, from the one after `id`. Returns the finished scan.
+    /// Sweeps the rows after `id` that the horizon covers, and returns the finished scan.
     async fn sweep(&self, cleaner: &Cleaner, evidence: &HorizonEvidence, id: i64) -> CommandResult<CleanupScan> {
         let mut pass = CleanupScan::after(id);
         while !pass.is_over {
@@ -76,12 +77,12 @@ fn after_sweep(started: Instant) -> Instant {
 /// starts over when a column changes, because the receipts of that moment may no longer match their rows.
 #[derive(Default)]
 pub(super) struct AfterPublishJob {
-    /// The sweeps continue until the horizon reaches this transaction. None before the first pass.
+    /// The sweeps continue until the horizon reaches this transaction. It is `None` before the first pass.
     sweeps_until: Option<u64>,
-    /// The horizon of the last sweep. Another one is pointless until the horizon moves.
+    /// The horizon of the last sweep. Another sweep is pointless until the horizon moves.
     swept_to: u64,
     sweep_at: Option<Instant>,
-    /// The highest id of the messages that were parked at the first pass, and how many of them are left.
+    /// The highest id of the messages that were parked at the first pass, and how many of those are still parked.
     parked: (i64, i64),
     columns: Vec<ColumnFacts>,
 }
@@ -121,24 +122,24 @@ impl AfterPublishJob {
         }
         let gets_receipts = context.outbox.receipts == ReceiptAccess::Writable;
         let is_owed = !gets_receipts || self.sweeps_until.is_some_and(|until| self.swept_to < until);
-        // Without receipts, a resolved message shows only in a sweep.
+        // Without receipts, only a sweep finds the row of a resolved message.
         let may_find_rows = horizon > self.swept_to || !gets_receipts;
         Ok(is_owed && may_find_rows && self.sweep_at.is_none_or(|at| at <= Instant::now()))
     }
 }
 
-/// Deletes rows at their age, and removes the receipts of rows that are gone.
+/// Deletes rows when they reach their maximum age, and removes the receipts of rows that no longer exist.
 #[derive(Default)]
 pub(super) struct PruneJob {
     next_at: Option<Instant>,
-    /// The id after which the next sweep begins, and until when. A later sweep begins at the start again, and so finds the rows
-    /// of long transactions and those that were parked.
+    /// The id after which the next sweep resumes, and the time at which that id expires. A later sweep starts from the
+    /// beginning, and so finds the rows of long transactions and rows that were parked.
     resume: Option<(i64, Instant)>,
     rotation: ReceiptScan,
 }
 
 impl PruneJob {
-    /// Without a `cleaner`, only receipts are removed.
+    /// Runs one pass if it is due. Without a `cleaner`, it only removes receipts.
     pub(super) async fn run(&mut self, context: &JobContext<'_>, cleaner: Option<&Cleaner>) -> CommandResult {
         if self.next_at.is_some_and(|at| at > Instant::now()) {
             return Ok(());
@@ -155,7 +156,7 @@ impl PruneJob {
         Ok(())
     }
 
-    /// Returns the earliest time for the next pass.
+    /// Prunes the rows that the horizon covers, and returns the earliest time for the next pass.
     async fn prune_by_horizon(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult<Instant> {
         let (session, evidence, started) = (context.session, context.evidence().await?, Instant::now());
         if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
@@ -189,7 +190,7 @@ impl PruneJob {
                 pass.next_stage();
             }
         }
-        // Batches that are removed do not count, so that the rotation keeps up with any rate of rows.
+        // Removed batches are not counted, so that the rotation keeps up with any rate of rows.
         let mut young_batches = 0;
         while !is_complete && young_batches < ROTATING_BATCHES && !self.rotation.is_over() {
             step(&mut self.rotation).await?;

@@ -1,7 +1,8 @@
-//! Notices that the connection of clean-up is dead although its socket is open, as happens behind a proxy or a firewall.
+//! Detects that the cleanup connection is dead although its socket is open, as happens behind a proxy or a firewall.
 //!
-//! A statement of clean-up can rightly take minutes, so a timeout cannot tell. The server can: a session that it considers idle
-//! while clean-up waits for an answer has lost its connection.
+//! A timeout cannot detect this, because a cleanup statement can legitimately take minutes. Instead, the watchdog asks
+//! the server. If the server considers the session idle while cleanup is waiting for a response, the connection is
+//! lost.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub(super) async fn dead_connection(
     }
 }
 
-/// Returns whether the server process is gone, or was idle and is ended now, which releases its lock.
+/// Terminates the server process if it is idle, which releases its lock. Returns whether the process is gone.
 async fn end_if_idle(connector: &Connector, pid: i32) -> CommandResult<bool> {
     let observer = connector.sql(APPLICATION_NAME).await?;
     let query = query::to(&observer, "end", "a dead session");

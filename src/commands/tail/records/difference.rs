@@ -10,7 +10,7 @@ use crate::kafka::reader::ConsumedRecord;
 use crate::message::outbox::{Printable, QuotedBytes};
 use crate::relay::continuity::compare::is_of_debezium;
 
-/// How many bytes before the first different one are shown.
+/// The number of bytes that are shown before the first differing byte.
 const CONTEXT_BYTES: usize = 20;
 const SAME_JSON: &str = "The values are the same JSON, and differ only in whitespace, escapes or the order of fields. A consumer that parses them sees no difference.";
 
@@ -21,7 +21,7 @@ pub(super) struct RecordDifference {
     topic: String,
     partition: i32,
     offset: i64,
-    /// `key`, `partition`, `value`, `timestamp`, or `header` and its name.
+    /// The name of the part: `key`, `partition`, `value`, `timestamp`, or `header` followed by the header's name.
     part: String,
     old_relay: String,
     walpost: String,
@@ -29,7 +29,7 @@ pub(super) struct RecordDifference {
 }
 
 impl RecordDifference {
-    /// Whether the records differ only in how the same JSON is written.
+    /// Returns whether the records differ only in the formatting of the same JSON.
     pub fn is_spelling(&self) -> bool {
         self.remedy == SAME_JSON
     }
@@ -47,13 +47,13 @@ impl fmt::Display for RecordDifference {
     }
 }
 
-/// Headers that only walpost writes, and the order of headers, do not count.
+/// Returns the first difference. It ignores the order of headers, and headers that only walpost writes.
 pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u32) -> Option<RecordDifference> {
     let ours = &row.record;
     let numbers = |theirs: i64, ours: i64| (theirs != ours).then(|| (theirs.to_string(), ours.to_string()));
     let key = bytes(theirs.key.as_deref(), ours.key.as_deref())
         .map(|it| ("key".to_owned(), it, "Check columns.aggregate_id and connect.key."));
-    // A record without a key has no partition of its own.
+    // A record without a key can be in any partition.
     let partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into())
         .filter(|_| ours.key.is_some());
     let partition = partition
@@ -62,7 +62,7 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     let value = bytes(theirs.value.as_deref(), ours.value.as_deref());
     let is_same_json =
         || json(theirs.value.as_deref()).is_some_and(|theirs| Some(theirs) == json(ours.value.as_deref()));
-    // A difference in spelling comes last, so that it does not hide one that matters.
+    // A difference in formatting comes last, so that it does not hide a significant one.
     let (value, spelling) = if value.is_some() && is_same_json() { (None, value) } else { (value, None) };
     let value =
         value.map(|it| ("value".to_owned(), it, "Check columns.payload, connect.value and connect.expand_json."));
@@ -96,7 +96,7 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     })
 }
 
-/// Shows both from shortly before their first different byte. Returns None if they are equal.
+/// Formats both values from shortly before their first differing byte. Returns `None` if they are equal.
 fn bytes(theirs: Option<&[u8]>, ours: Option<&[u8]>) -> Option<(String, String)> {
     let equal = theirs.unwrap_or_default().iter().zip(ours.unwrap_or_default()).take_while(|(a, b)| a == b).count();
     let from = equal.saturating_sub(CONTEXT_BYTES);

@@ -9,23 +9,23 @@ use super::ExpectedRecord;
 use crate::kafka::reader::ConsumedRecord;
 use crate::message::router::plain_key;
 
-/// An id of this length identifies a message wherever it appears. A shorter one may be any number.
+/// An id of at least this length identifies a message wherever it appears. A shorter id could be any number.
 const UNIQUE_ID_BYTES: usize = 16;
-/// How far the clock of the old relay may be behind.
+/// The maximum time by which the old relay's clock may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(10);
 
-/// Something that a row and its record have in common, in the order of its strength.
+/// A property by which a row is matched with its record. The variants go from the most to the least reliable.
 #[derive(PartialEq, Eq, Hash)]
 enum Clue {
     /// A long message id, in any header or anywhere in the value.
     UniqueId(Vec<u8>),
-    /// A short message id in any header, with the key or the value.
+    /// A short message id in any header, combined with the key or the value.
     IdWith(Vec<u8>, Vec<u8>),
     KeyAndValue(Vec<u8>, Vec<u8>),
     Value(Vec<u8>),
 }
 
-/// Returns the record of each row. A record is given to one row only.
+/// Returns the record of each row. Each record is matched with at most one row.
 pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord]) -> Vec<Option<&'a ConsumedRecord>> {
     let mut by_clue: HashMap<Clue, Vec<usize>> = HashMap::new();
     for (index, record) in records.iter().enumerate() {
@@ -50,12 +50,13 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
     for with in [&values, &keys] {
         matcher.take_last(&mut found, |row| Clue::IdWith(rows[row].message_id.to_vec(), with[row].clone()));
     }
-    // If the old relay writes the ids, a row without its id has no record, however much another record resembles it.
+    // If the old relay writes message ids, a row whose id is absent has no record, even if another record looks the
+    // same.
     let is_id = |name: &str| {
         rows.first().is_some_and(|row| row.record.header(name).is_some_and(|id| plain(Some(id)) == row.message_id))
     };
     if found.iter().all(Option::is_none) && !records.iter().flat_map(|it| &it.headers).any(|(name, _)| is_id(name)) {
-        // Equal content says little, so the record must also be recent, unless its timestamp comes from a column.
+        // Equal content is weak evidence, so the record must also be recent, unless its timestamp comes from a column.
         let since =
             rows.first().filter(|row| row.record.timestamp.is_none()).map(|row| row.seen_at.elapsed() + CLOCK_SKEW);
         let since = since.and_then(|age| UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok());
@@ -66,7 +67,7 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
     found
 }
 
-/// The records that no row has yet.
+/// Tracks which records have already been matched with a row.
 struct Matcher<'a> {
     records: &'a [ConsumedRecord],
     by_clue: HashMap<Clue, Vec<usize>>,
@@ -74,7 +75,8 @@ struct Matcher<'a> {
 }
 
 impl<'a> Matcher<'a> {
-    /// Later events may name the id too, as their cause, so a record that has it in walpost's own header comes first.
+    /// Takes the record that contains the row's id. Later events may also mention the id as their cause, so a record
+    /// that has it in walpost's own header is preferred.
     fn take_by_unique_id(&mut self, row: &ExpectedRecord) -> Option<&'a ConsumedRecord> {
         let is_id = |(name, value): &(String, Option<Vec<u8>>)| {
             row.record.header(name).is_some() && plain(value.as_deref()) == row.message_id
@@ -87,7 +89,8 @@ impl<'a> Matcher<'a> {
         Some(&self.records[index])
     }
 
-    /// Gives a record to each row that has none. The last rows get the last records, whatever equal records lie before them.
+    /// Matches each remaining row with a record. It works backwards, so that older records with equal content are
+    /// ignored.
     fn take_last(&mut self, found: &mut [Option<&'a ConsumedRecord>], clue_of: impl Fn(usize) -> Clue) {
         for (row, found) in found.iter_mut().enumerate().rev().filter(|(_, found)| found.is_none()) {
             let Some(candidates) = self.by_clue.get_mut(&clue_of(row)) else { continue };
@@ -98,13 +101,13 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// A key or a header without the quotes and the schema of a JSON converter.
+/// Returns a key or a header without the quotes and the schema that a JSON converter adds.
 fn plain(bytes: Option<&[u8]>) -> Vec<u8> {
     let bytes = bytes.unwrap_or_default();
     plain_key(bytes).map_or_else(|| bytes.to_vec(), |(_, text)| text.into_bytes())
 }
 
-/// A digest that is equal for all encodings of one payload. Adds the long strings of the payload to `texts`.
+/// Returns a digest that is equal for all encodings of one payload, and adds the payload's long strings to `texts`.
 fn canonical(value: Option<&[u8]>, texts: &mut Vec<Vec<u8>>) -> Vec<u8> {
     let value = plain(value);
     let Ok(mut json) = serde_json::from_slice::<Value>(&value) else { return openssl::sha::sha256(&value).to_vec() };
@@ -115,7 +118,8 @@ fn canonical(value: Option<&[u8]>, texts: &mut Vec<Vec<u8>>) -> Vec<u8> {
     openssl::sha::sha256(json.to_string().as_bytes()).to_vec()
 }
 
-/// Removes what Debezium's expansion changes: the order of members, members without a type, and the spelling of numbers.
+/// Removes the differences that Debezium's expansion causes: the order of fields, null and empty fields, and the format
+/// of numbers.
 fn normalize(json: &mut Value, texts: &mut Vec<Vec<u8>>) {
     match json {
         Value::Object(members) => {

@@ -1,4 +1,4 @@
-//! Parses JSON as people save it, with comments and with commas before a closing bracket.
+//! Parses JSON leniently, allowing comments and trailing commas.
 
 use serde_json::Value;
 
@@ -7,7 +7,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     serde_json::from_slice(&strict(text.as_bytes())).map_err(|error| format!("it is not valid JSON: {error}"))
 }
 
-/// Replaces what JSON does not allow with blanks, so that an error keeps its line and column.
+/// Replaces comments and trailing commas with spaces, so that an error keeps its line and column.
 fn strict(text: &[u8]) -> Vec<u8> {
     let (mut strict, mut at, mut comma) = (text.to_vec(), 0, None);
     let end_of = |from: usize, end: &[u8]| {

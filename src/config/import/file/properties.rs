@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use crate::config::written;
 
-/// Of two lines for one name, the last counts.
+/// Parses the file. If a name occurs twice, the last value applies.
 pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
     let (mut options, mut lines) = (Map::new(), text.lines().map(str::trim_start).zip(1..));
     while let Some((first, number)) = lines.next() {
@@ -19,13 +19,13 @@ pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
         line.push_str(part);
         let (name, value) = split(&line);
         let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
-        // A file of variables has quotes around its values.
+        // An environment file can have quotes around its values.
         options.insert(unescaped(name)?, written::clean(&unescaped(value)?).into());
     }
     Ok(options)
 }
 
-/// The name ends at the first `=`, `:` or blank that is not escaped.
+/// Splits a line into its name and value at the first unescaped `=`, `:` or whitespace.
 fn split(line: &str) -> (&str, &str) {
     let mut is_escaped = false;
     let ends_name = |character: char| {

@@ -1,4 +1,5 @@
-//! Parses YAML with limits on its depth and on the expansion of aliases. Every scalar stays a text, as Kafka Connect gets it.
+//! Parses YAML with limits on its depth and on the expansion of aliases. Every scalar remains a string, as Kafka
+//! Connect receives it.
 
 use std::collections::HashMap;
 
@@ -7,7 +8,7 @@ use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::TScalarStyle;
 
 const DEPTH_MAX: usize = 64;
-/// The bytes of all that anchors and aliases copy.
+/// The maximum total size of the values that anchors and aliases copy.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the documents of `text`.
