@@ -2,35 +2,35 @@
 //! in [`cli::Command`], in the groups of `cli/help.rs`, and in `dispatch` below.
 
 mod background;
-pub mod bench;
+mod bench;
 mod certificates;
 pub mod cli;
-pub mod completions;
-pub mod config;
+mod completions;
+mod config;
 mod connect;
 mod console;
 mod error;
-pub mod demo;
+mod demo;
 pub mod doctor;
-pub mod hand_back;
-pub mod import;
-pub mod man;
+mod hand_back;
+mod import;
+mod man;
 mod outbox;
-pub mod parked;
+mod parked;
 mod progress;
-pub mod prune;
-pub mod recover;
-pub mod replay;
-pub mod run;
+mod prune;
+mod recover;
+mod replay;
+mod run;
 pub mod setup;
-pub mod shards;
+mod shards;
 pub mod slot_admin;
-pub mod status;
-pub mod tail;
-pub mod take_over;
+mod status;
+mod tail;
+mod take_over;
 pub mod teardown;
-pub mod top;
-pub mod version;
+mod top;
+mod version;
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -43,7 +43,8 @@ use crate::status::{Events, logging};
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &Cli) -> u8 {
-    let (mut out, mut answers) = (io::stdout(), io::BufReader::new(io::stdin()));
+    let mut out = io::stdout();
+    let mut answers = io::BufReader::new(io::stdin());
     let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
     // The runtime has one thread, because waking another thread costs more than processing a row.
     let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -59,7 +60,8 @@ pub fn execute(cli: &Cli) -> u8 {
 }
 
 async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
-    let (environment, events) = (Environment::from_process(), Events::default());
+    let environment = Environment::from_process();
+    let events = Events::default();
     let config = || configure(cli, &environment, events.clone());
     match &cli.command {
         Command::Run(args) => args.run(&config()?, events.clone(), console).await,

@@ -7,7 +7,7 @@
 //! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
 //!   `values`.
 //! - `kafka` validates librdkafka's properties, `login` the token settings, and `tables` the additional tables.
-//! - `redact` decides which parts of the user's input may be printed.
+//! - `secret` holds secrets, and `redact` decides which parts of the user's input may be printed.
 //! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
 
 use std::collections::BTreeMap;
@@ -16,46 +16,48 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::files::SECRET_BYTES_MAX;
 use crate::names::TableName;
 
 mod accept;
-pub mod aliases;
+pub(crate) mod aliases;
 mod amounts;
+mod assignment;
 mod brokers;
 mod connect;
 mod defaults;
-pub mod environment;
+pub(crate) mod environment;
 mod file;
-mod further;
-pub mod import;
+pub(crate) mod import;
 mod inferred;
-pub mod kafka;
+pub(crate) mod kafka;
 pub mod load;
-pub mod login;
-pub mod problem;
-pub mod redact;
-pub mod reference;
-pub mod schema;
+pub(crate) mod login;
+mod normalize;
+pub(crate) mod problem;
+pub(crate) mod redact;
+pub(crate) mod reference;
+pub(crate) mod schema;
+mod secret;
 pub mod settings;
-pub mod show;
+pub(crate) mod show;
 mod tables;
-pub mod template;
+pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 mod values;
-mod written;
 
+pub use assignment::EffectiveSetting;
 pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TableDescription, TimeMode};
 pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub use problem::{ConfigErrors, Problem, SettingSource};
+pub use secret::{Secret, SecretFileError, SecretSource};
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    amounts::duration(written::clean(text), Duration::ZERO, Duration::from_secs(3650 * 86_400))
+    amounts::duration(normalize::clean(text), Duration::ZERO, Duration::from_secs(3650 * 86_400))
 }
 
 /// The complete configuration of a command. [`load::load`] builds it, and has validated each value individually.
@@ -95,26 +97,6 @@ pub struct Config {
     pub further: Vec<Config>,
 }
 
-/// A value that is never printed. Its `Debug` and `Display` implementations show `***`.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    pub fn new(value: impl Into<String>) -> Self {
-        Secret(value.into())
-    }
-    /// Returns the value, for the code that passes it to a server.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
-
 impl Default for Config {
     /// Returns the defaults from the table in [`settings`].
     fn default() -> Self {
@@ -122,48 +104,7 @@ impl Default for Config {
     }
 }
 
-impl fmt::Display for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
-
-/// A secret that is given either as a value or as a file. The file is read whenever the secret is needed, so that it
-/// can be rotated.
-#[derive(Clone, Debug)]
-pub enum SecretSource {
-    Value(Secret),
-    File(PathBuf),
-}
-
-impl SecretSource {
-    /// Returns the current secret, without surrounding quotes or a trailing line break.
-    pub fn read(&self) -> Result<Secret, SecretFileError> {
-        let path = match self {
-            SecretSource::Value(secret) => return Ok(secret.clone()),
-            SecretSource::File(path) => path,
-        };
-        let text = written::file(path, SECRET_BYTES_MAX)
-            .map_err(|source| SecretFileError::Unreadable { path: path.clone(), source })?;
-        match written::secret(&text) {
-            Ok("") => Err(SecretFileError::Empty { path: path.clone() }),
-            Ok(secret) => Ok(Secret::new(secret)),
-            Err(why) => Err(SecretFileError::Unclear { path: path.clone(), why }),
-        }
-    }
-}
-
-/// A secret file is unreadable or invalid. The error never includes the file's contents.
-#[derive(Debug, thiserror::Error)]
-pub enum SecretFileError {
-    #[error("cannot read the secret file {}", redact::path(path))]
-    Unreadable { path: PathBuf, source: std::io::Error },
-    #[error("the secret file {} is empty", path.display())]
-    Empty { path: PathBuf },
-    #[error("the secret in the file {} {why}", path.display())]
-    Unclear { path: PathBuf, why: &'static str },
-}
-
+/// The section `[postgres]`, which identifies the database and the outbox in it.
 #[derive(Clone, Debug, Default)]
 pub struct Postgres {
     /// The connection string. If it is `None`, libpq's `PG*` variables apply.
@@ -195,6 +136,7 @@ impl Postgres {
     }
 }
 
+/// The section `[kafka]`, which configures the connection to the brokers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Kafka {
     /// The comma-separated bootstrap brokers. They can be `None` if the command does not need Kafka.
@@ -208,6 +150,7 @@ pub struct Kafka {
     pub token: TokenSettings,
 }
 
+/// The policy for topics that do not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicsCreate {
     /// The broker creates a missing topic if its `auto.create.topics.enable` allows it.
@@ -233,6 +176,7 @@ impl fmt::Display for TopicsCreate {
     }
 }
 
+/// The section `[topics]`, which controls the creation of topics.
 #[derive(Clone, Debug)]
 pub struct Topics {
     pub create: TopicsCreate,
@@ -240,6 +184,7 @@ pub struct Topics {
     pub config: BTreeMap<String, String>,
 }
 
+/// The section `[route]`, which selects the rows to publish and their topics and partitions.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// The topic template, such as `outbox.event.{aggregate_type}`.
@@ -288,7 +233,7 @@ pub struct Columns {
     /// The published mark, which is a column or a condition such as `status = 'SENT'`.
     pub published_at: Vec<String>,
     /// Whether the table may lack a key column, which `on_null_key = "allow"` permits.
-    pub key_may_lack: bool,
+    pub key_optional: bool,
     /// The columns that walpost detected earlier for the fields without a setting. They are loaded from the database.
     pub inferred: Option<InferredMapping>,
     /// The catalog's description of the table. It is empty unless the `connect.*` settings need it.
@@ -329,6 +274,7 @@ impl Preset {
     }
 }
 
+/// A known layout of an outbox table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Preset {
@@ -373,12 +319,14 @@ pub struct Parked {
     pub max_bytes: u64,
 }
 
+/// The section `[dead_letter]`, which applies with [`OnPoison::DeadLetter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     /// The topic that receives dead letters.
     pub topic: String,
 }
 
+/// What the relay does with a row whose payload is NULL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnNullPayload {
     /// The row is unsendable.
@@ -391,6 +339,7 @@ pub enum OnNullPayload {
     Convert,
 }
 
+/// What the relay does with a row whose key is NULL or empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnNullKey {
     /// A row with a NULL or empty key is unsendable.
@@ -408,12 +357,14 @@ pub struct Window {
     pub bytes: usize,
 }
 
+/// The section `[feedback]`, which controls the status updates to Postgres.
 #[derive(Clone, Copy, Debug)]
 pub struct Feedback {
     /// The interval at which the position is confirmed to Postgres.
     pub interval: Duration,
 }
 
+/// The section `[shutdown]`, which limits how long the relay takes to stop.
 #[derive(Clone, Copy, Debug)]
 pub struct Shutdown {
     /// The maximum duration of a graceful shutdown.
@@ -429,18 +380,21 @@ pub enum AfterPublish {
     Delete,
 }
 
+/// The section `[messages]`, which enables events without a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Messages {
     /// The prefix of the logical messages that are published. If it is `None`, logical messages are ignored.
     pub prefix: Option<String>,
 }
 
+/// The section `[prune]`, which enables the deletion of old rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prune {
     /// The age after which published rows are deleted. If it is `None`, the relay does not prune.
     pub older_than: Option<Duration>,
 }
 
+/// The section `[http]`, which configures the admin server.
 #[derive(Clone, Debug, Default)]
 pub struct Http {
     /// The address to listen on, or `None` if the admin server is disabled.
@@ -462,12 +416,14 @@ impl Http {
     }
 }
 
+/// The section `[traces]`, which enables the export of spans.
 #[derive(Clone, Debug, Default)]
 pub struct Traces {
     /// The URL of an OpenTelemetry collector, or `None` if no spans are exported.
     pub endpoint: Option<String>,
 }
 
+/// The section `[log]`, which configures walpost's own log.
 #[derive(Clone, Debug)]
 pub struct Log {
     /// A tracing filter, such as `info` or `walpost=debug,info`.
@@ -476,6 +432,7 @@ pub struct Log {
     pub format: Option<LogFormat>,
 }
 
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     Pretty,

@@ -17,7 +17,8 @@ pub const PASSWD_BYTES_MAX: u64 = 16 << 20;
 
 /// Reads a file of at most `limit` bytes. A larger file fails with [`io::ErrorKind::FileTooLarge`].
 pub fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    let file = File::open(path)?;
+    let mut bytes = Vec::new();
     // A pipe or a device reports no length, so the read has its own limit.
     if file.metadata()?.len() > limit || file.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
         let text = format!("it is larger than the limit of {}; check the path", human_bytes(limit));

@@ -10,6 +10,9 @@ use super::provider::Provider;
 use super::synchronous::{self, SynchronousStandbys};
 use crate::postgres::{Client, QueryError, query};
 
+/// The oldest supported version, which is the first with logical messages in pgoutput and with slot statistics.
+pub(crate) const OLDEST_VERSION: u32 = 140_000;
+
 /// The server as its settings and system views describe it.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct ServerFacts {

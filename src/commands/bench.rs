@@ -8,6 +8,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clap::value_parser;
 use tokio::sync::{oneshot, watch};
 
 use crate::commands::background::{self, SIGINT, SIGTERM};
@@ -25,7 +26,7 @@ mod report;
 mod scratch;
 
 use load::LoadGenerator;
-use report::{BacklogResult, BenchReport, LoopTime, SteadyResult};
+use report::{BacklogResult, BenchReport, LoopTime, SteadyLoadResult};
 use scratch::ScratchOutbox;
 
 /// The interval at which the relay's counters are read.
@@ -35,31 +36,32 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// The steady load runs for this long before it is measured, so that topics are open and caches are warm.
 const WARM_UP: Duration = Duration::from_secs(3);
 
+/// The arguments of `walpost bench`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct BenchArgs {
     /// Number of rows in the backlog; 0 skips the backlog measurement
-    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = clap::value_parser!(u32).range(..=1_000_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = value_parser!(u32).range(..=1_000_000_000))]
     pub rows: u32,
     /// Number of backlog rows in each transaction
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u32).range(1..=1_000_000))]
     pub rows_per_commit: u32,
     /// Approximate size of each payload
-    #[arg(long, value_name = "BYTES", default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(long, value_name = "BYTES", default_value_t = 250, value_parser = value_parser!(u32).range(1..=10_000_000))]
     pub payload_bytes: u32,
     /// Number of distinct keys
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
     pub keys: u32,
     /// Single-row commits per second in the steady load; 0 skips the steady load
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u32).range(..=1_000_000))]
     pub rate: u32,
     /// Duration of the steady load in seconds, after a warm-up of three seconds
-    #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=86_400))]
+    #[arg(long, value_name = "S", default_value_t = 30, value_parser = value_parser!(u32).range(1..=86_400))]
     pub seconds: u32,
     /// Number of connections that write the steady load
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u32).range(1..=1_000))]
     pub writers: u32,
     /// Number of partitions of the temporary topic, unless topics.create specifies a number
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..))]
     pub partitions: u16,
     /// Print the result as JSON
     #[arg(long)]
@@ -142,7 +144,7 @@ async fn backlog(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchA
 }
 
 /// Measures the latency from commit to acknowledgement under a steady load.
-async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<SteadyResult> {
+async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchArgs) -> CommandResult<SteadyLoadResult> {
     let mut relay = MeasuredRelay::start(scratch)?;
     relay.until(|telemetry| telemetry.status().state == State::Streaming).await?;
     let metrics = &relay.telemetry.metrics;
@@ -154,7 +156,8 @@ async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchAr
         let mut progress = StallDetector::of(&relay.telemetry);
         tokio::time::sleep(WARM_UP).await;
         drop(metrics.take_fine_latencies());
-        let (shares, published) = (LoopTime::of(metrics), metrics.messages_published.get());
+        let shares = LoopTime::of(metrics);
+        let published = metrics.messages_published.get();
         for second in 0..args.seconds {
             bar.set_position(second.into());
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -172,7 +175,7 @@ async fn steady(scratch: &ScratchOutbox, load: &LoadGenerator<'_>, args: BenchAr
     let latencies = telemetry.metrics.take_fine_latencies();
     let skew = telemetry.metrics.clock_skew.get();
     relay.stop().await;
-    Ok(SteadyResult {
+    Ok(SteadyLoadResult {
         asked: args.rate,
         reached: written.rows as f64 / written.took.as_secs_f64(),
         published: published as f64 / f64::from(args.seconds.max(1)),

@@ -42,6 +42,7 @@ struct CommandLine {
     command: Command,
 }
 
+/// A command with its arguments.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Create the publication, the slot and the schema walpost
@@ -182,7 +183,7 @@ impl Cli {
         T: Into<OsString> + Clone,
     {
         let mut command = Cli::parser();
-        let arguments = spelling::plain(arguments.into_iter().map(Into::into).collect(), &command);
+        let arguments = spelling::corrected(arguments.into_iter().map(Into::into).collect(), &command);
         let matches = command.try_get_matches_from_mut(arguments);
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
         let CommandLine { command } =

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use crate::commands::cli::Cli;
 
+/// The arguments of `walpost completions`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CompletionsArgs {
     /// The shell for which to print the script

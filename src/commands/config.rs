@@ -12,6 +12,7 @@ use crate::kafka::properties::{self, SettingsRefused};
 use crate::message::router::Router;
 use crate::postgres::Connector;
 
+/// The subcommands of `walpost config`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ConfigCommand {
     /// Validate the settings and list every error
@@ -67,7 +68,9 @@ pub fn run(
         ConfigCommand::Template { markdown: true } => reference::markdown(),
         ConfigCommand::Template { markdown: false } => template::template(),
         ConfigCommand::Schema => format!("{:#}\n", schema::schema()),
-        ConfigCommand::Import(_) => unreachable!("`config import` is dispatched separately, because it may connect to the database"),
+        ConfigCommand::Import(_) => {
+            unreachable!("`config import` is dispatched separately, because it may connect to the database")
+        }
     };
     Ok(out.write_all(text.as_bytes())?)
 }
@@ -80,7 +83,7 @@ pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> CommandError
 fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) -> CommandResult {
     let (warnings, errors) = match load(cli, environment) {
         Ok(loaded) => {
-            let problems = refused_by_its_user(&loaded);
+            let problems = component_problems(&loaded);
             (loaded.warnings, (!problems.is_empty()).then_some(ConfigErrors { problems }))
         }
         Err(errors) => (Vec::new(), Some(errors)),
@@ -104,23 +107,23 @@ pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, Config
     let loaded = cli::load(cli, environment)?;
     match properties::parse(&loaded.config) {
         Ok(()) => Ok(loaded),
-        Err(refused) => Err(ConfigErrors { problems: vec![of_kafka(&loaded, refused)] }),
+        Err(refused) => Err(ConfigErrors { problems: vec![kafka_problem(&loaded, refused)] }),
     }
 }
 
 /// Returns the problems that only the component that uses a value can detect: an invalid topic template, connection
 /// string or combination of Kafka properties.
-fn refused_by_its_user(loaded: &LoadedConfig) -> Vec<Problem> {
+fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
     let template = Router::new(&loaded.config).err().map(|error| problem(loaded, "route.topic", error.text()));
     let address = Connector::new(&loaded.config.postgres).err().map(|error| {
         let text = format!("{}: {}", error.text(), error.remedy());
         problem(loaded, "postgres.url", text)
     });
-    let properties = properties::check(&loaded.config).err().map(|refused| of_kafka(loaded, refused));
+    let properties = properties::check(&loaded.config).err().map(|refused| kafka_problem(loaded, refused));
     template.into_iter().chain(address).chain(properties).collect()
 }
 
-fn of_kafka(loaded: &LoadedConfig, refused: SettingsRefused) -> Problem {
+fn kafka_problem(loaded: &LoadedConfig, refused: SettingsRefused) -> Problem {
     let key = refused.property.map_or_else(|| PROPERTIES.to_owned(), |property| format!("{PROPERTIES}.{property}"));
     problem(loaded, &key, format!("the Kafka client cannot be created: {}", refused.why))
 }
@@ -151,7 +154,8 @@ mod tests {
     fn run_line(line: &str, environment: &Environment) -> (u8, String, String) {
         let cli = Cli::try_parse_from(line.split_ascii_whitespace()).unwrap();
         let Command::Config(command) = &cli.command else { panic!("{line}") };
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let code =
             run(&cli, command, environment, &mut out, &mut err).map_or_else(|error| error.exit_code(), |()| exit::DONE);
         (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())

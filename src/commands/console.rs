@@ -29,7 +29,7 @@ impl Console<'_> {
         answers.read_line(&mut answer)?;
         if !accepted.contains(&answer.trim()) {
             let reason = format!("the answer was not {}, so nothing was changed", accepted.join(" or "));
-            return Err(CommandError::new(exit::FOUND, reason, ""));
+            return Err(CommandError::new(exit::CHECK_FAILED, reason, ""));
         }
         Ok(())
     }
@@ -54,7 +54,8 @@ mod tests {
     use super::*;
 
     fn confirm(answer: Option<&str>) -> (Result<(), u8>, String) {
-        let (mut out, mut answer) = (Vec::new(), answer.map(str::as_bytes));
+        let mut out = Vec::new();
+        let mut answer = answer.map(str::as_bytes);
         let mut console = Console { out: &mut out, answers: answer.as_mut().map(|answer| answer as _) };
         (console.confirm("orders", "drop it").map_err(|error| error.exit_code()), String::from_utf8(out).unwrap())
     }
@@ -62,8 +63,8 @@ mod tests {
     #[test]
     fn only_the_word_confirms() {
         assert_eq!(confirm(Some(" orders\n")), (Ok(()), "Type orders to drop it: ".to_owned()));
-        assert_eq!(confirm(Some("yes\n")).0, Err(exit::FOUND));
-        assert_eq!(confirm(Some("")).0, Err(exit::FOUND));
+        assert_eq!(confirm(Some("yes\n")).0, Err(exit::CHECK_FAILED));
+        assert_eq!(confirm(Some("")).0, Err(exit::CHECK_FAILED));
         assert_eq!(confirm(None), (Err(exit::USAGE), String::new()));
     }
 

@@ -21,14 +21,14 @@ use crate::postgres::{Connector, Session};
 use crate::units::counted;
 
 mod child;
-mod judge;
+mod ledger;
 mod orders;
 mod programs;
 mod relay;
 mod screen;
 mod servers;
 
-use judge::{ArrivalKind, DeliveryLedger, DeliveryReport, LatencyClass};
+use ledger::{ArrivalKind, DeliveryLedger, DeliveryReport, LatencyClass};
 use orders::{OrderWriter, TOPIC, TransactionEnd};
 use programs::PostgresPrograms;
 use relay::RelayLauncher;
@@ -62,7 +62,7 @@ pub async fn run() -> CommandResult {
         signal = signal => signal,
     };
     Err(CommandError::new(
-        exit::FOUND,
+        exit::CHECK_FAILED,
         format!("stopped by {signal}; the servers were stopped and their data was deleted"),
         "",
     ))
@@ -75,7 +75,7 @@ fn failed<E: Error + Send + Sync + 'static>(what: impl Into<String>) -> impl FnO
 
 impl From<ReadError> for CommandError {
     fn from(error: ReadError) -> CommandError {
-        CommandError::caused_by(exit::FOUND, error)
+        CommandError::caused_by(exit::CHECK_FAILED, error)
     }
 }
 
@@ -84,7 +84,9 @@ async fn start_and_run(screen: &Screen) -> CommandResult {
     screen.print(&format!(
         "walpost {version} demo: an application writes each order and its event to Postgres in one transaction."
     ))?;
-    screen.print("walpost reads the events from the write-ahead log and publishes them to Kafka. This takes about 25 s.")?;
+    screen.print(
+        "walpost reads the events from the write-ahead log and publishes them to Kafka. This takes about 25 s.",
+    )?;
     let programs = PostgresPrograms::find()?;
 
     screen.title("Starting servers on 127.0.0.1, with their data in a temporary directory")?;
@@ -95,7 +97,7 @@ async fn start_and_run(screen: &Screen) -> CommandResult {
     let http = ([127, 0, 0, 1], servers::free_port()?).into();
     let launch =
         RelayLauncher { postgres: &postgres, brokers: broker.brokers(), http, log: folder.path().join("relay.log") };
-    relay_orders(screen, &launch, &broker).await.map_err(|error| error.with_exit_code(exit::FOUND))
+    relay_orders(screen, &launch, &broker).await.map_err(|error| error.with_exit_code(exit::CHECK_FAILED))
 }
 
 async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Broker) -> CommandResult {
@@ -110,8 +112,10 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     screen.code(&launch.command_line())?;
     let mut relay = launch.start()?;
     relay.wait_ready(screen, async || launch.not_ready().await).await?;
-    screen
-        .step(&format!("the relay is ready, and has created a publication, a replication slot and its schema (pid {})", relay.id()))?;
+    screen.step(&format!(
+        "the relay is ready, and has created a publication, a replication slot and its schema (pid {})",
+        relay.id()
+    ))?;
 
     let reader = TopicReader::start(&broker.brokers(), &[TOPIC])?;
     let mut scenario = Scenario { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
@@ -151,20 +155,20 @@ struct Outage {
     /// The time at which the first message arrived after the kill.
     resumed: Option<Instant>,
     /// The messages that the outage delayed.
-    waited: Burst,
+    waited: BurstCounter,
     /// The messages that arrived a second time.
-    again: Burst,
+    again: BurstCounter,
     meanwhile_at: Instant,
 }
 
 /// Limits the output for a burst of messages, by showing the first few and counting the rest.
 #[derive(Default)]
-struct Burst {
+struct BurstCounter {
     shown: usize,
     hidden: usize,
 }
 
-impl Burst {
+impl BurstCounter {
     /// Counts a message, and returns whether it should be shown.
     fn shows(&mut self) -> bool {
         let shows = self.shown < BURST_SHOWN;
@@ -184,8 +188,9 @@ impl Outage {
 impl Scenario<'_> {
     /// Runs the first transaction, and shows both its SQL and its message.
     async fn first(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
-        self.screen
-            .title("One transaction, and the record that a Kafka consumer receives (the first message creates the topic)")?;
+        self.screen.title(
+            "One transaction, and the record that a Kafka consumer receives (the first message creates the topic)",
+        )?;
         let written = orders.example(session, self.screen).await?;
         self.screen.print("")?;
         self.ledger.committed(written);
@@ -198,7 +203,8 @@ impl Scenario<'_> {
     /// Runs the remaining transactions and kills the relay once. It returns when all messages have arrived or the wait
     /// times out.
     async fn write_orders(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
-        self.screen.title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
+        self.screen
+            .title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
         let mut write_orders = pin!(orders.write_orders(session, TRANSACTIONS, announce));
         let mut turn = tokio::time::interval(TURN);
@@ -237,7 +243,8 @@ impl Scenario<'_> {
         match ending {
             TransactionEnd::Commit(written) => self.ledger.committed(written),
             TransactionEnd::Rollback(written) => {
-                let text = format!("-- ROLLBACK of order {}, {}: this event must not arrive", written.key, written.event);
+                let text =
+                    format!("-- ROLLBACK of order {}, {}: this event must not arrive", written.key, written.event);
                 self.ledger.rolled_back(written);
                 self.screen.note(&text)?;
             }
@@ -253,8 +260,9 @@ impl Scenario<'_> {
         let killed = self.relay.id();
         self.relay.kill();
         let now = Instant::now();
-        self.screen
-            .important_note(&format!("-- kill -9 of the relay (pid {killed}); the application keeps writing orders --"))?;
+        self.screen.important_note(&format!(
+            "-- kill -9 of the relay (pid {killed}); the application keeps writing orders --"
+        ))?;
         self.relay = self.launch.start()?;
         let pid = self.relay.id();
         self.screen.important_note(&format!(
@@ -263,8 +271,8 @@ impl Scenario<'_> {
         self.outage = Some(Outage {
             killed: now,
             resumed: None,
-            waited: Burst::default(),
-            again: Burst::default(),
+            waited: BurstCounter::default(),
+            again: BurstCounter::default(),
             meanwhile_at: now + MEANWHILE_EVERY,
         });
         Ok(())
@@ -304,7 +312,7 @@ impl Scenario<'_> {
             (ArrivalKind::Duplicate, Some(outage)) => Some(&mut outage.again),
             _ => None,
         };
-        match burst.map(Burst::shows) {
+        match burst.map(BurstCounter::shows) {
             Some(true) => {}
             Some(false) => return Ok(()),
             None => self.report_hidden()?,
@@ -347,28 +355,32 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Comman
         "  duplicates   {repeated:>4}   a crash can cause duplicates, which consumers discard by the header \"id\""
     ))?;
     if let Some(latency) = &verdict.latency {
-        let (median, p99) = (milliseconds(latency.median), milliseconds(latency.p99));
+        let median = milliseconds(latency.median);
+        let p99 = milliseconds(latency.p99);
         let messages = latency.messages;
         screen.print(&format!(
             "  latency             median {median}, p99 {p99}, from COMMIT to a consumer ({messages} messages)"
         ))?;
     }
     if verdict.delayed > 0 {
-        let (count, most) = (verdict.delayed, milliseconds(verdict.delay_max));
-        screen.print(&format!(
-            "                      {count} more were delayed by the restart, by at most {most}"
-        ))?;
+        let count = verdict.delayed;
+        let most = milliseconds(verdict.delay_max);
+        screen.print(&format!("                      {count} more were delayed by the restart, by at most {most}"))?;
     }
     if !is_kafka {
-        screen.warning("This was NOT Apache Kafka but a mock broker. It shows what walpost does, but proves no guarantee.")?;
+        screen.warning(
+            "This was NOT Apache Kafka but a mock broker. It shows what walpost does, but proves no guarantee.",
+        )?;
     }
     if !differences.is_empty() {
         screen.verdict(false, &format!("\nThe guarantees were violated: {}", differences.join("; ")))?;
-        return Err(CommandError::new(exit::FOUND, format!("the demo failed: {}", differences.join("; ")), ""));
+        return Err(CommandError::new(exit::CHECK_FAILED, format!("the demo failed: {}", differences.join("; ")), ""));
     }
     screen.verdict(true, "\nEvery committed event arrived in order, and no other event arrived.")?;
     screen.title("Next")?;
     screen.print("  walpost setup --print    prints the SQL that your own database needs")?;
-    screen.print("  README.md and docs/      explain how to write to the outbox, run walpost, and consume its messages")?;
+    screen.print(
+        "  README.md and docs/      explain how to write to the outbox, run walpost, and consume its messages",
+    )?;
     Ok(())
 }

@@ -31,7 +31,7 @@ pub mod standby;
 pub mod table;
 mod report;
 
-pub use report::{Check, Findings, Outcome, Report};
+pub use report::{Check, DoctorReport, Findings, Outcome};
 
 /// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
@@ -48,7 +48,7 @@ pub async fn run(
     }
     let cluster = kafka::same_cluster(&config.postgres.slot, &postgres, &kafka);
     let checks = [postgres.checks, cluster.into_iter().collect(), kafka.checks, certificates::checks(config)].concat();
-    let report = Report { checks };
+    let report = DoctorReport { checks };
     if args.json {
         writeln!(out, "{:#}", report.json())?;
     } else {
@@ -105,11 +105,12 @@ async fn inspect(
     connector: &Connector,
     config: &Config,
     is_shard: bool,
-    replication: &connection::Replication,
+    replication: &connection::ReplicationResult,
 ) -> Result<Findings, QueryError> {
     let config = &definition::apply(session, config).await?;
     if config.postgres.dropped_oid.is_some() {
-        let (why, remedy) = ("the other tables continue without it", "remove its section from the settings");
+        let why = "the other tables continue without it";
+        let remedy = "remove its section from the settings";
         return Ok(vec![Check::warn("table.exists", "the table was dropped", why, remedy)].into());
     }
     let slot = &config.postgres.slot;
@@ -117,7 +118,8 @@ async fn inspect(
         Ok(name) => name,
         Err(check) => return Ok(vec![check].into()),
     };
-    let (asked, asked_at) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default());
+    let asked = Instant::now();
+    let asked_at = UNIX_EPOCH.elapsed().unwrap_or_default();
     let server = &catalog::server::server(session).await?;
     let skew_error_seconds = asked.elapsed().as_secs_f64() / 2.0;
     let skew_seconds = server.clock - asked_at.as_secs_f64() - skew_error_seconds;
@@ -131,11 +133,13 @@ async fn inspect(
         inspection.infer_checkpoint(session, config, true).await?;
     }
     let table = inspection.table();
-    let (link, role) = (catalog::server::link(session).await?, catalog::server::role(session, table).await?);
+    let link = catalog::server::link(session).await?;
+    let role = catalog::server::role(session, table).await?;
     let mapped = table.map(|table| columns::mapped_columns(config, table));
     let columns = mapped.as_ref().and_then(|mapped| mapped.as_deref().ok());
 
-    let (address, wal_level_pending) = (connector.describe(), pending.as_deref());
+    let address = connector.describe();
+    let wal_level_pending = pending.as_deref();
     let mut checks = connection::checks(&address, session.target(), &link, &inspection.identity, replication);
     let input = server::ServerInput { server, slot, skew_seconds, skew_error_seconds, wal_level_pending };
     checks.extend(server::checks(&input));
@@ -198,7 +202,8 @@ async fn inspect(
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
 /// reason.
 async fn unpublished(session: &Session, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
-    let (mut checks, slot) = (Vec::new(), &config.postgres.slot);
+    let mut checks = Vec::new();
+    let slot = &config.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
         checks.push(Check::warn(
             "slot.parked",
@@ -220,6 +225,7 @@ async fn unpublished(session: &Session, config: &Config, table: Option<&catalog:
     checks
 }
 
+/// The arguments of `walpost doctor`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct DoctorArgs {
     /// Print the result as JSON
@@ -230,6 +236,6 @@ pub struct DoctorArgs {
 impl DoctorArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let passed = run(config, self, kafka::look(config), console).await?;
-        if passed { Ok(()) } else { Err(CommandError::reported(super::exit::FOUND)) }
+        if passed { Ok(()) } else { Err(CommandError::reported(super::exit::CHECK_FAILED)) }
     }
 }

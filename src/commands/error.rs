@@ -20,7 +20,7 @@ pub mod exit {
     /// The command succeeded, or the relay was stopped by a signal.
     pub const DONE: u8 = 0;
     /// A check failed, or the confirmation was declined.
-    pub const FOUND: u8 = 1;
+    pub const CHECK_FAILED: u8 = 1;
     /// The command line is invalid.
     pub const USAGE: u8 = 2;
     /// Postgres or Kafka is unreachable.
@@ -37,6 +37,7 @@ pub mod exit {
     pub const DECISION: u8 = 100;
 }
 
+/// The result of a command or of one of its steps.
 pub type CommandResult<T = ()> = Result<T, CommandError>;
 
 /// The failure of any command. `?` converts the errors of the lower layers, each with its exit code.
@@ -126,13 +127,13 @@ macro_rules! conversions {
 conversions! { error:
     io::Error => exit::TEMPORARY, context("cannot write the output");
     AddressError => exit::CONFIGURATION, with_remedy(error.remedy());
-    ConnectError => by_kind(error.kind()), with_remedy(error.remedy());
-    StreamError => by_kind(error.kind()), with_remedy(error.remedy());
-    SqlError => by_sqlstate(error.code().map(|code| code.code()));
+    ConnectError => exit_code_for_connection(error.kind()), with_remedy(error.remedy());
+    StreamError => exit_code_for_connection(error.kind()), with_remedy(error.remedy());
+    SqlError => exit_code_for_sqlstate(error.code().map(|code| code.code()));
 
-    QueryError => by_sqlstate(error.sqlstate());
-    crate::catalog::slot::SlotError => by_sqlstate(error.sqlstate());
-    crate::store::steps::StepError => by_sqlstate(error.sqlstate());
+    QueryError => exit_code_for_sqlstate(error.sqlstate());
+    crate::catalog::slot::SlotError => exit_code_for_sqlstate(error.sqlstate());
+    crate::store::steps::StepError => exit_code_for_sqlstate(error.sqlstate());
 
 
 
@@ -143,12 +144,12 @@ conversions! { error:
     TemplateError => exit::CONFIGURATION, context("route.topic is invalid");
     crate::store::shards::ShardError => exit::CONFIGURATION;
     SettingsRefused => exit::CONFIGURATION;
-    RelayError => by_end(&error);
-    PublishError => by_publishing(&error), with_remedy(publishing_remedy(&error));
+    RelayError => exit_code_for_relay(&error);
+    PublishError => exit_code_for_publishing(&error), with_remedy(publishing_remedy(&error));
 }
 
 /// Returns the exit code for a connection that could not be opened.
-pub(super) fn by_kind(kind: ErrorKind) -> u8 {
+pub(super) fn exit_code_for_connection(kind: ErrorKind) -> u8 {
     match kind {
         ErrorKind::Unreachable | ErrorKind::ShuttingDown | ErrorKind::ReadOnly => exit::UNREACHABLE,
         ErrorKind::TooManyConnections | ErrorKind::SlotInUse => exit::TEMPORARY,
@@ -164,7 +165,7 @@ pub(super) fn by_kind(kind: ErrorKind) -> u8 {
 }
 
 /// Returns the exit code for a statement that failed.
-pub(super) fn by_sqlstate(code: Option<&str>) -> u8 {
+pub(super) fn exit_code_for_sqlstate(code: Option<&str>) -> u8 {
     match code {
         Some("42501") => exit::NOT_PERMITTED,
         code if may_pass(code) => exit::TEMPORARY,
@@ -173,14 +174,14 @@ pub(super) fn by_sqlstate(code: Option<&str>) -> u8 {
 }
 
 /// Returns the exit code for a connection that failed after the same settings had worked.
-pub(super) fn by_later_failure(error: &ConnectError) -> u8 {
-    match by_kind(error.kind()) {
+pub(super) fn exit_code_for_reconnection(error: &ConnectError) -> u8 {
+    match exit_code_for_connection(error.kind()) {
         code @ (exit::UNREACHABLE | exit::NOT_PERMITTED) => code,
-        _ => by_sqlstate(error.sqlstate()),
+        _ => exit_code_for_sqlstate(error.sqlstate()),
     }
 }
 
-fn by_end(why: &RelayError) -> u8 {
+fn exit_code_for_relay(why: &RelayError) -> u8 {
     match why {
         RelayError::Unreachable { .. } => exit::UNREACHABLE,
         RelayError::NotPermitted { .. } => exit::NOT_PERMITTED,
@@ -190,11 +191,11 @@ fn by_end(why: &RelayError) -> u8 {
     }
 }
 
-fn by_publishing(error: &PublishError) -> u8 {
+fn exit_code_for_publishing(error: &PublishError) -> u8 {
     match error {
-        PublishError::Read(error) => by_later_failure(error),
+        PublishError::Read(error) => exit_code_for_reconnection(error),
         PublishError::Stopped(_) => exit::DECISION,
-        PublishError::Parked(error) => by_sqlstate(error.sqlstate()),
+        PublishError::Parked(error) => exit_code_for_sqlstate(error.sqlstate()),
         PublishError::Sink(_) => exit::TEMPORARY,
     }
 }

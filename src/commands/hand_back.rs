@@ -37,6 +37,7 @@ use crate::units::{Lsn, counted};
 /// The name in `pg_stat_activity`. It is also the prefix of the checkpoint's `holder` once all rows are marked.
 const APPLICATION_NAME: &str = "walpost hand-back";
 
+/// The arguments of `walpost hand-back`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct HandBackArgs {
     /// Do not ask for confirmation
@@ -49,12 +50,17 @@ impl HandBackArgs {
         let session = Connector::new(&config.postgres)?.sql(APPLICATION_NAME).await?;
         let config = &definition::apply(&session, config).await?;
         let relayed = only_shard(&session, config).await?;
-        let (slot, publication) = (&relayed.postgres.slot, &relayed.postgres.publication);
+        let slot = &relayed.postgres.slot;
+        let publication = &relayed.postgres.publication;
         let database = inspect(&session, &relayed).await?.permitted()?;
         if teardown::is_done(&session, &database, slot).await? {
             return refuse(
-                format!("there is no slot {slot}, no checkpoint, and no publication {publication} that belongs to this outbox"),
-                "if this outbox was handed back, the polling relay can be started; otherwise, name its slot with --slot",
+                format!(
+                    "there is no slot {slot}, no checkpoint, and no publication {publication} that belongs to this \
+                     outbox"
+                ),
+                "if this outbox was handed back, the polling relay can be started; otherwise, name its slot with \
+                 --slot",
             );
         }
         // An earlier run may have been interrupted after the last mark.
@@ -83,21 +89,24 @@ impl HandBackArgs {
         console: &mut Console<'_>,
     ) -> CommandResult {
         if !config.further.is_empty() {
-            let reason = "the slot also serves other tables ([tables] in the settings), which would no longer be published";
+            let reason =
+                "the slot also serves other tables ([tables] in the settings), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");
         }
         if config.messages.prefix.is_some() {
             let reason = "a polling relay cannot see logical messages (messages.prefix)";
             return refuse(
                 reason,
-                "make the application write these events to the table, and then run this command without messages.prefix",
+                "make the application write these events to the table, and then run this command without \
+                 messages.prefix",
             );
         }
         let shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         receipts::create_if_missing(session).await?;
         let cleaner = &outbox::usable_cleaner(session, config, CleanupMode::Mark).await?;
         if !cleaner.is_permitted(session).await? {
-            let reason = format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
+            let reason =
+                format!("this role lacks the privilege to {} {}", CleanupMode::Mark.verb(), cleaner.outbox.table.sql());
             let remedy = "run `WALPOST_AFTER_PUBLISH=mark walpost setup --grants ROLE` as the owner";
             return Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy));
         }
@@ -111,17 +120,24 @@ impl HandBackArgs {
         if let count @ 1.. = rows.without_evidence() {
             write!(
                 console,
-                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so first mark any rows that must not be sent.\n{rows}"
+                "unmarked rows that are not known to be in Kafka: {count}. The polling relay will publish them, so \
+                 first mark any rows that must not be sent.\n\
+                 {rows}"
             )?;
         }
         let slot = &config.postgres.slot;
         if !self.yes {
-            writeln!(console, "All rows that have been committed so far will be published and marked, and slot {slot} will be dropped.")?;
+            writeln!(
+                console,
+                "All rows that have been committed so far will be published and marked, and slot {slot} will be \
+                 dropped."
+            )?;
             console.confirm(slot, "hand the outbox back")?;
         }
 
         // Most rows are marked now, before a snapshot is held.
-        let (mut pass, mut marked) = (CleanupScan::after(i64::MIN), mark_by_receipts(session, cleaner).await?);
+        let mut pass = CleanupScan::after(i64::MIN);
+        let mut marked = mark_by_receipts(session, cleaner).await?;
         while !pass.is_over {
             marked += cleaner.sweep(session, evidence, &mut pass).await?;
         }
@@ -161,7 +177,8 @@ impl HandBackArgs {
 }
 
 async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult<u64> {
-    let (mut pass, mut marked) = (ReceiptScan::default(), 0);
+    let mut pass = ReceiptScan::default();
+    let mut marked = 0;
     while !pass.is_over() {
         marked += pass.step(session, &cleaner.outbox, Some(cleaner)).await?;
     }
@@ -170,10 +187,13 @@ async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
 async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config> {
-    let division = shard_layout::read(session, &config.postgres.slot).await?;
-    match division.whole(config) {
-        Some(config) if division.in_state(ShardState::Closing).next().is_none() => Ok(config),
-        _ => refuse("the outbox has several slots", "first merge them with `walpost setup --shards 1` while a relay is running"),
+    let layout = shard_layout::read(session, &config.postgres.slot).await?;
+    match layout.whole(config) {
+        Some(config) if layout.in_state(ShardState::Closing).next().is_none() => Ok(config),
+        _ => refuse(
+            "the outbox has several slots",
+            "first merge them with `walpost setup --shards 1` while a relay is running",
+        ),
     }
 }
 
@@ -194,16 +214,23 @@ async fn relay_until(session: &Session, config: &Config, outbox: &str, end: Lsn,
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.
-    let (config, router) = (Arc::new(Config { on_poison: OnPoison::Stop, ..config.clone() }), Router::new(config)?);
-    let (connector, sink) = (Connector::new(&config.postgres)?, KafkaSink::start(config.clone())?);
+    let router = Router::new(config)?;
+    let config = Arc::new(Config { on_poison: OnPoison::Stop, ..config.clone() });
+    let connector = Connector::new(&config.postgres)?;
+    let sink = KafkaSink::start(config.clone())?;
     let outbox = Some(outbox.to_owned());
     let options = RunOptions { until_caught_up: true, ends_before: Some(end), outbox, ..RunOptions::default() };
     Relay::new(config.clone(), options, connector, sink, router, telemetry, shutdown).run().await?;
     let checkpoint = checkpoint::read(session, &config.postgres.slot).await?;
     let confirmed = checkpoint.map_or(Lsn::INVALID, |checkpoint| checkpoint.confirmed_lsn);
     if confirmed < end {
-        let reason = format!("rows were published only up to {confirmed} instead of {end}, so the outbox was not handed back");
-        return Err(CommandError::new(exit::TEMPORARY, reason, "run this command again, or continue with `walpost run`"));
+        let reason =
+            format!("rows were published only up to {confirmed} instead of {end}, so the outbox was not handed back");
+        return Err(CommandError::new(
+            exit::TEMPORARY,
+            reason,
+            "run this command again, or continue with `walpost run`",
+        ));
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ const APPLICATION_NAME: &str = "walpost config import";
 /// At most this many rejected options are printed.
 const REFUSALS_SHOWN: usize = 20;
 
+/// The arguments of `walpost config import`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ImportArgs {
     /// The connector's configuration file, or - for standard input

@@ -8,6 +8,7 @@ use clap_mangen::Man;
 use crate::commands::cli::Cli;
 use crate::commands::{CommandError, CommandResult, exit};
 
+/// The arguments of `walpost man`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ManArgs {
     /// The command whose page to print, such as `run` or `parked retry` [default: the page walpost(1)]

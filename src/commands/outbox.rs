@@ -22,7 +22,8 @@ pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMod
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
     if outbox.receipts != ReceiptAccess::Writable && matches!(config.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
-        let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered message could be mistaken for a published row";
+        let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered \
+            message could be mistaken for a published row";
         let remedy = "run `walpost setup --grants ROLE` as the owner, and restart the relay";
         return Err(CommandError::new(exit::CONFIGURATION, reason, remedy));
     }
@@ -64,7 +65,8 @@ pub(super) async fn require_all_rows(session: &Session, table: &TableFacts, acce
 /// be applied to `config`.
 pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Outbox> {
     cleanup::tune_session(session).await?;
-    let (slot, table) = (config.postgres.outbox(), find_table(session, config).await?);
+    let slot = config.postgres.outbox();
+    let table = find_table(session, config).await?;
     let mapping = columns::mapping(config, &table)?;
     let layout = shard_layout::read(session, slot).await?;
     let mut shards: Vec<Config> = layout.in_state(ShardState::Open).map(|shard| shard.config(config)).collect();
@@ -72,7 +74,8 @@ pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
         shards.push(config.clone());
     }
     let recorded = catalog::recorded_table(session, &config.postgres, &table).await?;
-    let (version, mut publications) = (session.server_version(), Vec::new());
+    let version = session.server_version();
+    let mut publications = Vec::new();
     for shard in shards {
         let name = &shard.postgres.publication;
         let read_fingerprint = || catalog::fingerprint(session, version, name, &recorded.schema, &recorded.name);
@@ -92,10 +95,9 @@ pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
 
 /// Adds the remedy for a missing privilege to mark or delete rows.
 pub(super) fn with_grant_hint(error: impl Into<CommandError>) -> CommandError {
-    let (error, remedy) = (
-        error.into(),
-        "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that prune.older_than and after_publish need",
-    );
+    let error = error.into();
+    let remedy = "run `walpost setup --grants ROLE` as the owner, with the same settings, to grant the privileges that \
+        prune.older_than and after_publish need";
     if error.exit_code() == exit::NOT_PERMITTED { error.with_remedy(remedy) } else { error }
 }
 

@@ -13,6 +13,7 @@ use crate::postgres::{QueryError, Session};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::{counted, human_bytes, human_seconds};
 
+/// The subcommands of `walpost parked`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum ParkedCommand {
     /// List the parked messages that need a decision, oldest first
@@ -56,6 +57,7 @@ pub enum ParkedCommand {
     },
 }
 
+/// The messages to which `retry` or `discard` applies.
 #[derive(Clone, Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct ParkedSelection {
@@ -86,7 +88,8 @@ impl ParkedCommand {
                         false => counted(which.ids.len() as u64, "parked message"),
                     };
                     let prompt = format!(
-                        "Discard {what} of slot {}? They will never be published, and cleanup may mark or delete their rows. [y/N] ",
+                        "Discard {what} of slot {}? They will never be published, and cleanup may mark or delete their \
+                         rows. [y/N] ",
                         named(slots)
                     );
                     out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently")?;
@@ -100,7 +103,7 @@ impl ParkedCommand {
 async fn find(session: &Session, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
     let details = parked::show(session, slots, id).await.map_err(missing)?;
-    details.ok_or(CommandError::new(exit::FOUND, reason, "see `walpost parked list`"))
+    details.ok_or(CommandError::new(exit::CHECK_FAILED, reason, "see `walpost parked list`"))
 }
 
 /// Joins the names of the slots. A sharded outbox has more than one.
@@ -156,7 +159,8 @@ fn list(
     }
     writeln!(
         out,
-        "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it and those queued behind it, and `walpost parked discard ID` deletes it"
+        "`walpost parked show ID` prints a message, `walpost parked retry ID` publishes it and those queued behind it, \
+         and `walpost parked discard ID` deletes it"
     )?;
     Ok(())
 }
@@ -209,7 +213,8 @@ async fn resolve(
         let count = counted(changed.len() as u64, "message");
         writeln!(
             out,
-            "{count} to {resolution}: the running relay applies the request within a second or two, and then publishes the queued messages"
+            "{count} to {resolution}: the running relay applies the request within a second or two, and then publishes \
+             the queued messages"
         )?;
         writeln!(out, "`walpost parked list` shows the remaining messages")?;
     }

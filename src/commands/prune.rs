@@ -18,6 +18,7 @@ use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
 
+/// The arguments of `walpost prune`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PruneArgs {
     /// Delete only rows that are at least this old, such as 7d or 12h [default: prune.older_than]
@@ -75,11 +76,14 @@ impl PruneArgs {
             return Ok(());
         }
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
-        let (outbox, evidence) = (&cleaner.outbox, &cleaner.outbox.horizon(session, self.include_earlier).await??);
+        let outbox = &cleaner.outbox;
+        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
         if days::is_by_day(session, &outbox.table).await? {
             return self.prune_days(session, cleaner, evidence, older_than, console).await;
         }
-        let (table, age, mut expected) = (outbox.table.sql(), human_seconds(older_than.as_secs_f64()), 0);
+        let table = outbox.table.sql();
+        let age = human_seconds(older_than.as_secs_f64());
+        let mut expected = 0;
         if self.dry_run || !self.yes {
             let rows = cleaner.count(session, evidence).await?;
             expected = rows.with_evidence;
@@ -95,8 +99,10 @@ impl PruneArgs {
             }
             console.confirm("yes", "delete them")?;
         }
-        let (progress, mut deleted) = (bar("deleted", expected), 0);
-        let (mut sweep, mut receipts) = (CleanupScan::after(i64::MIN), ReceiptScan::default());
+        let progress = bar("deleted", expected);
+        let mut deleted = 0;
+        let mut sweep = CleanupScan::after(i64::MIN);
+        let mut receipts = ReceiptScan::default();
         while !receipts.is_over() {
             let step = match sweep.is_over {
                 false => cleaner.sweep(session, evidence, &mut sweep).await,
@@ -140,7 +146,8 @@ impl PruneArgs {
         console: &mut Console<'_>,
     ) -> CommandResult {
         let table = &cleaner.outbox.table;
-        let (name, age) = (table.sql(), human_seconds(older_than.as_secs_f64()));
+        let name = table.sql();
+        let age = human_seconds(older_than.as_secs_f64());
         let old = days::old(session, table, older_than).await?;
         if self.dry_run && self.json {
             return Ok(writeln!(console, "{:#}", json!({ "table": name, "dropped": [], "would_drop": old }))?);

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::by_later_failure;
+use super::error::exit_code_for_reconnection;
 use super::slot_admin::check_topics;
 use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
@@ -39,6 +39,7 @@ const DRY_RUN_KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
 /// slot needs recovery.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The arguments of `walpost recover`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RecoverArgs {
     /// Show which rows would be published, without changing anything
@@ -77,6 +78,7 @@ pub enum FilteredRows {
     Publish,
 }
 
+/// The arguments of `walpost backfill`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BackfillArgs {
     /// Publish the rows that are not marked as published (see the setting columns.published_at)
@@ -155,9 +157,11 @@ impl Recovery<'_> {
             result = self.execute(sink, &mut is_recovering, console) => result,
         };
         if is_recovering {
-            let (slot, command) = (&self.config.postgres.slot, self.command());
+            let slot = &self.config.postgres.slot;
+            let command = self.command();
             tracing::warn!(
-                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which starts over and may publish duplicates"
+                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which starts \
+                 over and may publish duplicates"
             );
         }
         result
@@ -165,7 +169,8 @@ impl Recovery<'_> {
 
     /// Prints what would be published and, unless this is a dry run, asks for confirmation.
     async fn preview(&self, plan: &RecoveryPlan<'_>, console: &mut Console<'_>) -> CommandResult {
-        let (slot, action) = (&self.config.postgres.slot, "publish the rows");
+        let slot = &self.config.postgres.slot;
+        let action = "publish the rows";
         if !self.args.dry_run && console.answers.is_none() {
             // Without a terminal, this fails before the table is read.
             return console.confirm(slot, action);
@@ -189,7 +194,10 @@ impl Recovery<'_> {
             return Ok(writeln!(console, "nothing was changed")?);
         }
         let effect = if plan.keeps_slot { "stay unchanged" } else { "be recreated" };
-        writeln!(console, "These rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}.")?;
+        writeln!(
+            console,
+            "These rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}."
+        )?;
         console.confirm(slot, action)
     }
 
@@ -226,6 +234,6 @@ impl Recovery<'_> {
 }
 
 fn replication_failed(error: ConnectError) -> CommandError {
-    let exit_code = by_later_failure(&error);
+    let exit_code = exit_code_for_reconnection(&error);
     CommandError::from(error).with_exit_code(exit_code).context("the replication connection failed")
 }

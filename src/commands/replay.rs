@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::catalog;
 use crate::catalog::RowAccess;
-use crate::commands::error::by_sqlstate;
+use crate::commands::error::exit_code_for_sqlstate;
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
@@ -41,6 +41,7 @@ const KAFKA_WITHIN: Duration = Duration::from_secs(30);
 /// The number of rows that are confirmed together. An interrupted replay duplicates at most this many.
 const BATCH_ROWS: usize = 5_000;
 
+/// The arguments of `walpost replay`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ReplayArgs {
     /// Select rows created at or after this time, in any format that Postgres accepts, such as 2026-12-01T08:00Z
@@ -91,7 +92,8 @@ fn ids(text: &str) -> Result<(i64, i64), &'static str> {
     const FORM: &str = "expected two integers, such as 100..200";
     let (first, last) = text.split_once("..").ok_or(FORM)?;
     let number = |text: &str| text.trim().parse::<i64>().map_err(|_| FORM);
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     if first <= last { Ok((first, last)) } else { Err("the first id must not be greater than the last") }
 }
 
@@ -201,7 +203,8 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let tally = &publisher.tally;
     if tally.in_own_topic > 0 {
         tracing::warn!(
-            "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to, and stop the relay",
+            "{} skipped, because --to names their own topic, where they would be mixed with newer records; omit --to, \
+             and stop the relay",
             counted(tally.in_own_topic, "row")
         );
     }
@@ -244,13 +247,8 @@ async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> Comman
     if let Some(id) = args.after.filter(|id| !is_start(*id))
         && !rows.resume_after(id)
     {
-        let reason =
-            format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
-        return Err(CommandError::new(
-            exit::USAGE,
-            reason,
-            "omit --after, or select the remaining rows with --since",
-        ));
+        let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
+        return Err(CommandError::new(exit::USAGE, reason, "omit --after, or select the remaining rows with --since"));
     }
     Ok(rows)
 }
@@ -266,7 +264,8 @@ async fn unless_stopped(
     let result = tokio::select! {
         biased;
         () = shutdown.asked() => reason("interrupted"),
-        () = SlotLock::lost(lock) => reason("the connection that held the slot was lost, so a relay may be streaming; stop that relay"),
+        () = SlotLock::lost(lock) => reason("the connection that held the slot was lost, so a relay may be streaming; \
+            stop that relay"),
         result = step => result.map_err(|error| error.context(format!("not all rows after id {after} were published"))),
     };
     let remedy = format!("to resume, pass `--after {after}` with the same selection");
@@ -280,7 +279,7 @@ impl From<ReplayFilterError> for CommandError {
             ReplayFilterError::Read(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
                 exit::USAGE
             }
-            ReplayFilterError::Read(error) => by_sqlstate(error.sqlstate()),
+            ReplayFilterError::Read(error) => exit_code_for_sqlstate(error.sqlstate()),
             _ => exit::CONFIGURATION,
         };
         CommandError::caused_by(code, error)

@@ -30,6 +30,7 @@ pub mod to_stdout;
 
 use cleanup::CleanupThreads;
 
+/// The arguments of `walpost run`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RunArgs {
     /// First create any missing objects, as `walpost setup` does
@@ -92,7 +93,8 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
         partitioner = ?config.route.partitioner,
         "walpost is starting: acks=all, idempotent, gapless, at most 5 requests in flight"
     );
-    let (cleanup, until_caught_up) = (CleanupThreads::start(&config, &status, &shutdown)?, options.until_caught_up);
+    let cleanup = CleanupThreads::start(&config, &status, &shutdown)?;
+    let until_caught_up = options.until_caught_up;
     systemd::start(status.clone(), shutdown.clone())?;
     let outcome = fleet::run(&config, options, telemetry, &status, shutdown).await;
     if until_caught_up && outcome.is_ok() {
@@ -128,7 +130,8 @@ pub(super) fn new_relay(
     telemetry: Arc<Telemetry>,
     shutdown: Shutdown,
 ) -> CommandResult<Relay> {
-    let (connector, router) = (Connector::new(&config.postgres)?, Router::new(&config)?);
+    let connector = Connector::new(&config.postgres)?;
+    let router = Router::new(&config)?;
     let config = Arc::new(config);
     let sink = KafkaSink::start(config.clone())?;
     Ok(Relay::new(config, options, connector, sink, router, telemetry, shutdown))
@@ -156,6 +159,7 @@ pub fn setup(config: &Config) -> Box<dyn SetupHook> {
     Box::new(StartupSetup { config: config.clone() })
 }
 
+/// Runs `walpost setup` when the relay starts.
 struct StartupSetup {
     config: Config,
 }
@@ -176,8 +180,10 @@ impl SetupHook for StartupSetup {
                 // The relay's own startup checks report these problems in more detail.
                 code if code == exit::DECISION || error.cause::<SlotHeld>().is_some() => Ok(()),
                 exit::TEMPORARY => {
-                    let diagnosis =
-                        Diagnosis::new(error.to_string(), "walpost retries automatically, so no action is needed unless the error persists");
+                    let diagnosis = Diagnosis::new(
+                        error.to_string(),
+                        "walpost retries automatically, so no action is needed unless the error persists",
+                    );
                     Err(StartBlocked::Transient(ErrorKind::Other, diagnosis))
                 }
                 _ if error.diagnosis.remedy.is_empty() => {

@@ -27,12 +27,10 @@ mod reshard;
 mod slot;
 mod tables;
 
-use gap::Gap;
+use gap::GapDecision;
 pub use install::Installable;
 pub use tables::TableUnknownToRelay;
 
-/// The oldest supported version, which is the first with logical messages in pgoutput and with slot statistics.
-pub const OLDEST_VERSION: u32 = 140_000;
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost setup";
 
@@ -42,6 +40,7 @@ pub enum PartitionBy {
     Day,
 }
 
+/// The arguments of `walpost setup`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct SetupArgs {
     /// Set by `run --setup`.
@@ -138,8 +137,7 @@ impl SetupArgs {
         }
         let mut plan = setup_plan::plan(&wanted, &database.present());
         if mapping.found(Field::AggregateId).is_none() {
-            plan.notes
-                .push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
+            plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", table.sql()));
         }
         plan.notes.extend(Mapping::warnings(&table.relation(), config).iter().map(ToString::to_string));
         plan.notes.extend(Mapping::unused_columns(&table.relation(), config));
@@ -178,8 +176,11 @@ impl Setup<'_> {
     /// Sets up the slot that `config` names.
     pub async fn one_slot(&mut self, config: &Config, shard_filter: Option<&str>) -> CommandResult {
         let server = server::server(self.client).await?;
-        if server.version < OLDEST_VERSION {
-            return refuse(format!("the server runs PostgreSQL {}", server.version_text), "walpost requires PostgreSQL 14 or later");
+        if server.version < server::OLDEST_VERSION {
+            return refuse(
+                format!("the server runs PostgreSQL {}", server.version_text),
+                "walpost requires PostgreSQL 14 or later",
+            );
         }
         let mut database = inspect(self.client, config).await?;
         // If no schema was named, a table of this name in another schema is probably the intended one.
@@ -202,8 +203,8 @@ impl Setup<'_> {
             refuse_if(database.row_filter_mismatch(self.client, config).await?)?;
         }
         let gap = self.find_gap(config, &mut database).await?;
-        let created = self.create_objects(config, &mut database, shard_filter, gap == Gap::None).await;
-        if let Gap::Undecided(mut diagnosis) = gap {
+        let created = self.create_objects(config, &mut database, shard_filter, gap == GapDecision::None).await;
+        if let GapDecision::Undecided(mut diagnosis) = gap {
             if let Err(error) = created {
                 writeln!(self.out, "warning: not all missing objects could be created: {error}")?;
             } else if inspect(self.client, config).await?.fingerprint != database.fingerprint {
@@ -214,7 +215,7 @@ impl Setup<'_> {
         }
         let has_schema = created?;
         self.add_tables(config, &database).await?;
-        let mut backlog = self.ensure_slot(config, &server, &database, gap == Gap::RecreateSlot).await?;
+        let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
             backlog = PreSlotRows::of_existing_slot(self.client, &config.postgres.slot).await?;
         }
@@ -230,7 +231,7 @@ impl Setup<'_> {
             let remedy = "run `walpost setup` as the owner of the database, with --grants for the relay's role";
             return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
         }
-        if gap != Gap::None || database.checkpoint.is_none() {
+        if gap != GapDecision::None || database.checkpoint.is_none() {
             self.create_checkpoint(config, &current).await?;
         }
         if let Some(backlog) = backlog
@@ -249,14 +250,18 @@ impl Setup<'_> {
         require_primary(database)?;
         if let Some(level) = server.settings.get("wal_level").filter(|level| !server.decodes_at(&level.setting)) {
             let pending = if level.pending_restart { " (a new value takes effect at the next restart)" } else { "" };
-            let reason = format!("wal_level is {}, but logical decoding requires wal_level = logical{pending}", level.setting);
+            let reason =
+                format!("wal_level is {}, but logical decoding requires wal_level = logical{pending}", level.setting);
             return refuse(reason, server.provider().logical_decoding());
         }
         let limit = server.number("max_replication_slots").unwrap_or(i64::MAX);
         let slots: Vec<&str> = server.slots.iter().map(|slot| slot.name.as_str()).collect();
         if database.slot.is_none() && slots.len() as i64 >= limit {
             let reason = format!("all replication slots of the server are in use ({limit}: {})", slots.join(", "));
-            return refuse(reason, "drop a slot that is not needed, or raise max_replication_slots and restart the server");
+            return refuse(
+                reason,
+                "drop a slot that is not needed, or raise max_replication_slots and restart the server",
+            );
         }
         if let Some(role) = &self.args.grants
             && !server::role_exists(self.client, role).await?
@@ -269,9 +274,13 @@ impl Setup<'_> {
     }
 
     async fn adopt(&mut self, config: &Config, database: &mut Inspection) -> CommandResult {
-        let (slot, relay) = (&config.postgres.slot, &config.name);
+        let slot = &config.postgres.slot;
+        let relay = &config.name;
         let Some(checkpoint) = &mut database.checkpoint else {
-            return Ok(writeln!(self.out, "checkpoint of slot {slot}: it does not exist, so there is nothing to adopt")?);
+            return Ok(writeln!(
+                self.out,
+                "checkpoint of slot {slot}: it does not exist, so there is nothing to adopt"
+            )?);
         };
         require_free(database.slot.as_ref())?;
         checkpoint::adopt(self.client, slot, relay).await?;
@@ -279,7 +288,8 @@ impl Setup<'_> {
         let before = std::mem::replace(&mut checkpoint.relay_name, relay.clone());
         Ok(writeln!(
             self.out,
-            "checkpoint of slot {slot}: adopted by {relay:?} (previously {before:?}, Kafka cluster {cluster}); the next run binds it to the configured Kafka cluster"
+            "checkpoint of slot {slot}: adopted by {relay:?} (previously {before:?}, Kafka cluster {cluster}); the \
+             next run binds it to the configured Kafka cluster"
         )?)
     }
 
@@ -331,7 +341,8 @@ impl Setup<'_> {
     }
 
     async fn create_checkpoint(&mut self, config: &Config, database: &Inspection) -> CommandResult {
-        let (slot, relay) = (&config.postgres.slot, &config.name);
+        let slot = &config.postgres.slot;
+        let relay = &config.name;
         let new = NewCheckpoint {
             slot,
             relay,
@@ -357,7 +368,8 @@ fn following<'a>(
     table: &'a TableFacts,
     version: u32,
 ) -> FingerprintUpdate<'a> {
-    let (slot, fingerprint) = (&checkpoint.slot_name, &checkpoint.fingerprint);
+    let slot = &checkpoint.slot_name;
+    let fingerprint = &checkpoint.fingerprint;
     FingerprintUpdate { slot, fingerprint, publication, table, version, alone: false }
 }
 

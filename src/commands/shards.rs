@@ -16,11 +16,11 @@ pub async fn each(config: &Config) -> Vec<Config> {
 
 /// Does the same as [`each`] over an open session.
 pub async fn of(client: &Client, config: &Config) -> Result<Vec<Config>, QueryError> {
-    let division = shard_layout::read(client, &config.postgres.slot).await?;
-    if !division.is_divided() {
+    let layout = shard_layout::read(client, &config.postgres.slot).await?;
+    if !layout.is_divided() {
         return Ok(vec![config.clone()]);
     }
-    let used = division.places.iter().filter(|shard| matches!(shard.state, ShardState::Open | ShardState::Closing));
+    let used = layout.places.iter().filter(|shard| matches!(shard.state, ShardState::Open | ShardState::Closing));
     let selected = used.filter(|shard| config.shard.is_none_or(|only| shard.index == only));
     Ok(selected.map(|shard| shard.config(config)).collect())
 }

@@ -31,7 +31,8 @@ pub struct SlotHeld {
 
 impl From<SlotHeld> for CommandError {
     fn from(held: SlotHeld) -> CommandError {
-        CommandError::caused_by(exit::TEMPORARY, held).with_remedy("stop that relay first, and then run this command again")
+        CommandError::caused_by(exit::TEMPORARY, held)
+            .with_remedy("stop that relay first, and then run this command again")
     }
 }
 
@@ -53,7 +54,8 @@ pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspecti
     Ok(database)
 }
 
-/// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other differences.
+/// Fails if the existing topics prove that walpost would move their keys to other partitions, and logs other
+/// differences.
 pub async fn check_topics(client: &Client, config: &Config) -> CommandResult {
     let findings = continuity::check_tables(client, config).await;
     let refusal = continuity::decide(config, findings, |difference| tracing::warn!("{difference}"));
@@ -76,7 +78,11 @@ pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotHeld> {
 pub async fn lock(client: &Client, slot: &str, activity: &str) -> CommandResult {
     let Some(holder) = recovery::lock(client, slot).await? else { return Ok(()) };
     let reason = format!("slot {slot} is being {activity} by {holder}");
-    Err(CommandError::new(exit::TEMPORARY, reason, "wait for that command to finish or stop it, and then run this command again"))
+    Err(CommandError::new(
+        exit::TEMPORARY,
+        reason,
+        "wait for that command to finish or stop it, and then run this command again",
+    ))
 }
 
 /// Waits for `creation`, and reports the open transactions that delay it. `observer` is the session that lists them,
@@ -90,7 +96,8 @@ pub async fn wait_for_creation<T>(
     mut report: impl FnMut(String),
 ) -> CommandResult<T> {
     let deadline = Instant::now() + limit;
-    let (mut creation, mut pause) = (std::pin::pin!(creation), FIRST_PROGRESS);
+    let mut creation = std::pin::pin!(creation);
+    let mut pause = FIRST_PROGRESS;
     loop {
         if let Ok(created) = timeout(pause.min(limit / 2), &mut creation).await {
             return Ok(created);

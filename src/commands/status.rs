@@ -14,6 +14,7 @@ use crate::status::{SlotStatus, State, Status, WalStatus, facts, json_text, or_u
 /// The timeout for reading the slot's state from Postgres.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
 
+/// The arguments of `walpost status`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct StatusArgs {
     /// Print the result as JSON
@@ -27,7 +28,7 @@ pub struct StatusArgs {
 impl StatusArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let is_ready = run(config, self.json, read_slot(config), console).await?;
-        if self.check && !is_ready { Err(CommandError::reported(exit::FOUND)) } else { Ok(()) }
+        if self.check && !is_ready { Err(CommandError::reported(exit::CHECK_FAILED)) } else { Ok(()) }
     }
 }
 
@@ -74,7 +75,8 @@ fn installed_runbook() -> String {
 fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
     let slot = answer.status.slot.name.as_ref().filter(|slot| **slot != config.postgres.slot)?;
     Some(format!(
-        "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is the status of another relay. Pass the address of the intended relay with --http.",
+        "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is \
+         the status of another relay. Pass the address of the intended relay with --http.",
         answer.from, config.postgres.slot
     ))
 }
@@ -87,7 +89,8 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
     let remedy = match (error, slot.wal_status) {
         (_, Some(WalStatus::Lost)) => {
             reason += ". The slot is lost";
-            "Run `walpost setup --accept-gap`, which prints the rows that may be missing and creates a new slot. Then start the relay with `walpost run`."
+            "Run `walpost setup --accept-gap`, which prints the rows that may be missing and creates a new slot. Then \
+             start the relay with `walpost run`."
         }
         _ if slot.active == Some(true) => {
             reason += ". However, the slot is in use, so a relay is running elsewhere";
@@ -104,7 +107,8 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
             "Pass the address of the relay with --http, or start a relay with `walpost run`."
         }
         (_, Some(WalStatus::Unreserved)) => {
-            "Start the relay immediately with `walpost run`, because the slot exceeds max_slot_wal_keep_size. `walpost doctor` shows how to raise that limit."
+            "Start the relay immediately with `walpost run`, because the slot exceeds max_slot_wal_keep_size. `walpost \
+             doctor` shows how to raise that limit."
         }
         _ if slot_exists => "Start the relay with `walpost run`. Until then, the slot retains all new rows.",
         _ => "Start the relay with `walpost run`. `walpost doctor` reports any missing requirements.",

@@ -29,7 +29,7 @@ mod print;
 mod records;
 mod view;
 
-use compare::{Comparison, ComparisonReport};
+use compare::{MarkComparison, MarkReport};
 use print::Printer;
 use records::RecordComparison;
 use view::{Previewer, RowPosition};
@@ -45,6 +45,7 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 const FIRST_PROGRESS: Duration = Duration::from_secs(3);
 const NEXT_PROGRESS: Duration = Duration::from_secs(15);
 
+/// The arguments of `walpost tail`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TailArgs {
     /// Stop after this many messages
@@ -82,11 +83,7 @@ impl TailArgs {
     /// Shows messages until a limit is reached or a signal arrives.
     pub async fn run(&self, config: &Config) -> CommandResult {
         if self.compare && config.shard.is_some() {
-            return Err(CommandError::new(
-                exit::USAGE,
-                "--compare reads the marks of the whole table",
-                "omit --shard",
-            ));
+            return Err(CommandError::new(exit::USAGE, "--compare reads the marks of the whole table", "omit --shard"));
         }
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         let (connector, control) = connect::postgres(config, APPLICATION_NAME).await?;
@@ -101,7 +98,7 @@ impl TailArgs {
             has_brokers.then(|| sample::partition_counts(&for_kafka, METADATA_TIMEOUT).ok()).flatten()
         });
         let opening = open(&connector, &publications, config.messages.prefix.is_some());
-        let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::FOUND)) };
+        let verdict = |equal| if equal { Ok(()) } else { Err(CommandError::reported(exit::CHECK_FAILED)) };
         let opened = tokio::select! {
             biased;
             // A comparison that never started has not passed.
@@ -115,7 +112,7 @@ impl TailArgs {
             );
             CommandError::new(exit::TEMPORARY, reason, "end those transactions, or allow more time with --seconds")
         })??;
-        let mut tail = Tail {
+        let mut tail = TailSession {
             stream,
             decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
             previewer: Previewer::new(config, partitions.await.ok().flatten().unwrap_or_default())?,
@@ -124,7 +121,7 @@ impl TailArgs {
             shown: 0,
             waiting: None,
             comparison: if self.compare {
-                Comparison::begin(&control, config, table, self.records).await?
+                MarkComparison::begin(&control, config, table, self.records).await?
             } else {
                 None
             },
@@ -146,7 +143,8 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
         StopReason::TimeLimit => format!("stopped after {} s (--seconds)", args.seconds),
         StopReason::MessageLimit => "stopped at the requested number (--messages)".to_owned(),
         StopReason::WalLimit(bytes) => format!(
-            "stopped because the slot retained {} of WAL (--max-wal); either the output was not being read, or a transaction stayed open",
+            "stopped because the slot retained {} of WAL (--max-wal); either the output was not being read, or a \
+             transaction stayed open",
             human_bytes(*bytes)
         ),
         StopReason::OutputClosed => "stopped because the output was closed".to_owned(),
@@ -155,16 +153,16 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 
 /// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
 async fn publications(control: &Session, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
-    let division = shard_layout::read(control, &config.postgres.slot).await?;
-    let open =
-        division.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
+    let layout = shard_layout::read(control, &config.postgres.slot).await?;
+    let open = layout.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();
     if names.is_empty() {
         names.push(config.postgres.publication.clone());
     }
     for name in &names {
         if catalog::publication(control, control.server_version(), name, Some(table)).await?.is_none() {
-            let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement that `walpost setup --print` shows; a publication without a slot retains no WAL";
+            let remedy = "run `walpost setup`, or only the CREATE PUBLICATION statement that `walpost setup --print` \
+                shows; a publication without a slot retains no WAL";
             return Err(CommandError::new(exit::CONFIGURATION, format!("there is no publication {name}"), remedy));
         }
     }
@@ -193,7 +191,8 @@ async fn open(connector: &Connector, publications: &[String], messages: bool) ->
     Ok((slot, stream))
 }
 
-struct Tail {
+/// The state of `walpost tail` while it reads from its temporary slot.
+struct TailSession {
     stream: Stream,
     decoder: Decoder,
     previewer: Previewer,
@@ -204,12 +203,12 @@ struct Tail {
     shown: u64,
     /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
-    comparison: Option<Comparison>,
+    comparison: Option<MarkComparison>,
     records: Option<RecordComparison>,
     printer: Printer,
 }
 
-impl Tail {
+impl TailSession {
     async fn follow(
         &mut self,
         control: &Session,
@@ -237,7 +236,11 @@ impl Tail {
                         return Ok(StopReason::WalLimit(bytes));
                     }
                 }
-                has_room = self.printer.room(), if self.waiting.is_some() => if !has_room { return Ok(StopReason::OutputClosed) },
+                has_room = self.printer.room(), if self.waiting.is_some() => {
+                    if !has_room {
+                        return Ok(StopReason::OutputClosed);
+                    }
+                }
                 read = self.stream.readable(), if drained => { read?; }
             }
         }
@@ -316,15 +319,16 @@ impl Tail {
     }
 
     /// Reads the polling relay's marks, reads the WAL up to that moment, and compares the two.
-    async fn compare_marks(&mut self, control: &Session, args: &TailArgs) -> CommandResult<Option<ComparisonReport>> {
+    async fn compare_marks(&mut self, control: &Session, args: &TailArgs) -> CommandResult<Option<MarkReport>> {
         let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();
         let reached = comparison.read_marks(control).await?;
         let mut feedback = interval(FEEDBACK_EVERY);
         while self.confirmed < reached {
             if ended.elapsed() > SETTLE_WITHIN {
-                let reason =
-                    format!("cannot compare, because reading the WAL did not catch up with the marks within {SETTLE_WITHIN:?}");
+                let reason = format!(
+                    "cannot compare, because reading the WAL did not catch up with the marks within {SETTLE_WITHIN:?}"
+                );
                 return Err(CommandError::new(exit::TEMPORARY, reason, ""));
             }
             if self.process(args)? {

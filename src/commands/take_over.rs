@@ -29,6 +29,7 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The slot must be inactive for this long, because a connector that reconnects also releases it briefly.
 const STOPPED_AFTER: Duration = Duration::from_secs(3);
 
+/// The arguments of `walpost take-over`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TakeOverArgs {
     /// The connector's replication slot (its option slot.name)
@@ -45,8 +46,10 @@ pub struct TakeOverArgs {
 impl TakeOverArgs {
     pub async fn run(&self, config: &Config, out: &mut Console<'_>) -> CommandResult {
         let (_, session) = connect::postgres(config, APPLICATION_NAME).await?;
-        let (client, config) = (&*session, &definition::apply(&session, config).await?);
-        let (own, theirs) = (&config.postgres.slot, &self.connector_slot);
+        let client = &*session;
+        let config = &definition::apply(&session, config).await?;
+        let own = &config.postgres.slot;
+        let theirs = &self.connector_slot;
         let database = inspect(client, config).await?;
         self.check_slots(client, config, &database).await?;
         check_topics(client, config).await?;
@@ -74,14 +77,16 @@ impl TakeOverArgs {
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;
         let unfinished = |reason: String| {
             let remedy = format!(
-                "keep the connector running, and run this command again. Until then, slot {own} retains WAL; `walpost teardown` drops it"
+                "keep the connector running, and run this command again. Until then, slot {own} retains WAL; `walpost \
+                 teardown` drops it"
             );
             CommandError::new(exit::TEMPORARY, reason, remedy)
         };
         let position = tokio::select! {
             position = self.follow_connector(client, start, out) => position?,
             () = shutdown.asked() => return Err(unfinished("the takeover was interrupted".to_owned())),
-            () = sleep(self.timeout) => return Err(unfinished(format!("the connector did not release slot {theirs} in time (--timeout)"))),
+            () = sleep(self.timeout) => return Err(unfinished(format!("the connector did not release slot {theirs} in \
+                time (--timeout)"))),
         };
 
         writeln!(out, "Step 4 of 4: copying the position of slot {theirs}.")?;
@@ -97,13 +102,18 @@ impl TakeOverArgs {
         backlog::forget(client, own).await?;
         Ok(writeln!(
             out,
-            "slot {own}: continues from {position}, where the connector stopped\n\nStart `walpost run` now. It publishes the events that the connector had published but not confirmed again, with the same ids.\nSlot {theirs} is unchanged and retains WAL. When you no longer need the connector, drop its slot:\n  SELECT pg_drop_replication_slot('{theirs}');"
+            "slot {own}: continues from {position}, where the connector stopped\n\
+             \nStart `walpost run` now. It publishes the events that the connector had published but not confirmed \
+             again, with the same ids.\n\
+             Slot {theirs} is unchanged and retains WAL. When you no longer need the connector, drop its slot:\n  \
+             SELECT pg_drop_replication_slot('{theirs}');"
         )?)
     }
 
     /// Checks both slots before anything is created.
     async fn check_slots(&self, client: &Client, config: &Config, database: &Inspection) -> CommandResult {
-        let (own, name) = (&config.postgres.slot, &self.connector_slot);
+        let own = &config.postgres.slot;
+        let name = &self.connector_slot;
         if own == name {
             return refuse(
                 format!("the connector and walpost cannot both use slot {own}"),
@@ -132,7 +142,8 @@ impl TakeOverArgs {
             );
         }
         if database.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_unused()) {
-            let remedy = "if walpost has replaced the connector, no further action is needed; to start over, run `walpost teardown` first";
+            let remedy = "if walpost has replaced the connector, no further action is needed; to start over, run \
+                `walpost teardown` first";
             return refuse(format!("walpost has already streamed from slot {own}"), remedy);
         }
         Ok(require_free(database.slot.as_ref())?)
@@ -146,13 +157,13 @@ impl TakeOverArgs {
                 format!("the publication {publication} includes only the rows of {} for which {filter}", table.sql());
             let remedy = format!("set route.row_filter = {filter:?}");
             if is_read {
-                return refuse(
-                    format!("{reason}, so walpost would publish rows that the connector skips"),
-                    remedy,
-                );
+                return refuse(format!("{reason}, so walpost would publish rows that the connector skips"), remedy);
             }
             if publication != config.postgres.publication {
-                writeln!(out, "warning: {reason}; if the connector uses that publication, interrupt this command and {remedy}")?;
+                writeln!(
+                    out,
+                    "warning: {reason}; if the connector uses that publication, interrupt this command and {remedy}"
+                )?;
             }
         }
         Ok(())
@@ -162,22 +173,28 @@ impl TakeOverArgs {
     async fn follow_connector(&self, client: &Client, start: Lsn, out: &mut Console<'_>) -> CommandResult<Lsn> {
         let name = &self.connector_slot;
         writeln!(out, "Step 2 of 4: waiting until the connector has confirmed {start}. Do not stop it yet.")?;
-        let (mut passed, mut free_since, mut report_at) = (None, None, Instant::now());
+        let mut passed = None;
+        let mut free_since = None;
+        let mut report_at = Instant::now();
         loop {
             let Some(theirs) = slot::facts(client, name).await? else {
                 // This happens with slot.drop.on.stop. The connector has published at least up to the last position
                 // seen.
-                let remedy = "restart the connector and check that it has not lost any events, and then run this command again";
+                let remedy =
+                    "restart the connector and check that it has not lost any events, and then run this command again";
                 return passed
                     .map_or_else(|| refuse(format!("slot {name} was dropped before it reached {start}"), remedy), Ok);
             };
             usable(&theirs)?;
-            let (confirmed, now) = (theirs.confirmed_flush_lsn.unwrap_or_default(), Instant::now());
+            let confirmed = theirs.confirmed_flush_lsn.unwrap_or_default();
+            let now = Instant::now();
             free_since = (!theirs.active).then(|| free_since.unwrap_or(now));
             if confirmed >= start && passed.replace(confirmed).is_none() {
                 writeln!(
                     out,
-                    "Step 3 of 4: stop the connector now. Stop it gracefully, so that it confirms the events that it has published. With Kafka Connect:\n  curl -X PUT http://CONNECT:8083/connectors/NAME/stop\nWaiting until the connector has released slot {name}."
+                    "Step 3 of 4: stop the connector now. Stop it gracefully, so that it confirms the events that it \
+                     has published. With Kafka Connect:\n  curl -X PUT http://CONNECT:8083/connectors/NAME/stop\n\
+                     Waiting until the connector has released slot {name}."
                 )?;
             }
             if passed.is_some() && free_since.is_some_and(|since| now >= since + STOPPED_AFTER) {
@@ -187,10 +204,12 @@ impl TakeOverArgs {
                 report_at = now + NEXT_PROGRESS;
                 let advice = match theirs.active {
                     true => {
-                        "The connector confirms every offset.flush.interval.ms (one minute by default), and only after an event or a heartbeat."
+                        "The connector confirms every offset.flush.interval.ms (one minute by default), and only after \
+                         an event or a heartbeat."
                     }
                     false => {
-                        "The slot is inactive. Start the connector, because walpost cannot send the events before that position."
+                        "The slot is inactive. Start the connector, because walpost cannot send the events before that \
+                         position."
                     }
                 };
                 writeln!(

@@ -14,6 +14,7 @@ use crate::postgres::{Client, Connector, QueryError};
 use crate::store::{backlog, checkpoint, first_rows, receipts, shard_layout, steps};
 use crate::units::counted;
 
+/// The arguments of `walpost teardown`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TeardownArgs {
     /// Do not ask for confirmation
@@ -29,8 +30,8 @@ impl TeardownArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         let client = &Connector::new(&config.postgres)?.sql("walpost teardown").await?;
         let outbox = &config.postgres.slot;
-        let division = shard_layout::read(client, outbox).await?;
-        if !division.is_divided() {
+        let layout = shard_layout::read(client, outbox).await?;
+        if !layout.is_divided() {
             return self.one_slot(client, config, console).await;
         }
         if config.shard.is_some() {
@@ -39,20 +40,20 @@ impl TeardownArgs {
         }
         lock(client, outbox, "resharded or recovered").await?;
         // For the same reason, either all shards are dropped or none.
-        for shard in &division.places {
+        for shard in &layout.places {
             require_free(slot::facts(client, &shard.slot).await?.as_ref())?;
         }
         if !self.yes {
-            let slots = counted(division.places.len() as u64, "slot");
+            let slots = counted(layout.places.len() as u64, "slot");
             writeln!(console, "This drops the outbox's {slots}. Rows that have not been sent will not be published.")?;
             console.confirm(outbox, "tear it down")?;
         }
-        for shard in &division.places {
+        for shard in &layout.places {
             TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.config(config), console).await?;
         }
         forget_evidence(client, outbox).await;
         // The shards are forgotten last, so that a shard without a slot is reported after an interruption.
-        for shard in &division.places {
+        for shard in &layout.places {
             shard_layout::forget(client, &shard.slot).await?;
         }
         Ok(())
@@ -60,7 +61,8 @@ impl TeardownArgs {
 
     /// Tears down the slot that `config` names.
     pub async fn one_slot(&self, client: &Client, config: &Config, out: &mut Console<'_>) -> CommandResult {
-        let (name, publication_name) = (&config.postgres.slot, quote_ident(&config.postgres.publication));
+        let name = &config.postgres.slot;
+        let publication_name = quote_ident(&config.postgres.publication);
         let database = inspect(client, config).await?.permitted()?;
         if let ResumeVerdict::Refused(diagnosis) = database.verdict(config, None) {
             return refuse(diagnosis.reason, diagnosis.remedy);
@@ -72,7 +74,8 @@ impl TeardownArgs {
         if is_done(client, &database, name).await? {
             writeln!(
                 out,
-                "nothing to tear down: there is no slot {name}, no checkpoint, and no publication that belongs to this outbox"
+                "nothing to tear down: there is no slot {name}, no checkpoint, and no publication that belongs to this \
+                 outbox"
             )?;
             return Ok(());
         }
@@ -126,7 +129,8 @@ impl TeardownArgs {
         }
         Ok(writeln!(
             out,
-            "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove it, run DROP SCHEMA walpost CASCADE)"
+            "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove \
+             it, run DROP SCHEMA walpost CASCADE)"
         )?)
     }
 }
@@ -163,7 +167,8 @@ pub(super) async fn drop_publication(
     out: &mut (dyn Write + Send),
 ) -> CommandResult {
     let dropped = steps::drop_publication(client, &publication.name).await.map_err(CommandError::from);
-    dropped
-        .map_err(|error| error.with_remedy(format!("run this command as the publication's owner, {}", publication.owner)))?;
+    dropped.map_err(|error| {
+        error.with_remedy(format!("run this command as the publication's owner, {}", publication.owner))
+    })?;
     Ok(writeln!(out, "publication {}: dropped", quote_ident(&publication.name))?)
 }

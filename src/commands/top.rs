@@ -28,7 +28,11 @@ const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// Shows the relay's state until the user presses `q`, Esc or Ctrl-C, or a signal arrives.
 pub async fn run(config: &Config) -> CommandResult {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(CommandError::new(exit::USAGE, "`walpost top` needs a terminal", "use `walpost status` to print the state once"));
+        return Err(CommandError::new(
+            exit::USAGE,
+            "`walpost top` needs a terminal",
+            "use `walpost status` to print the state once",
+        ));
     }
     let mut signal = pin!(background::first_signal(&[SIGTERM, SIGHUP])?);
     let _screen = FullScreenGuard::enter()?;
@@ -36,7 +40,8 @@ pub async fn run(config: &Config) -> CommandResult {
         sleep(pause).await;
         Some((request_status(&config.http, TIMEOUT).await, REFRESH_EVERY))
     }));
-    let (mut keys, mut latest) = (EventStream::new(), None);
+    let mut keys = EventStream::new();
+    let mut latest = None;
     loop {
         tokio::select! {
             biased;

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+/// The arguments of `walpost version`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct VersionArgs {
     /// Print the result as JSON
@@ -15,7 +16,8 @@ const COMMIT: Option<&str> = option_env!("BUILT_FROM_COMMIT");
 
 /// Prints the version and the commit. Later versions may add fields to the JSON object.
 pub fn run(args: &VersionArgs, out: &mut dyn Write) -> io::Result<()> {
-    let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    let name = env!("CARGO_PKG_NAME");
+    let version = env!("CARGO_PKG_VERSION");
     if args.json {
         let platform = format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS);
         let document = serde_json::json!({ "name": name, "version": version, "platform": platform, "commit": COMMIT });

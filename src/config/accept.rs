@@ -7,7 +7,7 @@ use toml::Value;
 
 use super::amounts::AmountKind;
 use super::settings::{Kind, Setting};
-use super::{Config, Secret, SecretSource, amounts, redact, values, written};
+use super::{Config, Secret, SecretSource, amounts, normalize, redact, values};
 
 /// A value before it is parsed. Variables and flags provide only strings, whereas the file also has other types. The
 /// value may be a secret, so this type does not implement `Debug`.
@@ -57,21 +57,23 @@ impl Setting {
     /// Stores the value in the configuration, and returns its normalized form without secrets. The error describes why
     /// the value is invalid.
     pub fn accept(&self, config: &mut Config, raw: &RawValue) -> Result<Value, String> {
-        if self.empty.is_none() && matches!(raw, RawValue::Text(text) if written::clean(text).is_empty()) {
+        if self.empty.is_none() && matches!(raw, RawValue::Text(text) if normalize::clean(text).is_empty()) {
             return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }
         Ok(match &self.kind {
-            Kind::Text(set) => Value::String(redact::addresses(&set(config, written::clean(text(raw, "a string")?))?)),
+            Kind::Text(set) => {
+                Value::String(redact::addresses(&set(config, normalize::clean(text(raw, "a string")?))?))
+            }
             // Double quotes are significant in SQL, so they are kept.
-            Kind::Sql(set) => Value::String(set(config, written::trim(text(raw, "a string")?))?),
-            Kind::Joined(set) => Value::String(redact::addresses(&set(config, written::clean(&raw.joined()?))?)),
+            Kind::Sql(set) => Value::String(set(config, normalize::trim(text(raw, "a string")?))?),
+            Kind::Joined(set) => Value::String(redact::addresses(&set(config, normalize::clean(&raw.joined()?))?)),
             Kind::Integer { min, max, set } => {
-                let number = amounts::integer(written::clean(text_or_number(raw, "an integer")?), *min, *max)?;
+                let number = amounts::integer(normalize::clean(text_or_number(raw, "an integer")?), *min, *max)?;
                 set(config, number);
                 integer(number)
             }
             Kind::Size { min, max, set } => {
-                let text = written::clean(text_or_number(raw, "a size such as \"32MiB\" or a number of bytes")?);
+                let text = normalize::clean(text_or_number(raw, "a size such as \"32MiB\" or a number of bytes")?);
                 let size = amounts::size(text, *min, *max)?;
                 set(config, size);
                 match AmountKind::Size.read(text) {
@@ -80,13 +82,13 @@ impl Setting {
                 }
             }
             Kind::Duration { min, max, set } => {
-                let text = written::clean(text_or_number(raw, "a duration such as \"25s\"")?);
+                let text = normalize::clean(text_or_number(raw, "a duration such as \"25s\"")?);
                 let duration = amounts::duration(text, *min, *max)?;
                 set(config, duration);
                 Value::String(amounts::duration_text(duration))
             }
             Kind::Choice(choices) => {
-                let text = written::clean(text(raw, "a string")?);
+                let text = normalize::clean(text(raw, "a string")?);
                 let wanted = values::choice(text, choices.iter().map(|(name, _)| *name))?;
                 if let Some((_, set)) = choices.iter().find(|(name, _)| *name == wanted) {
                     set(config);
@@ -94,7 +96,7 @@ impl Setting {
                 Value::String(wanted.to_owned())
             }
             Kind::Switch(set) => {
-                let on = values::switch(written::clean(&raw.joined()?))?;
+                let on = values::switch(normalize::clean(&raw.joined()?))?;
                 set(config, on);
                 Value::Boolean(on)
             }
@@ -113,7 +115,7 @@ impl Setting {
                 Value::String(HIDDEN.to_owned())
             }
             Kind::Path(set) => {
-                let path = written::path(text(raw, "the path of a file")?, Path::new(""));
+                let path = normalize::path(text(raw, "the path of a file")?, Path::new(""));
                 let shown = Value::String(path.to_string_lossy().into_owned());
                 set(config, path);
                 shown
@@ -130,7 +132,7 @@ fn integer(number: u64) -> Value {
 
 /// Parses a secret. A value such as `file:///run/secrets/url` names the file that contains it.
 fn secret(text: &str) -> Result<SecretSource, String> {
-    let secret = written::secret(text)?;
+    let secret = normalize::secret(text)?;
     Ok(match secret.strip_prefix("file://") {
         Some(path) => SecretSource::File(PathBuf::from(path)),
         None => SecretSource::Value(Secret::new(secret)),
@@ -158,8 +160,8 @@ fn list(raw: &RawValue) -> Result<Vec<String>, String> {
         RawValue::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
             Err("contains an empty name".to_owned())
         }
-        RawValue::List(items) => Ok(items.iter().map(|item| written::clean(item).to_owned()).collect()),
-        RawValue::Text(text) => Ok(written::items(written::clean(text), &[';'])),
+        RawValue::List(items) => Ok(items.iter().map(|item| normalize::clean(item).to_owned()).collect()),
+        RawValue::Text(text) => Ok(normalize::items(normalize::clean(text), &[';'])),
         other => Err(other.or_not("an array of strings")),
     }
 }
@@ -170,7 +172,7 @@ fn map(raw: &RawValue) -> Result<BTreeMap<String, String>, String> {
     match raw {
         RawValue::Map(table) => map.clone_from(table),
         RawValue::Text(text) => {
-            for (name, value) in written::members(written::clean(text))? {
+            for (name, value) in normalize::members(normalize::clean(text))? {
                 if map.insert(name.clone(), value).is_some() {
                     return Err(format!("{name} is specified twice"));
                 }

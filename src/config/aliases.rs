@@ -1,16 +1,16 @@
 //! Resolves a name to its setting, whether it is spelled `on-poison`, `onPoison` or `WALPOST_ON_POISON`, or comes from
 //! another program.
 
+use super::normalize::fold;
 use super::problem::nearest;
 use super::settings::{SETTINGS, Setting};
-use super::written::fold;
 
 /// The unambiguous alternative names of each setting, in folded form.
 const ALIASES: &[(&str, &str)] = &[
     (
         "postgres.url",
-        "url dsn dburl dbdsn databaseuri databasedsn pgurl pguri pgdsn postgresuri postgresdsn postgresqlurl postgresqluri \
-         connectionstring databaseconnectionstring postgresaddress postgresconnectionstring",
+        "url dsn dburl dbdsn databaseuri databasedsn pgurl pguri pgdsn postgresuri postgresdsn postgresqlurl \
+         postgresqluri connectionstring databaseconnectionstring postgresaddress postgresconnectionstring",
     ),
     ("postgres.password", "pgpassword dbpassword databasepassword postgresqlpassword postgrespass"),
     ("postgres.table", "tablename outboxtable postgrestablename"),
@@ -18,8 +18,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("postgres.publication", "publicationname postgrespublicationname"),
     (
         "kafka.brokers",
-        "broker bootstrapserver brokerlist kafkabroker kafkabootstrapserver kafkaservers kafkabrokerlist bootstrapservers \
-         metadatabrokerlist kafkahosts",
+        "broker bootstrapserver brokerlist kafkabroker kafkabootstrapserver kafkaservers kafkabrokerlist \
+         bootstrapservers metadatabrokerlist kafkahosts",
     ),
     ("route.topic", "topictemplate routetopictemplate"),
     ("http.listen", "httpaddress httpaddr listen listenaddress metricsaddress adminaddress"),
@@ -33,8 +33,8 @@ const RELATED: &[(&str, &str)] = &[
     ("postgres.password", "password pass"),
     (
         "postgres.url",
-        "host hostname user username database dbname dbhost dbport dbuser pghost pgport pguser pgdatabase postgreshost postgresport \
-         postgresuser postgresdatabase postgresdbname postgressslmode sslmode",
+        "host hostname user username database dbname dbhost dbport dbuser pghost pgport pguser pgdatabase postgreshost \
+         postgresport postgresuser postgresdatabase postgresdbname postgressslmode sslmode",
     ),
 ];
 

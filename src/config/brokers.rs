@@ -1,6 +1,6 @@
 //! Parses Kafka's bootstrap brokers in the formats that other programs and providers use.
 
-use super::written::{self, fold};
+use super::normalize::{self, fold};
 
 /// A comma-separated list of `host:port`, and the `security.protocol` that its prefixes implied.
 #[derive(Debug, PartialEq, Eq)]
@@ -14,12 +14,14 @@ pub struct Brokers {
 pub fn brokers(text: &str) -> Result<Brokers, String> {
     if fold(text).starts_with("endpointsb") {
         return Err(
-            "is an Azure Event Hubs connection string; use its host instead, as in name.servicebus.windows.net:9093, and set sasl.password to the connection string and sasl.username to $ConnectionString"
+            "is an Azure Event Hubs connection string; use its host instead, as in name.servicebus.windows.net:9093, \
+             and set sasl.password to the connection string and sasl.username to $ConnectionString"
                 .to_owned(),
         );
     }
-    let items = written::items(text, &[';', ' ', '\t']);
-    let (mut list, mut protocols) = (Vec::new(), Vec::new());
+    let items = normalize::items(text, &[';', ' ', '\t']);
+    let mut list = Vec::new();
+    let mut protocols = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let (protocol, address) = broker(item).map_err(|wrong| match items.len() {
             1 => format!("the value {wrong}"),
@@ -55,7 +57,9 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
             None => return Err(FORM),
         },
         None => match address.split_once(':') {
-            Some((_, port)) if port.contains(':') => return Err("needs brackets around the IPv6 address, as in [::1]:9092"),
+            Some((_, port)) if port.contains(':') => {
+                return Err("needs brackets around the IPv6 address, as in [::1]:9092");
+            }
             Some((host, port)) => (host, Some(port)),
             None => (address, None),
         },
@@ -78,7 +82,10 @@ fn protocol(text: &str) -> Result<Option<&'static str>, &'static str> {
         "ssl" | "tls" => Ok(Some("ssl")),
         "saslplaintext" => Ok(Some("sasl_plaintext")),
         "saslssl" | "sasltls" => Ok(Some("sasl_ssl")),
-        _ => Err("starts with a protocol other than PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; remove the prefix, and set security.protocol"),
+        _ => Err(
+            "starts with a protocol other than PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; remove the prefix, and set \
+             security.protocol",
+        ),
     }
 }
 

@@ -6,11 +6,11 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::accept::RawValue;
-use super::load::{Assignment, AssignmentTarget};
+use super::assignment::{Assignment, AssignmentTarget};
+use super::normalize::fold;
 use super::problem::{Problem, SettingSource, nearest};
 use super::settings::SETTINGS;
-use super::written::fold;
-use super::{aliases, kafka, written};
+use super::{aliases, kafka, normalize};
 
 /// The variable that names the configuration file. It is not a setting, because the file cannot name itself.
 pub const FILE_VARIABLE: &str = "WALPOST_CONFIG";
@@ -92,8 +92,12 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
         }
         let source = SettingSource::Variable(name.clone());
         match target(name) {
-            Some(target) if target.is_file() && written::clean(value).is_empty() => {
-                problems.push(Problem::at(&source, target.key(), "is empty; set it to the path of a file, or unset it"));
+            Some(target) if target.is_file() && normalize::clean(value).is_empty() => {
+                problems.push(Problem::at(
+                    &source,
+                    target.key(),
+                    "is empty; set it to the path of a file, or unset it",
+                ));
             }
             Some(target) => entries.push(Assignment { raw: raw(&target, value), target, source }),
             None if name.starts_with(PREFIX) => problems.push(Problem::at(&source, "", unknown(name))),
@@ -105,7 +109,7 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
 
 /// Removes a trailing comment, which `docker --env-file` keeps. A secret is left intact, because it may contain a `#`.
 fn raw(target: &AssignmentTarget, value: &str) -> RawValue {
-    RawValue::Text(if target.is_secret() { value.to_owned() } else { written::without_comment(value).to_owned() })
+    RawValue::Text(if target.is_secret() { value.to_owned() } else { normalize::without_comment(value).to_owned() })
 }
 
 /// Returns what a variable sets. `WALPOST_SLOT` can also be spelled `Walpost_Slot` or `WALPOST.SLOT`.
@@ -173,13 +177,13 @@ pub fn names_a_database(environment: &Environment) -> bool {
 
 /// Returns the file that `WALPOST_CONFIG` names.
 pub(super) fn file_variable(environment: &Environment, problems: &mut Vec<Problem>) -> Option<PathBuf> {
-    let value = written::clean(written::without_comment(environment.get(FILE_VARIABLE)?));
+    let value = normalize::clean(normalize::without_comment(environment.get(FILE_VARIABLE)?));
     if value.is_empty() {
         let source = SettingSource::Variable(FILE_VARIABLE.to_owned());
         problems.push(Problem::at(&source, "", "is empty; set it to the path of a file, or unset it"));
         return None;
     }
-    Some(written::path(value, Path::new("")))
+    Some(normalize::path(value, Path::new("")))
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::accept::RawValue;
-use super::further::{self, TABLES, TableSection};
+use super::assignment::{Assignment, AssignmentTarget};
 use super::kafka::PROPERTIES;
-use super::load::{Assignment, AssignmentTarget};
+use super::normalize::fold;
 use super::problem::{Problem, SettingSource, nearest};
 use super::settings::{self, Kind, SETTINGS};
-use super::written::fold;
-use super::{aliases, kafka, redact, written};
+use super::tables::{self, TABLES, TableSection};
+use super::{aliases, kafka, normalize, redact};
 use crate::files::SETTINGS_BYTES_MAX;
 
 mod layout;
@@ -32,7 +32,7 @@ pub(super) struct FileSettings {
 /// Reads the file at `path`, which was named by the flag or variable `named_by`. Returns `None` if the file cannot be
 /// read or parsed.
 pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Problem>) -> Option<FileSettings> {
-    match written::file(path, SETTINGS_BYTES_MAX) {
+    match normalize::file(path, SETTINGS_BYTES_MAX) {
         Ok(text) => parse(&text, path, problems),
         Err(error) => {
             let text = format!("cannot read the configuration file {}: {error}", redact::path(path));
@@ -57,7 +57,8 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     }
     if let Some(format) = layout::other_format(text) {
         let text = format!(
-            "is {format}, but must be TOML, such as [postgres] followed by slot = \"walpost\" (`walpost config template` prints an example)"
+            "is {format}, but must be TOML, such as [postgres] followed by slot = \"walpost\" (`walpost config \
+             template` prints an example)"
         );
         problems.push(problem(None, text));
         return None;
@@ -79,6 +80,7 @@ fn in_file_order<'a, 'i>(table: &'a DeTable<'i>) -> Vec<(&'a Spanned<DeString<'i
     members
 }
 
+/// Walks a parsed TOML document, and collects its assignments and problems.
 struct TomlVisitor<'a> {
     line_ends: &'a [usize],
     path: &'a Path,
@@ -102,7 +104,7 @@ impl TomlVisitor<'_> {
         match (value.get_ref(), section) {
             _ if exact.is_some() => {}
             (DeValue::Table(table), Some(PROPERTIES)) => return self.properties("", table),
-            (DeValue::Table(tables), Some(TABLES)) => return self.further_tables(tables),
+            (DeValue::Table(tables), Some(TABLES)) => return self.additional_tables(tables),
             (DeValue::Table(table), Some(section)) => return self.table(section, table),
             // All settings may be nested in a section named `walpost`.
             (DeValue::Table(table), None) if key == "walpost" => return self.table("", table),
@@ -129,26 +131,27 @@ impl TomlVisitor<'_> {
     }
 
     /// Reads the sections of additional tables, such as `[tables."billing.outbox_messages"]`.
-    fn further_tables(&mut self, tables: &DeTable<'_>) {
+    fn additional_tables(&mut self, tables: &DeTable<'_>) {
         for (name, value) in in_file_order(tables) {
             let source = self.source(name.span().start);
             let name = name.get_ref();
             match value.get_ref() {
                 // Without quotes, TOML reads [tables.billing.outbox] as nested tables.
                 DeValue::Table(own)
-                    if !name.contains('.') && own.iter().all(|(part, own)| is_further(part.get_ref(), own)) =>
+                    if !name.contains('.')
+                        && own.iter().all(|(part, own)| is_additional_table(part.get_ref(), own)) =>
                 {
                     for (part, value) in own.iter() {
                         let source = self.source(part.span().start);
                         if let DeValue::Table(own) = value.get_ref() {
-                            self.further_table(format!("{name}.{}", part.get_ref()), own, source);
+                            self.additional_table(format!("{name}.{}", part.get_ref()), own, source);
                         }
                     }
                     if own.is_empty() {
-                        self.further_table(name.to_string(), own, source);
+                        self.additional_table(name.to_string(), own, source);
                     }
                 }
-                DeValue::Table(own) => self.further_table(name.to_string(), own, source),
+                DeValue::Table(own) => self.additional_table(name.to_string(), own, source),
                 _ => {
                     let text = format!("is a section; write [{TABLES}.\"schema.table\"]");
                     self.problems.push(Problem::at(&source, format!("{TABLES}.{name}"), text));
@@ -157,12 +160,12 @@ impl TomlVisitor<'_> {
         }
     }
 
-    fn further_table(&mut self, name: String, own: &DeTable<'_>, source: SettingSource) {
+    fn additional_table(&mut self, name: String, own: &DeTable<'_>, source: SettingSource) {
         let before = std::mem::take(&mut self.entries);
         self.table("", own);
         let entries = std::mem::replace(&mut self.entries, before);
         for entry in &entries {
-            if !matches!(entry.target, AssignmentTarget::Setting(setting) if further::is_of_a_table(setting)) {
+            if !matches!(entry.target, AssignmentTarget::Setting(setting) if tables::is_per_table(setting)) {
                 let text = "cannot differ between tables; set it outside of [tables]".to_owned();
                 let key = format!("{TABLES}.{name}.{}", entry.target.key());
                 self.problems.push(Problem::at(&entry.source, key, text));
@@ -208,7 +211,7 @@ impl TomlVisitor<'_> {
 
     /// Reads properties from one string, as in `properties = "linger.ms=5,batch.size=1000"`.
     fn properties_in_a_text(&mut self, key: &str, text: &str, source: &SettingSource) {
-        match written::members(text) {
+        match normalize::members(text) {
             Err(wrong) => self.problems.push(Problem::at(source, key, wrong)),
             Ok(members) => members.into_iter().for_each(|(name, value)| {
                 self.property(&name, &format!("{PROPERTIES}.{name}"), &DeValue::String(value.into()), source.clone());
@@ -218,7 +221,7 @@ impl TomlVisitor<'_> {
 
     /// Resolves a relative path against the directory of the configuration file.
     fn beside_this(&self, path: &str) -> String {
-        written::path(path, self.path.parent().unwrap_or(Path::new(""))).to_string_lossy().into_owned()
+        normalize::path(path, self.path.parent().unwrap_or(Path::new(""))).to_string_lossy().into_owned()
     }
 
     fn secret_file(&mut self, target: AssignmentTarget, key: &str, value: &DeValue<'_>, source: SettingSource) {
@@ -243,7 +246,7 @@ fn section(name: &str) -> Option<&'static str> {
 }
 
 /// Returns whether an entry below a schema's name is an additional table rather than a setting.
-fn is_further(name: &str, value: &Spanned<DeValue<'_>>) -> bool {
+fn is_additional_table(name: &str, value: &Spanned<DeValue<'_>>) -> bool {
     matches!(value.get_ref(), DeValue::Table(_)) && section(name).is_none() && aliases::setting(name).is_none()
 }
 
@@ -343,7 +346,12 @@ mod tests {
             "on_poison = \"stop\"\n[dead_letter]\ntopic = \"x\"\n[kafka.properties]\nlinger.ms = 5",
             "on-poison = \"stop\"\n[dead-letter]\ntopic = \"x\"\n[kafka]\nlinger.ms = 5",
             "ON_POISON = \"stop\"\n[Dead_Letter]\nTopic = \"x\"\n[Kafka.Properties]\nLINGER_MS = 5",
-            "[walpost]\nonPoison = \"stop\"\n[walpost.deadLetter]\ntopic = \"x\"\n[walpost.kafka]\nproperties = \"linger.ms=5\"",
+            "[walpost]\n\
+             onPoison = \"stop\"\n\
+             [walpost.deadLetter]\n\
+             topic = \"x\"\n\
+             [walpost.kafka]\n\
+             properties = \"linger.ms=5\"",
             "; a comment\non_poison\u{a0}= “stop”\ndead_letter_topic = \"x\"\nkafka.linger.ms = 5\n\u{1a}",
         ] {
             let mut problems = Vec::new();

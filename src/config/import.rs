@@ -25,16 +25,16 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use options::Options;
-use output::Output;
+use options::ConnectorOptions;
+use output::ImportOutput;
 
 pub use file::FileError;
 pub use tables::{CatalogTable, TableSource};
 
 /// The configuration of a connector, and that of its worker if it is known.
 pub struct ConnectorFiles {
-    connector: Options,
-    worker: Option<Options>,
+    connector: ConnectorOptions,
+    worker: Option<ConnectorOptions>,
 }
 
 /// Why a connector cannot be imported.
@@ -49,14 +49,18 @@ pub enum ImportError {
 impl ConnectorFiles {
     /// Reads the files, and detects their formats from their contents.
     pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorFiles, FileError> {
-        let worker = worker.map(|path| file::read(path, file::worker).map(Options::of_worker)).transpose()?;
-        Ok(ConnectorFiles { connector: Options::of_connector(file::read(connector, file::connector)?), worker })
+        let worker = worker.map(|path| file::read(path, file::worker).map(ConnectorOptions::of_worker)).transpose()?;
+        Ok(ConnectorFiles {
+            connector: ConnectorOptions::of_connector(file::read(connector, file::connector)?),
+            worker,
+        })
     }
 
     /// Returns the text of a `walpost.toml`.
     pub fn translate(&self, tables: TableSource<'_>, environment: &Environment) -> Result<String, ImportError> {
-        let (options, worker) = (self.connector.clone(), self.worker.clone());
-        let mut import = Import { options, worker, environment, out: Output::default() };
+        let options = self.connector.clone();
+        let worker = self.worker.clone();
+        let mut import = Import { options, worker, environment, out: ImportOutput::default() };
         import.check_class();
         import.connect_to_postgres();
         let routing = import.outbox_tables(tables)?;
@@ -73,10 +77,10 @@ impl ConnectorFiles {
 
 /// A translation in progress. The submodules implement its steps as methods.
 struct Import<'a> {
-    options: Options,
-    worker: Option<Options>,
+    options: ConnectorOptions,
+    worker: Option<ConnectorOptions>,
     environment: &'a Environment,
-    out: Output,
+    out: ImportOutput,
 }
 
 impl Import<'_> {

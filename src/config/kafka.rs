@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use super::normalize::fold;
 use super::problem::nearest;
-use super::written::fold;
 use super::{Secret, Window, redact};
 
 mod java;
@@ -117,8 +117,8 @@ const SHORT: &[(&str, &str)] = &[
     ("sslkeyfile", "ssl.key.location"),
 ];
 
-/// The one name under which a property is kept, however it is written: `linger.ms`, `LINGER_MS`, `kafka.linger.ms`.
-/// None: librdkafka has no such property.
+/// Returns the canonical name for any spelling, such as `linger.ms`, `LINGER_MS` or `kafka.linger.ms`. Returns `None`
+/// if librdkafka has no such property.
 pub fn canonical(name: &str) -> Option<&'static str> {
     let folded = fold(name);
     let folded = ["kafka", "properties", "producer"]
@@ -159,7 +159,9 @@ pub fn refusal(canonical: &str, value: &str) -> Option<String> {
         }
         let best = kept.first().copied().unwrap_or_default();
         let best = if canonical.starts_with("max.in.flight") { "1 to 5".to_owned() } else { format!("{best:?}") };
-        return Some(format!("{canonical} = {value:?} is not allowed: {reason}; remove the property, or set it to {best}"));
+        return Some(format!(
+            "{canonical} = {value:?} is not allowed: {reason}; remove the property, or set it to {best}"
+        ));
     }
     if words(names::CONSUMER).any(|name| name == canonical) {
         return Some(format!("{canonical} is a consumer property, but walpost is a producer; remove it"));
@@ -179,14 +181,19 @@ pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window
     if let Some(messages @ 1..) = number("queue.buffering.max.messages")
         && messages < window.messages as u64
     {
-        let reason = format!("{messages} is below window.messages = {}, but the queue must be able to hold a full window", window.messages);
+        let reason = format!(
+            "{messages} is below window.messages = {}, but the queue must be able to hold a full window",
+            window.messages
+        );
         problems.push(("queue.buffering.max.messages", reason));
     }
     if let Some(kbytes) = number("queue.buffering.max.kbytes")
         && kbytes.saturating_mul(1024) < window.bytes as u64
     {
         let needed = (window.bytes as u64).div_ceil(1024);
-        let reason = format!("{kbytes} is below window.bytes ({needed} kbytes), but the queue must be able to hold a full window");
+        let reason = format!(
+            "{kbytes} is below window.bytes ({needed} kbytes), but the queue must be able to hold a full window"
+        );
         problems.push(("queue.buffering.max.kbytes", reason));
     }
     problems
@@ -216,13 +223,14 @@ pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
     (!properties.contains_key(PROTOCOL)).then(|| {
         format!(
-            "{set} is ignored, because {PROTOCOL} is not set, so walpost connects to Kafka without encryption or authentication. Set {PROTOCOL} to sasl_ssl, or to sasl_plaintext for authentication without encryption"
+            "{set} is ignored, because {PROTOCOL} is not set, so walpost connects to Kafka without encryption or \
+             authentication. Set {PROTOCOL} to sasl_ssl, or to sasl_plaintext for authentication without encryption"
         )
     })
 }
 
-/// What keeps these properties from ever logging in, though librdkafka takes each of them: it would only be unable to
-/// connect.
+/// Returns the missing property and its error message if librdkafka would accept the properties, but could never log in
+/// with them.
 pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, String)> {
     let get = |name: &str| properties.get(name).map(Secret::expose);
     let mechanisms = "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
@@ -239,7 +247,9 @@ pub fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, Str
                 return None;
             }
             if get("sasl.oauthbearer.method") != Some("oidc") {
-                let text = "is not set, and OAUTHBEARER has no other source of tokens; set kafka.token_file, kafka.token_command or kafka.aws_iam, or set this property to oidc together with sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
+                let text = "is not set, and OAUTHBEARER has no other source of tokens; set kafka.token_file, \
+                    kafka.token_command or kafka.aws_iam, or set this property to oidc together with \
+                    sasl.oauthbearer.token.endpoint.url, sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret";
                 return Some(("sasl.oauthbearer.method", text.to_owned()));
             }
             let mut needed = vec![TOKEN_ENDPOINT];

@@ -9,11 +9,12 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use super::accept::{HIDDEN, RawValue};
+use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::defaults;
 use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
-use super::{Config, Secret, SecretSource, amounts, file, further, kafka, login, redact, tables, values, written};
+use super::{Config, Secret, SecretSource, amounts, file, kafka, login, normalize, redact, tables, values};
 use crate::diagnosis::ErrorText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
@@ -44,67 +45,6 @@ pub struct LoadedConfig {
     pub sources: Vec<EffectiveSetting>,
 }
 
-/// The effective value of a setting, in a form that is safe to print.
-#[derive(Clone, Debug, PartialEq)]
-pub struct EffectiveSetting {
-    /// The full key, such as `window.bytes`, `kafka.properties.linger.ms` or `postgres.password_file`.
-    pub key: String,
-    /// The value, or `None` if the setting is not set.
-    pub value: Option<toml::Value>,
-    /// The explanation of what happens if the setting is not set.
-    pub unset: &'static str,
-    pub source: SettingSource,
-}
-
-/// A value that one source assigns to one setting or property.
-pub(super) struct Assignment {
-    pub target: AssignmentTarget,
-    pub raw: RawValue,
-    pub source: SettingSource,
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum AssignmentTarget {
-    Setting(&'static Setting),
-    /// A secret setting, given as the path of a file.
-    SettingFile(&'static Setting),
-    /// A librdkafka property, by its canonical name.
-    Property(&'static str),
-    PropertyFile(&'static str),
-}
-
-impl AssignmentTarget {
-    pub(super) fn is_file(&self) -> bool {
-        matches!(self, AssignmentTarget::SettingFile(_) | AssignmentTarget::PropertyFile(_))
-    }
-
-    /// Returns whether the assigned value is a secret, as opposed to the path of one.
-    pub(super) fn is_secret(&self) -> bool {
-        match self {
-            AssignmentTarget::Setting(setting) => setting.is_secret(),
-            AssignmentTarget::Property(name) => kafka::is_secret(name),
-            AssignmentTarget::SettingFile(_) | AssignmentTarget::PropertyFile(_) => false,
-        }
-    }
-
-    pub(super) fn key(&self) -> String {
-        match self {
-            AssignmentTarget::Setting(setting) => setting.key.to_owned(),
-            AssignmentTarget::SettingFile(setting) => format!("{}_file", setting.key),
-            AssignmentTarget::Property(name) => format!("{}.{name}", kafka::PROPERTIES),
-            AssignmentTarget::PropertyFile(name) => format!("{}.{name}_file", kafka::PROPERTIES),
-        }
-    }
-
-    /// Returns the name of the setting or property, whether it is given as a value or as a file.
-    pub(super) fn subject(&self) -> &'static str {
-        match self {
-            AssignmentTarget::Setting(setting) | AssignmentTarget::SettingFile(setting) => setting.key,
-            AssignmentTarget::Property(name) | AssignmentTarget::PropertyFile(name) => name,
-        }
-    }
-}
-
 /// Reads and validates all sources. `needs` specifies the servers that must be configured.
 pub fn load(
     given: &CommandLineSettings,
@@ -124,7 +64,7 @@ pub fn load(
     }
     sources.extend(apply_properties(&entries, &mut config, &mut problems));
     login::apply_tokens(&mut config, &sources, &mut problems);
-    further::add(&mut config, tables, &mut sources, &mut problems);
+    tables::add(&mut config, tables, &mut sources, &mut problems);
     tables::complete(&mut config, environment, &mut problems);
     if file_is_known {
         missing(&config, environment, needs, &mut problems);
@@ -148,10 +88,10 @@ fn gather(
     given: &CommandLineSettings,
     environment: &Environment,
     problems: &mut Vec<Problem>,
-) -> (Vec<Assignment>, Vec<further::TableSection>, bool) {
+) -> (Vec<Assignment>, Vec<tables::TableSection>, bool) {
     let path = match &given.file {
         Some(path) => {
-            let path = path.to_str().map_or_else(|| path.clone(), |path| written::path(path, Path::new("")));
+            let path = path.to_str().map_or_else(|| path.clone(), |path| normalize::path(path, Path::new("")));
             Some((path, SettingSource::Flag("--config".to_owned())))
         }
         None => environment::file_variable(environment, problems)
@@ -193,7 +133,8 @@ fn given_twice(entries: &[Assignment], problems: &mut Vec<Problem>) {
                 SettingSource::File { line: Some(line), .. } => format!("{} on line {line}", first.target.key()),
                 source => source.to_string(),
             };
-            let text = format!("{} is specified twice, here and by {other}; remove one of them", entry.target.subject());
+            let text =
+                format!("{} is specified twice, here and by {other}; remove one of them", entry.target.subject());
             problems.push(Problem::at(&entry.source, entry.target.key(), text));
         }
     }
@@ -219,7 +160,7 @@ fn apply_setting(
         }
         let result = match (&entry.target, &setting.kind, &entry.raw) {
             (AssignmentTarget::SettingFile(_), Kind::Secret(set), RawValue::Text(path)) => {
-                let secret = SecretSource::File(written::path(path, Path::new("")));
+                let secret = SecretSource::File(normalize::path(path, Path::new("")));
                 let readable = if counts { secret.read().map(|_| ()).map_err(|error| error.text()) } else { Ok(()) };
                 set(config, secret);
                 readable.map(|()| toml::Value::String(path.clone()))
@@ -255,7 +196,7 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
         let (name, value) = match (&entry.target, &entry.raw) {
             (AssignmentTarget::Property(name), raw) => (*name, raw.joined().and_then(|text| kafka::plain(name, &text))),
             (AssignmentTarget::PropertyFile(name), RawValue::Text(path)) if counts => {
-                let path = written::path(path, Path::new(""));
+                let path = normalize::path(path, Path::new(""));
                 config.kafka.secret_files.insert((*name).to_owned(), path.clone());
                 let secret = SecretSource::File(path).read();
                 (*name, secret.map(|secret| secret.expose().to_owned()).map_err(|error| error.text()))
@@ -279,7 +220,8 @@ fn apply_properties(entries: &[Assignment], config: &mut Config, problems: &mut 
                     _ => redact::addresses(&value),
                 };
                 let shown = Some(toml::Value::String(shown));
-                let (key, source) = (entry.target.key(), entry.source.clone());
+                let key = entry.target.key();
+                let source = entry.source.clone();
                 effective.insert(name, EffectiveSetting { key, value: shown, unset: "", source });
                 config.kafka.properties.insert(name.to_owned(), Secret::new(value));
             }
@@ -322,11 +264,13 @@ fn missing(config: &Config, environment: &Environment, needs: RequiredServers, p
         }
     };
     if needs.postgres && config.postgres.url.is_none() && !environment::names_a_database(environment) {
-        let text = "no database is configured; set --database-url, WALPOST_DATABASE_URL (or _FILE), DATABASE_URL, libpq's variables such as PGHOST, or postgres.url in the configuration file";
+        let text = "no database is configured; set --database-url, WALPOST_DATABASE_URL (or _FILE), DATABASE_URL, \
+            libpq's variables such as PGHOST, or postgres.url in the configuration file";
         missing("postgres.url", text);
     }
     if needs.kafka && config.kafka.brokers.is_none() {
-        let text = "no Kafka broker is configured; set --brokers, WALPOST_BROKERS, KAFKA_BOOTSTRAP_SERVERS, or kafka.brokers in the configuration file, for example to localhost:9092";
+        let text = "no Kafka broker is configured; set --brokers, WALPOST_BROKERS, KAFKA_BOOTSTRAP_SERVERS, or \
+            kafka.brokers in the configuration file, for example to localhost:9092";
         missing("kafka.brokers", text);
     }
 }
@@ -335,20 +279,23 @@ fn warnings(given: &CommandLineSettings, config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     let address = given.settings.iter().find(|(key, _, _)| *key == "postgres.url");
     if address.is_some_and(|(_, _, address)| values::holds_password(address.expose())) {
-        let text = "--database-url contains a password, which other users of this machine can see in the process list; use WALPOST_DATABASE_URL or WALPOST_POSTGRES_PASSWORD_FILE instead";
+        let text = "--database-url contains a password, which other users of this machine can see in the process list; \
+            use WALPOST_DATABASE_URL or WALPOST_POSTGRES_PASSWORD_FILE instead";
         warnings.push(text.to_owned());
     }
     let secrets = given.properties.iter().filter_map(|(name, _)| kafka::canonical(name));
     for name in secrets.filter(|name| kafka::is_secret(name)) {
         let variable = kafka::variable(name);
         warnings.push(format!(
-            "--kafka {name} contains a secret, which other users of this machine can see in the process list; use {variable} or {variable}_FILE instead"
+            "--kafka {name} contains a secret, which other users of this machine can see in the process list; use \
+             {variable} or {variable}_FILE instead"
         ));
     }
     warnings.extend(kafka::unused_login(&config.kafka.properties));
     if config.feedback.interval > FEEDBACK_INTERVAL_WARN {
         warnings.push(format!(
-            "feedback.interval is {}; keep it well below wal_sender_timeout (60s by default), after which Postgres closes a silent connection",
+            "feedback.interval is {}; keep it well below wal_sender_timeout (60s by default), after which Postgres \
+             closes a silent connection",
             amounts::duration_text(config.feedback.interval)
         ));
     }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use super::accept::{HIDDEN, RawValue};
+use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::environment::Environment;
 use super::kafka::{self, PROTOCOL};
-use super::load::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, SettingSource};
 use super::{Config, Secret};
 
@@ -45,8 +45,8 @@ impl TokenSettings {
     }
 
     fn methods(&self) -> impl Iterator<Item = TokenMethod> + use<> {
-        let (file, command) =
-            (self.file.clone().map(TokenMethod::File), self.command.clone().map(TokenMethod::Command));
+        let file = self.file.clone().map(TokenMethod::File);
+        let command = self.command.clone().map(TokenMethod::Command);
         [file, command, self.aws_iam.then_some(TokenMethod::AwsIam)].into_iter().flatten()
     }
 
@@ -75,10 +75,15 @@ pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], pr
     for (section, settings) in [("postgres", &config.postgres.token), ("kafka", &config.kafka.token)] {
         match Vec::from_iter(settings.methods()).as_slice() {
             [first, second, ..] => {
-                refuse(section, second, format!("cannot be combined with {section}.{}; remove one of them", first.key()));
+                refuse(
+                    section,
+                    second,
+                    format!("cannot be combined with {section}.{}; remove one of them", first.key()),
+                );
             }
             [method @ TokenMethod::AwsIam] if !cfg!(feature = "aws") => {
-                let text = "is not available, because this binary was built without the Cargo feature `aws`; use a released binary, or build with the default features";
+                let text = "is not available, because this binary was built without the Cargo feature `aws`; use a \
+                    released binary, or build with the default features";
                 refuse(section, method, text.to_owned());
             }
             _ => {}

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::settings::{SETTINGS, Setting};
 use super::template::{default_toml, description, wrapped};
-use super::{further, kafka};
+use super::{kafka, tables};
 
 const WIDTH: usize = 120;
 
@@ -107,7 +107,7 @@ fn belongs(setting: &Setting, keys: &[&str]) -> bool {
 }
 
 fn write_entry(text: &mut String, setting: &Setting) {
-    let mark = match (setting.is_secret(), further::is_of_a_table(setting)) {
+    let mark = match (setting.is_secret(), tables::is_per_table(setting)) {
         (true, _) => " \u{1f511}",
         (_, true) => " \u{2020}",
         _ => "",

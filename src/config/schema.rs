@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::settings::{Kind, SETTINGS, Setting};
 use super::template::{description, names};
-use super::{further, kafka};
+use super::{kafka, tables};
 
 /// The schema uses draft 7, because TOML editors support it.
 const DRAFT: &str = "http://json-schema.org/draft-07/schema#";
@@ -18,14 +18,14 @@ const PROPERTIES_HELP: &str = "The properties of librdkafka. walpost rejects val
 pub fn schema() -> Value {
     let mut top = sections(SETTINGS.iter());
     members(&mut top, "kafka").insert("properties".to_owned(), librdkafka());
-    let of_a_table = sections(SETTINGS.iter().filter(|setting| further::is_of_a_table(setting)));
+    let per_table = sections(SETTINGS.iter().filter(|setting| tables::is_per_table(setting)));
     top.insert(
-        further::TABLES.to_owned(),
+        tables::TABLES.to_owned(),
         json!({
             "type": "object",
             "description": "Additional outbox tables that share the slot. Each key is the name of a table with its \
                 schema.",
-            "additionalProperties": { "type": "object", "additionalProperties": false, "properties": of_a_table },
+            "additionalProperties": { "type": "object", "additionalProperties": false, "properties": per_table },
         }),
     );
     json!({
@@ -200,7 +200,8 @@ print(json.dumps([[error.message for error in validator.iter_errors(file)] for f
         let Some(complaints) = complaints(&files) else { return };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("walpost.toml");
-        let (mut both_take, mut both_refuse) = (0, 0);
+        let mut both_take = 0;
+        let mut both_refuse = 0;
         for (text, complaints) in files.iter().zip(complaints) {
             std::fs::write(&path, text).unwrap();
             let given = CommandLineSettings { file: Some(path.clone()), ..CommandLineSettings::default() };

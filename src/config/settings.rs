@@ -133,8 +133,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "on_null_key",
         Kind::Choice(&[
-            ("error", |c| (c.on_null_key, c.columns.key_may_lack) = (OnNullKey::Error, false)),
-            ("allow", |c| (c.on_null_key, c.columns.key_may_lack) = (OnNullKey::Allow, true)),
+            ("error", |c| (c.on_null_key, c.columns.key_optional) = (OnNullKey::Error, false)),
+            ("allow", |c| (c.on_null_key, c.columns.key_optional) = (OnNullKey::Allow, true)),
         ]),
         "What the relay does with a row whose key is NULL or empty. `error` treats the row as unsendable (see \
          on_poison). `allow` publishes the row to a partition that is derived from its message id, and also permits a \

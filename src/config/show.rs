@@ -3,9 +3,8 @@
 
 use std::fmt::Write as _;
 
-use super::LoadedConfig;
 use super::kafka::PROPERTIES;
-use super::load::EffectiveSetting;
+use super::{EffectiveSetting, LoadedConfig};
 
 /// Formats the settings as TOML, with the source of each value in a comment.
 pub fn toml(loaded: &LoadedConfig) -> String {

@@ -110,7 +110,8 @@ fn every_setting_is_taken_from_the_file_the_environment_and_its_flag() {
     }
 }
 
-/// `docker --env-file` keeps quotes and comments, Kubernetes' secrets end with a line break, files of Windows with a carriage return.
+/// `docker --env-file` keeps quotes and comments, Kubernetes' secrets end with a line break, files of Windows with a
+/// carriage return.
 #[test]
 fn what_tools_leave_around_a_value_changes_nothing() {
     for setting in SETTINGS {

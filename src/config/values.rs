@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use super::normalize::{self, fold};
 use super::problem::{alternatives, nearest};
-use super::written::{self, fold};
 use super::{TopicsCreate, amounts, redact};
 use crate::names::TableName;
 
@@ -66,8 +66,9 @@ pub fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     if !text.contains('=') {
         return Err(none_of(text, FORM, ["broker", "never"].into_iter()));
     }
-    let (mut partitions, mut replication) = (None, None);
-    for (name, value) in written::members(text)? {
+    let mut partitions = None;
+    let mut replication = None;
+    for (name, value) in normalize::members(text)? {
         let number = |max: u16| amounts::integer(&value, 1, max.into()).map_err(|wrong| format!("{name}: {wrong}"));
         let is_repeated = match fold(&name).as_str() {
             "partitions" => partitions.replace(u16::try_from(number(u16::MAX)?).unwrap_or(u16::MAX)).is_some(),
@@ -94,7 +95,10 @@ pub fn slot_name(text: &str) -> Result<(), String> {
     if !(1..=63).contains(&text.len()) || !text.bytes().all(legal) {
         let wrong = redact::first(text, |c| !c.is_ascii() || !legal(c as u8));
         let wrong = wrong.map(|wrong| format!(", but it has {wrong}")).unwrap_or_default();
-        return Err(format!("{} is not a valid slot name: it must consist of 1 to 63 lowercase letters, digits and underscores{wrong}", redact::value(text)));
+        return Err(format!(
+            "{} is not a valid slot name: it must consist of 1 to 63 lowercase letters, digits and underscores{wrong}",
+            redact::value(text)
+        ));
     }
     Ok(())
 }
@@ -110,12 +114,12 @@ pub fn sql_name(text: &str) -> Result<(), String> {
 /// Normalizes a table name in SQL syntax. Double quotes are part of that syntax, and other surrounding quotes are
 /// removed.
 pub fn table_name(text: &str) -> Result<String, String> {
-    let text = if text.starts_with('"') { text } else { written::clean(text) };
+    let text = if text.starts_with('"') { text } else { normalize::clean(text) };
     match TableName::parse(text) {
         Err(error) => Err(error.to_string()),
-        Ok(TableName { schema: None, name }) if name.contains('.') => {
-            Err(format!("{text} is a single name that contains a dot; write {name} without quotes, or put the schema in front of it"))
-        }
+        Ok(TableName { schema: None, name }) if name.contains('.') => Err(format!(
+            "{text} is a single name that contains a dot; write {name} without quotes, or put the schema in front of it"
+        )),
         // The quotes are unnecessary.
         Ok(table) if text.starts_with('"') && !table.to_string().contains('"') => Ok(table.to_string()),
         Ok(_) => Ok(text.to_owned()),
@@ -153,7 +157,7 @@ pub fn header_name(text: &str) -> Result<(), String> {
 pub fn log_filter(text: &str) -> Result<String, String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let mut directives = Vec::new();
-    for directive in written::items(text, &[';']) {
+    for directive in normalize::items(text, &[';']) {
         let (target, level) = match directive.rsplit_once('=') {
             Some((target, level)) if !target.is_empty() => (format!("{target}="), level),
             None if directive.starts_with("walpost") => {

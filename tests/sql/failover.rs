@@ -23,7 +23,10 @@ async fn a_slot_is_marked_for_failover_afterwards_where_the_version_can() {
     walsender.simple_query(&format!("ALTER_REPLICATION_SLOT {} (FAILOVER false)", database.slot)).await.unwrap();
     drop(walsender);
     let said = database.setup(options).await;
-    assert!(said.contains("standbys can synchronize the slot") && said.contains("sync_replication_slots = on"), "{said}");
+    assert!(
+        said.contains("standbys can synchronize the slot") && said.contains("sync_replication_slots = on"),
+        "{said}"
+    );
     assert!(slot::facts(&database.client, &database.slot).await.unwrap().unwrap().failover);
     database.clean_up().await;
 }

@@ -69,7 +69,9 @@ impl LoadGenerator<'_> {
         for _ in 0..writers {
             sessions.push(self.connector.sql("walpost bench").await?);
         }
-        let (started, rows, keys) = (Instant::now(), &AtomicU64::new(0), i64::from(self.args.keys));
+        let started = Instant::now();
+        let rows = &AtomicU64::new(0);
+        let keys = i64::from(self.args.keys);
         let every = Duration::from_secs(1) * writers / self.args.rate;
         let tasks = (0..).zip(sessions).map(|(index, session)| async move {
             let failed = |error| query::write(&session, "the temporary table").failed(error);

@@ -19,7 +19,7 @@ const REACHED: f64 = 0.95;
 pub struct BenchReport {
     pub payload_bytes: u32,
     pub backlog: Option<BacklogResult>,
-    pub steady: Option<SteadyResult>,
+    pub steady: Option<SteadyLoadResult>,
 }
 
 /// The result of draining a backlog.
@@ -40,7 +40,7 @@ pub struct BacklogResult {
 
 /// The result of relaying a steady load.
 #[derive(Debug)]
-pub struct SteadyResult {
+pub struct SteadyLoadResult {
     pub asked: u32,
     /// The commits per second that the writers achieved.
     pub reached: f64,
@@ -114,11 +114,13 @@ impl Bottleneck {
     fn meaning(self) -> &'static str {
         match self {
             Bottleneck::Postgres => {
-                "Postgres: walpost waited for the WAL sender, which decodes on one core; fewer and larger transactions are cheaper per row"
+                "Postgres: walpost waited for the WAL sender, which decodes on one core; fewer and larger transactions \
+                 are cheaper per row"
             }
             Bottleneck::Walpost => "walpost: the relay's main loop, which runs on one core, was busy",
             Bottleneck::Kafka => {
-                "Kafka: the window was full of unacknowledged records; try more partitions, closer brokers, linger.ms or compression.type"
+                "Kafka: the window was full of unacknowledged records; try more partitions, closer brokers, linger.ms \
+                 or compression.type"
             }
         }
     }
@@ -134,7 +136,7 @@ impl BacklogResult {
     }
 }
 
-impl SteadyResult {
+impl SteadyLoadResult {
     fn kept_up(&self) -> bool {
         self.reached >= f64::from(self.asked) * REACHED
     }
@@ -214,7 +216,8 @@ impl fmt::Display for BenchReport {
             writeln!(f, "  written     {:.0} commits/s; acknowledged {:.0} rows/s", steady.reached, steady.published)?;
             writeln!(
                 f,
-                "  latency     p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {:.1} ms, from commit to acknowledgement",
+                "  latency     p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {:.1} ms, from commit to \
+                 acknowledgement",
                 millis(0.5),
                 millis(0.9),
                 millis(0.99),
@@ -224,7 +227,8 @@ impl fmt::Display for BenchReport {
             if let Some(skew) = steady.clock_skew.filter(|skew| skew.abs() >= 0.001) {
                 writeln!(
                     f,
-                    "  clock skew  the Postgres clock is {:.1} ms ahead of this machine, so the latencies are too low by that amount",
+                    "  clock skew  the Postgres clock is {:.1} ms ahead of this machine, so the latencies are too low \
+                     by that amount",
                     skew * 1e3
                 )?;
             }
@@ -286,7 +290,7 @@ mod tests {
                 bytes: 40_000_000,
                 shares: shares(0.3, 0.6, 0.1),
             }),
-            steady: Some(SteadyResult {
+            steady: Some(SteadyLoadResult {
                 asked: 1_000,
                 reached: 800.0,
                 published: 800.0,

@@ -38,7 +38,9 @@ impl ScratchOutbox {
         for slot in query::read(&session, "the slots").all::<String>(statement!(bench, left), &[]).await? {
             // This is logged as an error, because warnings are hidden during the measurement.
             tracing::error!(
-                "slot {slot} belongs to a benchmark, is inactive, and retains WAL. Unless another benchmark is starting, it was left by one that was killed. Remove it with SELECT pg_drop_replication_slot('{slot}'), and then drop the table and the publication of the same name"
+                "slot {slot} belongs to a benchmark, is inactive, and retains WAL. Unless another benchmark is \
+                 starting, it was left by one that was killed. Remove it with SELECT \
+                 pg_drop_replication_slot('{slot}'), and then drop the table and the publication of the same name"
             );
         }
         let schema_existed = query::read(&session, "the schemas").one(statement!(bench, schema), &[]).await?;
@@ -96,7 +98,8 @@ impl ScratchOutbox {
                 tracing::debug!(%error, "the schema walpost was not dropped");
             }
         }
-        let (config, topic) = (self.config.clone(), self.name().to_owned());
+        let config = self.config.clone();
+        let topic = self.name().to_owned();
         let deleted =
             tokio::task::spawn_blocking(move || AdminClient::alone(&config).map(|admin| admin.delete(&topic))).await;
         if let Ok(Ok(Err(error))) = deleted {
@@ -115,7 +118,8 @@ impl ScratchOutbox {
     async fn tear_down(&self, client: &Client) -> CommandResult {
         let until = Instant::now() + self.config.shutdown.timeout + FREE_WITHIN;
         loop {
-            let (args, mut out) = (TeardownArgs { yes: true, handed_back: false }, std::io::sink());
+            let args = TeardownArgs { yes: true, handed_back: false };
+            let mut out = std::io::sink();
             match args.one_slot(client, &self.config, &mut Console { out: &mut out, answers: None }).await {
                 Err(error) if error.cause::<SlotHeld>().is_some() && Instant::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;

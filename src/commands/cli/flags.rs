@@ -108,7 +108,8 @@ impl PropertyFlag {
     /// Returns the properties in this flag. For example, `linger.ms=5,batch.size=1000` contains two.
     pub(super) fn each(&self) -> Vec<(String, Secret)> {
         let mut properties = Vec::new();
-        let (mut name, mut value) = (self.name.as_str(), self.value.expose());
+        let mut name = self.name.as_str();
+        let mut value = self.value.expose();
         let next = |value: &str| {
             value.match_indices([',', ';', ' ']).find_map(|(at, _)| {
                 let (name, _) = value[at + 1..].split_once('=')?;

@@ -12,16 +12,16 @@ use crate::config::{aliases, kafka, redact};
 const DASHES: [char; 5] = ['-', '\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
 /// Replaces spellings such as `--database_url`, `–slot`, `-slot` and `--bootstrap-server` with the actual flags.
-pub fn plain(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
+pub fn corrected(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
     let flags = flags(command);
     let mut is_option = true;
-    let mut plain: Vec<OsString> = Vec::with_capacity(arguments.len());
+    let mut corrected: Vec<OsString> = Vec::with_capacity(arguments.len());
     for argument in arguments {
         is_option &= argument != "--";
         let text = argument.to_str().filter(|_| is_option);
-        if let Some(right) = text.and_then(|text| right(text, &flags)) {
-            plain.extend(right.into_iter().map(OsString::from));
-        } else if let (Some(text), [.., flag, name]) = (text, plain.as_mut_slice())
+        if let Some(correction) = text.and_then(|text| correction(text, &flags)) {
+            corrected.extend(correction.into_iter().map(OsString::from));
+        } else if let (Some(text), [.., flag, name]) = (text, corrected.as_mut_slice())
             && (flag == "-X" || flag == "--kafka")
             && name.to_str().is_some_and(|name| kafka::canonical(name).is_some())
             && !text.starts_with('-')
@@ -29,10 +29,10 @@ pub fn plain(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString>
             // The user wrote `-X linger.ms 5`.
             name.push(format!("={text}"));
         } else {
-            plain.push(argument);
+            corrected.push(argument);
         }
     }
-    plain
+    corrected
 }
 
 /// Returns the long flags of all commands.
@@ -46,7 +46,7 @@ fn commands(command: &clap::Command) -> Vec<&str> {
 }
 
 /// Returns the corrected form of one argument, or `None` if it needs no correction.
-fn right(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
+fn correction(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
     let bare = text.trim_start_matches(DASHES);
     let dashes = &text[..text.len() - bare.len()];
     // The flag and its value are one argument if they were quoted together.

@@ -65,7 +65,11 @@ impl Child {
 
     /// Returns an error that quotes the end of the program's log.
     pub fn failure(&self, what: &str) -> CommandError {
-        CommandError::new(exit::FOUND, format!("{} {what}; its log ends with:\n{}", self.name, tail(&self.log)), "")
+        CommandError::new(
+            exit::CHECK_FAILED,
+            format!("{} {what}; its log ends with:\n{}", self.name, tail(&self.log)),
+            "",
+        )
     }
 
     /// Fails if the program is no longer running.
@@ -88,7 +92,8 @@ impl Child {
 
     /// Waits until `not_ready` returns `None`, and periodically prints the reason that it returns until then.
     pub async fn wait_ready(&mut self, screen: &Screen, not_ready: impl AsyncFn() -> Option<String>) -> CommandResult {
-        let (started, mut reported) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut reported = Instant::now();
         while let Some(reason) = not_ready().await {
             self.check()?;
             if started.elapsed() >= WAIT_AT_MOST {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use crate::commands::CommandResult;
 use crate::postgres::{Session, SqlError};
 
-use super::judge::WrittenRow;
+use super::ledger::WrittenRow;
 use super::screen::Screen;
 
 /// The statement that creates the application's table.
@@ -42,6 +42,7 @@ pub enum TransactionEnd {
     Rollback(WrittenRow),
 }
 
+/// The stages of an order, in the order in which it passes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OrderStatus {
     Placed,

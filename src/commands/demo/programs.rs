@@ -36,14 +36,19 @@ pub struct KafkaPrograms {
 impl PostgresPrograms {
     pub fn find() -> CommandResult<PostgresPrograms> {
         let unusable = |reason: String| {
-            let remedy = "run `make demo` in walpost's repository, which finds or downloads Postgres and Kafka; or install Postgres 14 or later (Debian, Ubuntu: apt-get install postgresql), and set PG_BINDIR to the directory that contains its programs";
+            let remedy = "run `make demo` in walpost's repository, which finds or downloads Postgres and Kafka; or \
+                install Postgres 14 or later (Debian, Ubuntu: apt-get install postgresql), and set PG_BINDIR to the \
+                directory that contains its programs";
             CommandError::new(exit::UNREACHABLE, reason, remedy)
         };
         let not_found = "Postgres was not found on the PATH or in /usr/lib/postgresql/*/bin, and PG_BINDIR is not set";
         let bindir = match env_value("PG_BINDIR").map(PathBuf::from) {
             Some(named) if has_postgres(&named) => named,
             Some(named) => {
-                return Err(unusable(format!("PG_BINDIR is {}, which does not contain `postgres` and `initdb`", named.display())));
+                return Err(unusable(format!(
+                    "PG_BINDIR is {}, which does not contain `postgres` and `initdb`",
+                    named.display()
+                )));
             }
             None => on_path("postgres")
                 // The entry on the PATH may be a symbolic link, and `initdb` is next to the link's target.
@@ -77,7 +82,9 @@ impl KafkaPrograms {
         // Java prints its version on standard error.
         match java_major(&String::from_utf8_lossy(&output.stderr)) {
             Some(major) if major < JAVA_MIN => {
-                return Err(format!("Java {major} is installed, but Kafka 4 needs Java {JAVA_MIN} (`make deps` installs it)"));
+                return Err(format!(
+                    "Java {major} is installed, but Kafka 4 needs Java {JAVA_MIN} (`make deps` installs it)"
+                ));
             }
             _ => {}
         }

@@ -115,7 +115,10 @@ impl Broker {
             Err(why) => {
                 let stand_in = MockBroker::start().map_err(failed("cannot start a broker"))?;
                 screen.warning(&format!(
-                    "This is NOT Apache Kafka: {why}.\nRecords go to the mock broker of the Kafka client library instead. It shows what walpost does, but\nproves no guarantee. The mock broker ignores some requests, so the first message and the first\nmessage after a restart take 10 s longer."
+                    "This is NOT Apache Kafka: {why}.\n\
+                     Records go to the mock broker of the Kafka client library instead. It shows what walpost does, \
+                     but\nproves no guarantee. The mock broker ignores some requests, so the first message and the \
+                     first\nmessage after a restart take 10 s longer."
                 ))?;
                 screen.step(&format!("the mock broker (not Kafka) is running at {}", stand_in.brokers()))?;
                 Ok(Broker::StandIn(stand_in))
@@ -129,7 +132,8 @@ impl Broker {
             None => "Apache Kafka".to_owned(),
         };
         screen.step(&format!("{name}: formatting the storage and starting one broker, which takes a few seconds"))?;
-        let (port, controller) = (free_port()?, free_port()?);
+        let port = free_port()?;
+        let controller = free_port()?;
         let home = folder.path().join("kafka");
         let file = home.join("server.properties");
         let written = fs::create_dir(&home).and_then(|()| fs::write(&file, server_properties(&home, port, controller)));
@@ -241,9 +245,12 @@ fn spawn(
 ) -> CommandResult<Child> {
     Child::spawn(name, command, folder.path().join(format!("{name}.log")), stop).map_err(|error| match owner {
         Some(owner) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let what =
-                format!("cannot start {name} as the user {}, which the demo uses because Postgres refuses to run as root", owner.name);
-            let remedy = "make the program's directory accessible to that user, run `make demo`, or run the demo as another user";
+            let what = format!(
+                "cannot start {name} as the user {}, which the demo uses because Postgres refuses to run as root",
+                owner.name
+            );
+            let remedy = "make the program's directory accessible to that user, run `make demo`, or run the demo as \
+                another user";
             failed(what)(error).with_remedy(remedy)
         }
         _ => failed(format!("cannot start {name}"))(error),

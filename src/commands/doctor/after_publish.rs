@@ -22,7 +22,8 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
             NAME,
             saw,
             "published rows are not marked or deleted, so they accumulate",
-            "fix the problem above; to grant missing privileges, run `walpost setup --grants ROLE` as the owner, with the same settings",
+            "fix the problem above; to grant missing privileges, run `walpost setup --grants ROLE` as the owner, with \
+             the same settings",
         ),
     })
 }

@@ -12,7 +12,8 @@ use crate::units::human_estimate;
 pub(super) fn checks(config: &Config) -> Vec<Check> {
     // Another check reports an invalid connection string.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
-    let (name, shown) = ("certificates", shown(config, &connector));
+    let name = "certificates";
+    let shown = shown(config, &connector);
     let known: Vec<_> =
         shown.iter().filter_map(|certificate| Some((certificate, certificate.validity()?.ends_soon()))).collect();
     let late: Vec<Check> =
@@ -30,12 +31,16 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
     };
     let in_place = "replace the certificate; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {
-        CertificatePeer::Http => {
-            ("clients of the admin server", "clients that verify an expired certificate cannot read the metrics or the status", in_place)
-        }
-        CertificatePeer::Postgres => {
-            ("Postgres", "Postgres rejects new connections with an expired certificate, so no rows can be read", in_place)
-        }
+        CertificatePeer::Http => (
+            "clients of the admin server",
+            "clients that verify an expired certificate cannot read the metrics or the status",
+            in_place,
+        ),
+        CertificatePeer::Postgres => (
+            "Postgres",
+            "Postgres rejects new connections with an expired certificate, so no rows can be read",
+            in_place,
+        ),
         CertificatePeer::Kafka => (
             "Kafka",
             "the brokers reject new connections with an expired certificate, so no rows can be published",
@@ -53,5 +58,10 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
             remedy,
         );
     }
-    Check::warn(name, format!("{place}, which walpost presents to {whom}, expires in {}", human_estimate(left)), why, remedy)
+    Check::warn(
+        name,
+        format!("{place}, which walpost presents to {whom}, expires in {}", human_estimate(left)),
+        why,
+        remedy,
+    )
 }

@@ -9,7 +9,7 @@ use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
 
 /// The result of opening a replication connection.
-pub type Replication = Result<ReplicationProbe, Box<ConnectError>>;
+pub type ReplicationResult = Result<ReplicationProbe, Box<ConnectError>>;
 
 /// The facts that a test replication connection reported.
 #[derive(Clone, Debug)]
@@ -19,14 +19,14 @@ pub struct ReplicationProbe {
     pub tls: bool,
 }
 
-pub(super) async fn try_replication(connector: &Connector) -> Replication {
+pub(super) async fn try_replication(connector: &Connector) -> ReplicationResult {
     let mut connection = Connection::connect(connector, "walpost doctor").await.map_err(Box::new)?;
     let identity = connection.identify_system().await.map_err(Box::new)?;
     Ok(ReplicationProbe { identity, target: connection.target().to_owned(), tls: connection.is_tls() })
 }
 
 /// Returns the checks for the case that the SQL connection failed.
-pub fn failed(address: &str, error: &ConnectError, replication: &Replication) -> Vec<Check> {
+pub fn failed(address: &str, error: &ConnectError, replication: &ReplicationResult) -> Vec<Check> {
     let mut checks = vec![Check::fail(
         "connection.sql",
         format!("{address}: {}", error.text()),
@@ -46,7 +46,7 @@ pub fn checks(
     target: &str,
     link: &SessionEncryption,
     identity: &DatabaseIdentity,
-    replication: &Replication,
+    replication: &ReplicationResult,
 ) -> Vec<Check> {
     let mut checks = vec![Check::ok("connection.sql", format!("{address}, connected to {target}"))];
     let walsender = match replication {
@@ -67,7 +67,8 @@ pub fn checks(
         Check::fail(
             "connection.replication",
             format!(
-                "the replication connection reaches cluster {} (database {}), but the SQL connection reaches cluster {} (database {})",
+                "the replication connection reaches cluster {} (database {}), but the SQL connection reaches cluster \
+                 {} (database {})",
                 theirs.system_identifier, theirs.dbname, identity.system_identifier, identity.database
             ),
             "the checkpoint would not be stored in the database that walpost reads from",
@@ -93,12 +94,7 @@ fn no_replication(error: &ConnectError) -> Check {
         ErrorKind::TooManyConnections => {
             Check::warn(name, error.text(), "no WAL sender was available for this check", error.remedy())
         }
-        _ => Check::fail(
-            name,
-            error.text(),
-            "walpost needs a replication connection to receive rows",
-            error.remedy(),
-        ),
+        _ => Check::fail(name, error.text(), "walpost needs a replication connection to receive rows", error.remedy()),
     }
 }
 
@@ -110,7 +106,8 @@ fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> Check {
             name,
             format!("the SQL connection uses {version}, but the replication connection is not encrypted"),
             "the rows of the outbox cross the network in plain text",
-            "set sslmode=verify-full in the connection string, and report this as a bug, because both connections should use the same settings",
+            "set sslmode=verify-full in the connection string, and report this as a bug, because both connections \
+             should use the same settings",
         ),
         (None, _) if link.local => Check::ok(name, "not encrypted, but local to this machine"),
         (None, _) => Check::warn(
@@ -139,7 +136,7 @@ mod tests {
         }
     }
 
-    fn walsender(system_identifier: &str, tls: bool) -> Replication {
+    fn walsender(system_identifier: &str, tls: bool) -> ReplicationResult {
         let identity = SystemIdentity {
             system_identifier: system_identifier.into(),
             timeline: 1,
@@ -149,7 +146,7 @@ mod tests {
         Ok(ReplicationProbe { identity, target: "db:5432".into(), tls })
     }
 
-    fn outcomes(link: &SessionEncryption, replication: &Replication) -> Vec<Outcome> {
+    fn outcomes(link: &SessionEncryption, replication: &ReplicationResult) -> Vec<Outcome> {
         checks("db", "db:5432", link, &identity(), replication).iter().map(|check| check.outcome).collect()
     }
 

@@ -52,7 +52,8 @@ fn check_cluster(config: &Config) -> Findings {
                     "kafka.reach",
                     format!("no broker at {brokers} responds: {}", error.reason),
                     why,
-                    "start the brokers, or correct kafka.brokers (--brokers); set security.protocol, sasl.* and ssl.* with --kafka name=value or in [kafka.properties]",
+                    "start the brokers, or correct kafka.brokers (--brokers); set security.protocol, sasl.* and ssl.* \
+                     with --kafka name=value or in [kafka.properties]",
                 ),
                 false => Check::fail("kafka.reach", error.reason, why, error.remedy),
             };
@@ -70,7 +71,8 @@ fn check_cluster(config: &Config) -> Findings {
                 "{brokers} responds, but advertises addresses that are unreachable from this host: {}",
                 cluster.unreachable.join("; ")
             ),
-            "each record is sent to the advertised address of its partition's leader, so rows for these brokers are blocked",
+            "each record is sent to the advertised address of its partition's leader, so rows for these brokers are \
+             blocked",
             "correct advertised.listeners on these brokers, or make them reachable from this host",
         ));
     }
@@ -81,7 +83,8 @@ fn check_cluster(config: &Config) -> Findings {
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
 pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option<Check> {
-    let (recorded, answering) = (postgres.kafka_cluster_id.as_ref()?, kafka.kafka_cluster_id.as_ref()?);
+    let recorded = postgres.kafka_cluster_id.as_ref()?;
+    let answering = kafka.kafka_cluster_id.as_ref()?;
     let name = "kafka.cluster";
     if recorded == answering {
         return Some(Check::ok(name, format!("the slot {slot} publishes to this cluster")));
@@ -154,7 +157,8 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
             TopicsCreate::Broker => Check::warn(
                 "kafka.topics",
                 saw,
-                "the broker creates a missing topic with its defaults if auto.create.topics.enable allows it; otherwise, the topic's rows are blocked",
+                "the broker creates a missing topic with its defaults if auto.create.topics.enable allows it; \
+                 otherwise, the topic's rows are blocked",
                 "create the topics, or let walpost create them: topics.create = { partitions = 6, replication = 3 }",
             ),
             TopicsCreate::Never => Check::warn(
@@ -179,7 +183,8 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector)
                 format!("{topic}: {}", problem.text),
                 "the topic's rows are blocked, and eventually block all later rows",
                 format!(
-                    "make sure that all partitions of {topic} have a leader (kafka-topics.sh --describe --topic {topic})"
+                    "make sure that all partitions of {topic} have a leader (kafka-topics.sh --describe --topic \
+                     {topic})"
                 ),
             )),
         }
@@ -217,7 +222,8 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
         _ if info.replication < 2 => (
             "with a single replica, a disk failure loses acknowledged records",
             format!(
-                "give {topic} a replication factor of 3 and min.insync.replicas=2 (kafka-reassign-partitions.sh, kafka-configs.sh)"
+                "give {topic} a replication factor of 3 and min.insync.replicas=2 (kafka-reassign-partitions.sh, \
+                 kafka-configs.sh)"
             ),
         ),
         Some(..2) => (

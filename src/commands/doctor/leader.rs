@@ -8,7 +8,8 @@ const NAME: &str = "slot.leader";
 
 pub(super) fn check(leader: &LeaderStatus) -> Check {
     if leader.blocked_state().is_some() {
-        let remedy = leader.remedy.clone().unwrap_or_else(|| format!("run `walpost status` on the host of {}", leader.name));
+        let remedy =
+            leader.remedy.clone().unwrap_or_else(|| format!("run `walpost status` on the host of {}", leader.name));
         return Check::fail(
             NAME,
             leader.to_string(),
@@ -21,7 +22,8 @@ pub(super) fn check(leader: &LeaderStatus) -> Check {
         None => Check::skip(
             NAME,
             format!(
-                "{leader}: the relay has just started or runs an earlier release, or `walpost setup` has not been run since the upgrade"
+                "{leader}: the relay has just started or runs an earlier release, or `walpost setup` has not been run \
+                 since the upgrade"
             ),
         ),
     }

@@ -34,7 +34,8 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
         return vec![Check::fail(
             "publication.exists",
             format!("there is no publication {name}"),
-            "Postgres sends only the rows that a publication includes; without one, the stream fails up to version 17, and is empty from version 18",
+            "Postgres sends only the rows that a publication includes; without one, the stream fails up to version 17, \
+             and is empty from version 18",
             remedy(input, "run `walpost setup`"),
         )];
     };
@@ -63,7 +64,9 @@ fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
         (script, false) => format!("run `walpost setup`, or this SQL:\n{script}"),
         (script, true) => {
             format!(
-                "run this SQL as the owner of the table, and then run `walpost recover` to publish the rows that were missed:\n{script}"
+                "run this SQL as the owner of the table, and then run `walpost recover` to publish the rows that were \
+                 missed:\n\
+                 {script}"
             )
         }
     }
@@ -86,7 +89,8 @@ fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &
     Check::fail(
         check,
         format!("{name} does not include {}; it includes {saw}", table.sql()),
-        "Postgres sends no rows of the outbox, and reports no error; a table that was renamed or replaced stays in the publication under its new name",
+        "Postgres sends no rows of the outbox, and reports no error; a table that was renamed or replaced stays in the \
+         publication under its new name",
         remedy,
     )
 }
@@ -116,7 +120,9 @@ fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, tabl
             "stop the relays, and then reshard the outbox with `walpost setup --shards`",
         ),
         None => Check::ok(check, "none, so every row is published"),
-        Some(filter) if reopened(filter) != filter => Check::ok(check, "excludes every row, because new shards have taken over"),
+        Some(filter) if reopened(filter) != filter => {
+            Check::ok(check, "excludes every row, because new shards have taken over")
+        }
         Some(filter) if input.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
         Some(filter) if input.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
         Some(filter) => Check::warn(
@@ -145,9 +151,12 @@ fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> C
 /// Checks the tables that inherit from the outbox, such as the chunks of a time-series extension. Each of them must be
 /// in the publication.
 fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check> {
-    let (check, count) = ("publication.children", counted(table.children.len() as u64, "table"));
+    let check = "publication.children";
+    let count = counted(table.children.len() as u64, "table");
     match publication.unpublished_children(table) {
-        Some(missing) => Some(Check::of(Outcome::Fail, check, "Postgres does not send the rows of these child tables", missing)),
+        Some(missing) => {
+            Some(Check::of(Outcome::Fail, check, "Postgres does not send the rows of these child tables", missing))
+        }
         None => (!table.children.is_empty()).then(|| Check::ok(check, format!("includes all child tables: {count}"))),
     }
 }
@@ -155,7 +164,8 @@ fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check>
 /// Checks whether the publication blocks schema changes. Only a column list causes a warning, because a row filter is
 /// deliberate and blocks changes only to its own columns.
 fn migrations(publication: &PublicationFacts, name: &str) -> Option<Check> {
-    let (check, blocked) = ("publication.migrations", publication.blocked_migrations()?);
+    let check = "publication.migrations";
+    let blocked = publication.blocked_migrations()?;
     if !publication.has_column_list {
         return Some(Check::ok(check, blocked));
     }

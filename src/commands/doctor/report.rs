@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::diagnosis::Diagnosis;
 use crate::units::counted;
 
+/// The severity of a check's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
@@ -92,11 +93,11 @@ impl From<Vec<Check>> for Findings {
 
 /// The results of all checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct DoctorReport {
     pub checks: Vec<Check>,
 }
 
-impl Report {
+impl DoctorReport {
     /// Returns whether any check failed.
     pub fn failed(&self) -> bool {
         self.count(Outcome::Fail) > 0
@@ -168,8 +169,8 @@ mod tests {
     use super::*;
     use crate::units::human_bytes as size;
 
-    fn report() -> Report {
-        Report {
+    fn report() -> DoctorReport {
+        DoctorReport {
             checks: vec![
                 Check::ok("server.version", "PostgreSQL 17.11"),
                 Check::warn("server.wal_cap", "no bound", "the disk may fill", "ALTER SYSTEM\nSET x"),
@@ -202,7 +203,7 @@ warn  server.wal_cap  no bound
         let checks =
             vec![Check::fail("slot", "lost", "", ""), replicas("a"), Check::ok("table", "found"), replicas("b")];
         let mut out = Vec::new();
-        Report { checks }.text(&mut out).unwrap();
+        DoctorReport { checks }.text(&mut out).unwrap();
         let expected = "\
 ok    table  found
 warn  topic  a

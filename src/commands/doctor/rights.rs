@@ -2,7 +2,7 @@
 //! uses the role's attributes only to explain a failure.
 
 use super::Check;
-use super::connection::Replication;
+use super::connection::ReplicationResult;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::RoleFacts;
 use crate::diagnosis::ErrorText as _;
@@ -12,7 +12,7 @@ use crate::postgres::{ErrorKind, QueryError};
 pub fn checks(
     role: &RoleFacts,
     provider: Provider,
-    replication: &Replication,
+    replication: &ReplicationResult,
     checkpoint_error: Option<&QueryError>,
 ) -> Vec<Check> {
     let mut checks = vec![replicate(role, provider, replication)];
@@ -25,7 +25,7 @@ pub fn checks(
     checks
 }
 
-fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) -> Check {
+fn replicate(role: &RoleFacts, provider: Provider, replication: &ReplicationResult) -> Check {
     let name = "rights.replication";
     let sql = quote_ident(&role.name);
     let attributes = if role.superuser {
@@ -49,7 +49,8 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
         format!("role {} ({attributes}): {}", role.name, error.text()),
         "walpost needs a replication connection to receive rows",
         if role.replication || role.superuser || role.replication_member {
-            "the role has the privilege, so pg_hba.conf probably rejects it; add a line for this database, role and client address"
+            "the role has the privilege, so pg_hba.conf probably rejects it; add a line for this database, role and \
+             client address"
                 .to_owned()
         } else {
             provider.replication_right(&sql)
@@ -60,7 +61,8 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &Replication) ->
 /// Checks the privilege to read the table, which recovery needs but streaming does not.
 fn read_table(role: &RoleFacts) -> Option<Check> {
     let name = "rights.table";
-    let (usage, select) = (role.table_schema_usage?, role.table_select?);
+    let usage = role.table_schema_usage?;
+    let select = role.table_select?;
     if usage && select {
         return Some(Check::ok(name, "USAGE on the table's schema, SELECT on the table"));
     }
@@ -85,7 +87,9 @@ fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check 
     match checkpoint_error {
         None => match role.checkpoint_missing.as_deref() {
             None | Some([]) => Check::ok(name, "walpost.checkpoint can be read and written"),
-            Some(missing) => Check::warn(name, format!("the role lacks {} on walpost.checkpoint", missing.join(", ")), off, grants),
+            Some(missing) => {
+                Check::warn(name, format!("the role lacks {} on walpost.checkpoint", missing.join(", ")), off, grants)
+            }
         },
         Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "run `walpost setup`"),
         Some(error @ QueryError::NotPermitted { .. }) => Check::warn(
@@ -135,7 +139,7 @@ mod tests {
         }
     }
 
-    fn tried() -> Replication {
+    fn tried() -> ReplicationResult {
         let identity =
             SystemIdentity { system_identifier: "1".into(), timeline: 1, xlogpos: Lsn(1), dbname: "app".into() };
         Ok(ReplicationProbe { identity, target: "db".into(), tls: true })

@@ -1,8 +1,7 @@
 //! Checks the server's version and settings, its capacity for another slot, and how it treats a slot that falls behind.
 
 use super::Check;
-use crate::catalog::server::ServerFacts;
-use crate::commands::setup::OLDEST_VERSION;
+use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::units::{human_bytes, human_estimate};
 
 /// A larger clock difference makes latencies and recorded times misleading.
@@ -69,13 +68,16 @@ fn recovery(server: &ServerFacts) -> Check {
         "server.recovery",
         "a standby (in recovery)",
         "walpost stores its checkpoint in the database, and a standby is read-only",
-        "connect to the primary, for example by listing all hosts and target_session_attrs=read-write in the connection string",
+        "connect to the primary, for example by listing all hosts and target_session_attrs=read-write in the \
+         connection string",
     )
 }
 
 fn wal_level(input: &ServerInput<'_>) -> Check {
     let name = "server.wal_level";
-    let Some(setting) = input.server.settings.get("wal_level") else { return Check::skip(name, "the server does not show this setting") };
+    let Some(setting) = input.server.settings.get("wal_level") else {
+        return Check::skip(name, "the server does not show this setting");
+    };
     let decodes_now = input.server.decodes_at(&setting.setting);
     let decodes_after_restart = input.wal_level_pending.is_some_and(|pending| input.server.decodes_at(pending));
     if decodes_now && (!setting.pending_restart || decodes_after_restart) {
@@ -102,7 +104,8 @@ fn wal_level(input: &ServerInput<'_>) -> Check {
 
 fn slots(input: &ServerInput<'_>) -> Check {
     let name = "server.slots";
-    let (used, limit) = (input.server.slots.len() as i64, input.server.number("max_replication_slots").unwrap_or(0));
+    let used = input.server.slots.len() as i64;
+    let limit = input.server.number("max_replication_slots").unwrap_or(0);
     let saw = format!("{used} of {limit} replication slots used");
     if used < limit || input.server.slots.iter().any(|slot| slot.name == input.slot) {
         return Check::ok(name, saw);
@@ -127,7 +130,8 @@ fn slots(input: &ServerInput<'_>) -> Check {
 fn senders(input: &ServerInput<'_>) -> Check {
     let name = "server.senders";
     let server = input.server;
-    let (used, limit) = (i64::from(server.senders_used), server.number("max_wal_senders").unwrap_or(0));
+    let used = i64::from(server.senders_used);
+    let limit = server.number("max_wal_senders").unwrap_or(0);
     let saw = format!("{used} of {limit} WAL senders in use");
     // A relay that is streaming already has its WAL sender.
     if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
@@ -136,7 +140,8 @@ fn senders(input: &ServerInput<'_>) -> Check {
     Check::fail(
         name,
         saw,
-        "each replication connection needs a WAL sender; SELECT * FROM pg_stat_replication lists the current connections",
+        "each replication connection needs a WAL sender; SELECT * FROM pg_stat_replication lists the current \
+         connections",
         "raise max_wal_senders and restart the server, or stop another replication client",
     )
 }
@@ -159,15 +164,18 @@ fn encoding(server: &ServerFacts) -> Check {
         other => Check::warn(
             name,
             format!("{other}, converted to UTF-8 by the server"),
-            "this encoding accepts bytes that have no equivalent in UTF-8; Postgres cannot send a row with such a byte, which blocks all later rows",
-            "make sure that every application declares its actual client_encoding, or move to a database with the encoding UTF8",
+            "this encoding accepts bytes that have no equivalent in UTF-8; Postgres cannot send a row with such a \
+             byte, which blocks all later rows",
+            "make sure that every application declares its actual client_encoding, or move to a database with the \
+             encoding UTF8",
         ),
     }
 }
 
 fn wal_cap(input: &ServerInput<'_>) -> Check {
     const PROPOSED: (&str, i64) = ("50GB", 50 << 30);
-    let (name, server) = ("server.wal_cap", input.server);
+    let name = "server.wal_cap";
+    let server = input.server;
     let behind: Vec<&str> = (server.slots.iter())
         .filter(|slot| slot.retained_bytes.is_some_and(|bytes| bytes > PROPOSED.1))
         .map(|slot| slot.name.as_str())
@@ -180,7 +188,8 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
         Some(limit) => Check::ok(
             name,
             format!(
-                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows must then be recovered from the table",
+                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows must then be \
+                 recovered from the table",
                 human_bytes(limit)
             ),
         ),
@@ -189,7 +198,9 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
             "max_slot_wal_keep_size = -1: no limit",
             "while Kafka or the relay is down, WAL accumulates until the database's disk is full",
             format!(
-                "{} (well below the free space), and alert on walpost_slot_safe_wal_bytes. The limit applies to every slot on the server, including those of standbys and other programs. A slot that is further behind is invalidated at the next checkpoint{lost_now}",
+                "{} (well below the free space), and alert on walpost_slot_safe_wal_bytes. The limit applies to every \
+                 slot on the server, including those of standbys and other programs. A slot that is further behind is \
+                 invalidated at the next checkpoint{lost_now}",
                 server.provider().setting("max_slot_wal_keep_size", PROPOSED.0)
             ),
         ),
@@ -198,9 +209,14 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
 
 fn sender_timeout(server: &ServerFacts) -> Check {
     let name = "server.sender_timeout";
-    let Some(ms) = server.number("wal_sender_timeout") else { return Check::skip(name, "the server does not show this setting") };
+    let Some(ms) = server.number("wal_sender_timeout") else {
+        return Check::skip(name, "the server does not show this setting");
+    };
     let why = match ms {
-        0 => "the server does not detect that a relay has vanished, so the slot stays in use until the TCP connection times out",
+        0 => {
+            "the server does not detect that a relay has vanished, so the slot stays in use until the TCP connection \
+             times out"
+        }
         1..SENDER_TIMEOUT_MS => "a pause of this length on either side closes the replication connection",
         _ => return Check::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
     };
@@ -240,7 +256,8 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
         Check::warn(
             name,
             format!("{saw}; no standby reads {}", absent.join(", ")),
-            "Postgres sends walpost only the WAL that these standbys have received, so rows are blocked without an error",
+            "Postgres sends walpost only the WAL that these standbys have received, so rows are blocked without an \
+             error",
             "restart the standbys, or remove them from synchronized_standby_slots and reload the configuration",
         )
     })
@@ -260,7 +277,8 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
         return Some(Check::warn(
             name,
             saw,
-            "this value treats every WAL reader as a standby, so a commit can wait for another reader, or return although no standby has it; walpost itself never acts as a synchronous standby",
+            "this value treats every WAL reader as a standby, so a commit can wait for another reader, or return \
+             although no standby has it; walpost itself never acts as a synchronous standby",
             standbys.remedy(server.provider()),
         ));
     }

@@ -50,7 +50,8 @@ fn history(seen: &SlotHistory<'_>) -> Check {
         ResumeVerdict::NewEpoch { why } => Check::warn(
             name,
             format!("slot {slot_name}{record}; {why}"),
-            "the next run starts a new epoch at the slot's position, and may publish the rows after that position again",
+            "the next run starts a new epoch at the slot's position, and may publish the rows after that position \
+             again",
             "no action is needed if the failover or restore was intended",
         ),
         ResumeVerdict::FirstUse { streams_from } => Check::ok(
@@ -66,7 +67,9 @@ fn history(seen: &SlotHistory<'_>) -> Check {
             fail("manual decision required: the relay keeps running, but publishes nothing", diagnosis)
         }
         ResumeVerdict::Recovering(diagnosis) => fail("no relay can stream until the recovery has finished", diagnosis),
-        ResumeVerdict::Refused(diagnosis) => fail("walpost does not use a slot that belongs to another relay or program", diagnosis),
+        ResumeVerdict::Refused(diagnosis) => {
+            fail("walpost does not use a slot that belongs to another relay or program", diagnosis)
+        }
     }
 }
 
@@ -97,7 +100,8 @@ fn holder(slot: &SlotFacts) -> Check {
 
 fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
     let name = "slot.wal";
-    let (retained, lag) = (slot.retained_bytes().unwrap_or(0), slot.lag_bytes().unwrap_or(0));
+    let retained = slot.retained_bytes().unwrap_or(0);
+    let lag = slot.lag_bytes().unwrap_or(0);
     let status = slot.wal_status.map_or("unknown", WalStatus::as_str);
     let cap = server.slot_wal_limit_bytes();
     let left = slot.safe_wal_size.and_then(|bytes| u64::try_from(bytes).ok());
@@ -134,7 +138,8 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
 
 /// Checks for WAL that is retained although it is confirmed. The cause is then an open transaction and not the relay.
 fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
-    let (retained, lag) = (slot.retained_bytes()?, slot.lag_bytes()?);
+    let retained = slot.retained_bytes()?;
+    let lag = slot.lag_bytes()?;
     let oldest = open.first()?;
     (retained > RETAINED_BYTES / 10 && lag < retained / 2).then(|| {
         Check::warn(

@@ -43,13 +43,17 @@ fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Ch
 fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
     let name = "slot.failover";
     if seen.slot.failover {
-        return Some(Check::ok(name, "failover is enabled, so standbys with sync_replication_slots = on synchronize the slot"));
+        return Some(Check::ok(
+            name,
+            "failover is enabled, so standbys with sync_replication_slots = on synchronize the slot",
+        ));
     }
     (!seen.followers.is_empty()).then(|| {
         Check::warn(
             name,
             "failover is not enabled, so standbys do not synchronize the slot",
-            "after a failover, the slot does not exist, and you must recover the rows at risk from the table (`walpost recover`)",
+            "after a failover, the slot does not exist, and you must recover the rows at risk from the table (`walpost \
+             recover`)",
             "stop the relay, run `walpost setup --failover`, and start the relay again",
         )
     })
@@ -69,7 +73,8 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     // With a physical slot and feedback, a correctly configured standby synchronizes the slot within seconds.
     if lacks.is_empty() && seen.slot.failover && !standby.has_logical_slots {
         lacks.push(
-            "has not synchronized a logical slot yet (it needs sync_replication_slots, a dbname in primary_conninfo, and before PostgreSQL 19, wal_level = logical)",
+            "has not synchronized a logical slot yet (it needs sync_replication_slots, a dbname in primary_conninfo, \
+             and before PostgreSQL 19, wal_level = logical)",
         );
     }
     if lacks.is_empty() {
@@ -94,7 +99,8 @@ fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
     hidden.then(|| {
         Check::skip(
             "standby.hidden",
-            "a client replicates from this server, but this role cannot see whether it is a standby; grant it pg_read_all_stats",
+            "a client replicates from this server, but this role cannot see whether it is a standby; grant it \
+             pg_read_all_stats",
         )
     })
 }
@@ -108,7 +114,8 @@ fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check>
         Check::warn(
             "server.synchronized_standby_slots",
             "empty, although standbys are connected",
-            "walpost can publish rows that a standby has not received, so after a failover, Kafka could contain events that the database has lost",
+            "walpost can publish rows that a standby has not received, so after a failover, Kafka could contain events \
+             that the database has lost",
             format!(
                 "{}, listing the standbys that can be promoted. Rows are then blocked while one of them is down",
                 server.provider().setting("synchronized_standby_slots", &slots.join(","))

@@ -67,7 +67,8 @@ pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i
             "table.updates",
             format!("the statistics of {} show {updated} updates for {inserted} inserts", table.sql()),
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
-            "make the application insert each event in its final form; no action is needed if the updates do not change the event's columns",
+            "make the application insert each event in its final form; no action is needed if the updates do not \
+             change the event's columns",
         )
     })
 }
@@ -79,7 +80,8 @@ fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Chec
         Check::fail(
             name,
             format!("these mapped columns are generated: {}", unpublished.join(", ")),
-            "Postgres does not replicate generated columns, except stored ones from version 18, so the rows arrive without them",
+            "Postgres does not replicate generated columns, except stored ones from version 18, so the rows arrive \
+             without them",
             columns::PLAIN_COLUMN,
         )
     })
@@ -92,8 +94,12 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
         Check::warn(
             "table.row_security",
             format!("row security is enabled for {}", table.sql()),
-            "streaming is not affected, but recover and backfill refuse to read the table, as do replay and cleanup unless a policy allows every row",
-            format!("run ALTER ROLE {} BYPASSRLS, or run these commands as the owner of the table", quote_ident(&role.name)),
+            "streaming is not affected, but recover and backfill refuse to read the table, as do replay and cleanup \
+             unless a policy allows every row",
+            format!(
+                "run ALTER ROLE {} BYPASSRLS, or run these commands as the owner of the table",
+                quote_ident(&role.name)
+            ),
         )
     })
 }

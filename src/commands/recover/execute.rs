@@ -117,9 +117,12 @@ impl Recovery<'_> {
 
     /// Removes all existing rows from the horizon's scope.
     async fn reset_first_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
-        let (client, outbox) = (&self.control, self.config.postgres.outbox());
+        let client = &self.control;
+        let outbox = self.config.postgres.outbox();
         let forgotten = first_rows::forget(client, outbox, None).await;
-        forgotten.map_err(|error| CommandError::from(error).with_remedy("run this command as the owner of the schema walpost"))?;
+        forgotten.map_err(|error| {
+            CommandError::from(error).with_remedy("run this command as the owner of the schema walpost")
+        })?;
         for rows in plan.tables() {
             if let Err(error) = first_rows::record(client, outbox, &rows.table, &rows.mapping).await {
                 tracing::warn!("cleanup of {} will rely only on receipts: {}", rows.table.sql(), error.text());
@@ -149,7 +152,8 @@ impl Recovery<'_> {
     /// Recreates the slot, and returns its consistent point. `reader` stays in the slot's snapshot, with a lock on each
     /// table.
     async fn recreate_slot(&self, plan: &RecoveryPlan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
-        let (control, name) = (&self.control, &self.config.postgres.slot);
+        let control = &self.control;
+        let name = &self.config.postgres.slot;
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
         self.drop_slot(plan).await?;
         let mut storages = Vec::new();
@@ -157,23 +161,29 @@ impl Recovery<'_> {
             storages.push((rows, recovery::storage(control, rows.table.oid).await?));
         }
         reader.begin().await.map_err(replication_failed)?;
-        let (pid, report) = (reader.pid(), |line: String| tracing::info!("{line}"));
+        let pid = reader.pid();
+        let report = |line: String| tracing::info!("{line}");
         let created =
             wait_for_creation(name, reader.create_slot(name), Some(control), pid, CREATION_TIMEOUT, report).await?;
         let lsn = created.map_err(replication_failed)?;
         tracing::info!(
-            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be streamed"
+            "slot {name} was created; rows that committed before {lsn} are read from the table, and later rows will be \
+             streamed"
         );
         for (rows, before) in storages {
             log_lock_wait("the table", rows.open(reader)).await?;
             // A table that was rewritten between the snapshot and the lock looks empty in the snapshot.
             if recovery::rewritten(&before, &recovery::storage(control, rows.table.oid).await?) {
-                let (table, by) = (rows.table.sql(), "ALTER TABLE, VACUUM FULL, CLUSTER or TRUNCATE");
+                let table = rows.table.sql();
+                let by = "ALTER TABLE, VACUUM FULL, CLUSTER or TRUNCATE";
                 return try_again(format!("table {table} was rewritten (by {by}) while the slot was being created"));
             }
         }
         if plan.checkpoint.state != CheckpointState::SignedOff && Instant::now() < takeover_at {
-            tracing::info!("waiting up to {} s for requests that the previous relay may have left in flight", TAKEOVER_DELAY.as_secs());
+            tracing::info!(
+                "waiting up to {} s for requests that the previous relay may have left in flight",
+                TAKEOVER_DELAY.as_secs()
+            );
             sleep_until(takeover_at).await;
         }
         Ok(lsn)
@@ -181,7 +191,8 @@ impl Recovery<'_> {
 
     /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
     async fn drop_slot(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
-        let (name, deadline) = (&self.config.postgres.slot, Instant::now() + RELEASE_TIMEOUT);
+        let name = &self.config.postgres.slot;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Some(existing) = slot::facts(&self.control, name).await? {
             match require_free(Some(&existing)) {
                 Err(_) if plan.checkpoint.state == CheckpointState::Recovering && Instant::now() < deadline => {
@@ -225,12 +236,16 @@ impl Recovery<'_> {
 
     /// Writes the new slot's checkpoint.
     async fn finish(&self, plan: &RecoveryPlan<'_>, consistent_point: Lsn) -> CommandResult<EpochStart> {
-        let (database, table, publication) = (&plan.database, &plan.first.table, &self.config.postgres.publication);
+        let database = &plan.database;
+        let table = &plan.first.table;
+        let publication = &self.config.postgres.publication;
         let current =
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let change = fingerprint::difference(&database.fingerprint, &current);
-            return try_again(format!("the publication or the table was changed while rows were being published ({change})"));
+            return try_again(format!(
+                "the publication or the table was changed while rows were being published ({change})"
+            ));
         }
         self.check_slot(consistent_point).await?;
         let new = RecoveredSlot {
@@ -252,7 +267,8 @@ fn try_again<T>(reason: impl Into<String>) -> CommandResult<T> {
 
 /// Runs a statement and logs while it is waiting, because Postgres does not report a wait for a lock.
 async fn log_lock_wait<T>(object: &str, statement: impl Future<Output = T>) -> T {
-    let (mut statement, mut pause) = (std::pin::pin!(statement), FIRST_PROGRESS);
+    let mut statement = std::pin::pin!(statement);
+    let mut pause = FIRST_PROGRESS;
     loop {
         match timeout(pause, &mut statement).await {
             Ok(result) => return result,

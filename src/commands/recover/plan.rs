@@ -55,17 +55,20 @@ enum RecoveryAction {
 impl Recovery<'_> {
     /// Returns the plan. If there is nothing to do, it prints that and returns `None`.
     pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan<'_>>> {
-        let (client, slot) = (&self.control, &self.config.postgres.slot);
+        let client = &self.control;
+        let slot = &self.config.postgres.slot;
         if self.args.backfill
             && shard_layout::is_known(client).await?
             && shard_layout::closes_at(client, slot).await?.is_some()
         {
             return refuse(
                 format!("slot {slot} has been divided into shards, and still has rows to send"),
-                "the backfill must come before sharding: run `walpost teardown`, `walpost setup`, this command, `walpost run`, and then `walpost setup --shards`",
+                "the backfill must come before sharding: run `walpost teardown`, `walpost setup`, this command, \
+                 `walpost run`, and then `walpost setup --shards`",
             );
         }
-        let (deadline, mut is_logged) = (Instant::now() + RELEASE_TIMEOUT, false);
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let mut is_logged = false;
         loop {
             let database = self.inspect(self.config).await?;
             let is_late = self.is_late_backfill(&database).await?;
@@ -130,7 +133,8 @@ impl Recovery<'_> {
                 refuse(diagnosis.reason, format!("run `{BACKFILL} --where-unpublished` again"))
             }
             ResumeVerdict::Resume { start_lsn } => {
-                let reader = database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
+                let reader =
+                    database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
                 Ok(RecoveryAction::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
             }
             ResumeVerdict::NewEpoch { why } => Ok(RecoveryAction::Nothing(format!(
@@ -155,7 +159,9 @@ impl Recovery<'_> {
                 refuse(diagnosis.reason, "run `walpost recover` again")
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_backfill(database) => {
-                Ok(RecoveryAction::Nothing(format!("the backfill of slot {slot} is complete; `walpost run` continues from there")))
+                Ok(RecoveryAction::Nothing(format!(
+                    "the backfill of slot {slot} is complete; `walpost run` continues from there"
+                )))
             }
             ResumeVerdict::Lost(diagnosis)
             | ResumeVerdict::Gap { diagnosis, .. }
@@ -166,7 +172,8 @@ impl Recovery<'_> {
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
                 Ok(RecoveryAction::Publish(format!(
-                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages with the same keys"
+                    "rows from before slot {slot} are not marked as published; they will arrive after newer messages \
+                     with the same keys"
                 )))
             }
             // The slot's state does not matter, because the slot is recreated and the marks identify the missing rows.
@@ -176,8 +183,11 @@ impl Recovery<'_> {
             // The marks are no longer reliable, because walpost marks its own rows later or not at all
             // (`after_publish`).
             _ => refuse(
-                format!("walpost has already streamed from slot {slot}, so {MARK} no longer identifies the unpublished rows"),
-                "to start over and duplicate everything that walpost has published, run `walpost teardown`, `walpost setup`, and this command",
+                format!(
+                    "walpost has already streamed from slot {slot}, so {MARK} no longer identifies the unpublished rows"
+                ),
+                "to start over and duplicate everything that walpost has published, run `walpost teardown`, `walpost \
+                 setup`, and this command",
             ),
         }
     }
@@ -209,7 +219,8 @@ impl Recovery<'_> {
         let at_risk = if self.args.all_rows {
             RowsAtRisk::All
         } else {
-            let (table, next) = (database.usable_table()?, recovery::next_transaction(&self.control).await?);
+            let table = database.usable_table()?;
+            let next = recovery::next_transaction(&self.control).await?;
             recovery::at_risk(&checkpoint, &database.identity, table.oid, next, self.args.after_pg_upgrade)
                 .map_err(|cause| rows_unknown(&reason, &cause))?
         };
@@ -221,7 +232,8 @@ impl Recovery<'_> {
             if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {
                 return refuse(
                     format!("the checkpoint does not include {}, so its rows at risk are unknown", table.sql()),
-                    "run `walpost recover --all-rows` to publish every row of all tables; or remove the table's section from the settings, recover, and add the section again",
+                    "run `walpost recover --all-rows` to publish every row of all tables; or remove the table's \
+                     section from the settings, recover, and add the section again",
                 );
             }
             others.push(self.table_rows(config, &other, at_risk, is_late).await?);
@@ -238,9 +250,11 @@ fn is_backfill(database: &Inspection) -> bool {
 }
 
 fn rows_unknown(reason: &str, cause: &RiskUnknown) -> CommandError {
-    let upgrade = "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
+    let upgrade =
+        "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
     let remedy = format!(
-        "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, and `walpost setup --accept-gap` continues without recovering",
+        "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, and `walpost \
+         setup --accept-gap` continues without recovering",
         if matches!(cause, RiskUnknown::Cluster { .. }) { upgrade } else { "" }
     );
     CommandError::new(exit::DECISION, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)

@@ -73,7 +73,9 @@ impl Recovery<'_> {
         writeln!(out, "  {}", plan.first.select)?;
         if let Some(first) = &tally.first_unsendable {
             let effect = match self.config.on_poison {
-                OnPoison::Park => "be parked, together with later rows that have the same topic and key (on_poison = \"park\")",
+                OnPoison::Park => {
+                    "be parked, together with later rows that have the same topic and key (on_poison = \"park\")"
+                }
                 OnPoison::DeadLetter => "go to the dead-letter topic (on_poison = \"dead_letter\")",
                 OnPoison::Stop => "stop the recovery until you correct the table (on_poison = \"stop\")",
                 OnPoison::Skip => "be logged and skipped (on_poison = \"skip\")",
@@ -98,15 +100,20 @@ impl Recovery<'_> {
         write!(out, "{verb}: ")?;
         self.print_rows(plan, tally, out)?;
         self.print_notes(plan, tally, out)?;
-        let (slot, relay) = (&self.config.postgres.slot, &self.config.name);
+        let slot = &self.config.postgres.slot;
+        let relay = &self.config.name;
         if let Some(EpochStart { epoch, confirmed_lsn, .. }) = new_epoch {
-            writeln!(out, "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}, in epoch {epoch}")?;
+            writeln!(
+                out,
+                "slot {slot}: recreated; it streams the rows that commit after {confirmed_lsn}, in epoch {epoch}"
+            )?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;
         }
         Ok(writeln!(
             out,
-            "{done}: start the relay {relay:?} with `walpost run`; a relay that is already running continues automatically"
+            "{done}: start the relay {relay:?} with `walpost run`; a relay that is already running continues \
+             automatically"
         )?)
     }
 
@@ -139,7 +146,10 @@ impl Recovery<'_> {
             (tally.parked, "already parked"),
             (tally.waiting, "queued behind a parked message with the same topic and key (see `walpost parked list`)"),
             (tally.set_aside, "unsendable, and parked or sent to the dead-letter topic"),
-            (tally.marked, "already marked as published; if only a relay sets that mark, --unmarked-only skips such rows"),
+            (
+                tally.marked,
+                "already marked as published; if only a relay sets that mark, --unmarked-only skips such rows",
+            ),
         ];
         for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
             writeln!(out, "note: {} {what}", counted(count, "row"))?;
@@ -147,14 +157,16 @@ impl Recovery<'_> {
         if tally.early > 0 {
             writeln!(
                 out,
-                "warning: available_at is in the future for {}, but walpost publishes such rows immediately; to delay them, move them to another table first, and insert them when they are due",
+                "warning: available_at is in the future for {}, but walpost publishes such rows immediately; to delay \
+                 them, move them to another table first, and insert them when they are due",
                 counted(tally.early, "row")
             )?;
         }
         if self.args.backfill {
             writeln!(
                 out,
-                "note: cleanup applies to the rows that the backfill publishes. Rows that the polling relay has marked stay in the table until you delete them with `walpost prune --include-earlier`"
+                "note: cleanup applies to the rows that the backfill publishes. Rows that the polling relay has marked \
+                 stay in the table until you delete them with `walpost prune --include-earlier`"
             )?;
         }
         if let Some(filter) =
@@ -165,7 +177,8 @@ impl Recovery<'_> {
         if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(
                 out,
-                "note: the earlier publication may have omitted older rows, so after_publish and `walpost prune` skip the rows that are in the table now, unless they have a receipt or you pass --include-earlier"
+                "note: the earlier publication may have omitted older rows, so after_publish and `walpost prune` skip \
+                 the rows that are in the table now, unless they have a receipt or you pass --include-earlier"
             )?;
         }
         let caveat = match self.args.backfill {

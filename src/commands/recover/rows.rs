@@ -42,7 +42,8 @@ impl TableRows<'_> {
         let table = self.table.sql();
         let reason = format!("the role may not read all rows of {table}: {failure}");
         let remedy = format!(
-            "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also run ALTER ROLE ... BYPASSRLS as a superuser"
+            "run GRANT SELECT ON {table} TO the role as the table's owner; if the table has row security, also run \
+             ALTER ROLE ... BYPASSRLS as a superuser"
         );
         Err(CommandError::new(exit::NOT_PERMITTED, reason, remedy))
     }
@@ -56,12 +57,17 @@ impl Recovery<'_> {
         at_risk: RowsAtRisk,
         is_late: bool,
     ) -> CommandResult<TableRows<'a>> {
-        let (table, publication) = (database.usable_table()?, working_publication(config, database)?);
+        let table = database.usable_table()?;
+        let publication = working_publication(config, database)?;
         let mapping = columns::mapping(config, table)?;
         if self.args.unmarked_only && mapping.mark().is_none() {
             let reason =
                 "the table has no column published_at, so it is unknown which rows another relay has published";
-            return Err(CommandError::new(exit::USAGE, reason, "set columns.published_at to the column that the other relay marks"));
+            return Err(CommandError::new(
+                exit::USAGE,
+                reason,
+                "set columns.published_at to the column that the other relay marks",
+            ));
         }
         let columns = recovery::columns(&self.control, table.oid).await?;
         let relation = Arc::new(recovery::streamed_relation(table, &columns, publication, database.version));
@@ -91,7 +97,8 @@ impl Recovery<'_> {
         };
         let mut given_up = 0;
         if outbox.has_unsent_messages(&self.control).await? {
-            let (name, was_given_up) = (table.sql(), outbox.was_given_up(!is_late));
+            let name = table.sql();
+            let was_given_up = outbox.was_given_up(!is_late);
             let count = format!("SELECT count(*) FROM {name} WHERE {condition} AND {was_given_up}");
             given_up = query::read(&self.control, &name).one::<i64>(&count, &[]).await?.unsigned_abs();
             condition = format!("{condition} AND NOT {was_given_up}");
@@ -123,7 +130,8 @@ impl Recovery<'_> {
         let RowFilter { own: Some(own), shard } = RowFilter::parse(filter) else {
             return Ok(filter.map(str::to_owned));
         };
-        let (table, constant) = (&outbox.table, row_moves::used_columns(config, &outbox.mapping));
+        let table = &outbox.table;
+        let constant = row_moves::used_columns(config, &outbox.mapping);
         let mut changing = RowFilter::columns_in(&own, table);
         changing.retain(|column| !constant.contains(column));
         if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRows::Skip) {
@@ -133,22 +141,25 @@ impl Recovery<'_> {
             return Ok(shard);
         }
         let is_unmarked = outbox.mapping.mark().map_or("true".to_owned(), |mark| format!("{} IS NULL", mark.value));
-        let (name, shard, no_receipt) =
-            (table.sql(), shard.as_deref().unwrap_or("true"), outbox.has_no_receipt(&self.control).await?);
+        let name = table.sql();
+        let shard = shard.as_deref().unwrap_or("true");
+        let no_receipt = outbox.has_no_receipt(&self.control).await?;
         let doubtful = format!("({is_at_risk}) AND {shard} AND ({own}) IS NOT TRUE AND {is_unmarked} AND {no_receipt}");
         let count = format!("SELECT count(*) FROM {name} WHERE {doubtful}");
         let rows @ 1.. = query::read(&self.control, &name).one::<i64>(&count, &[]).await? else {
             return Ok(filter.map(str::to_owned));
         };
-        let (rows, changing) = (counted(rows.unsigned_abs(), "row"), changing.join(", "));
+        let rows = counted(rows.unsigned_abs(), "row");
+        let changing = changing.join(", ");
         Err(CommandError::new(
             exit::DECISION,
             format!(
-                "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE of {changing}"
+                "the row filter {own} excludes {rows} at risk in {name}, but they may have matched it before an UPDATE \
+                 of {changing}"
             ),
             format!(
-                "manual decision required: if {changing} is never updated, add `--filtered-rows skip`; to publish these rows too, \
-                 add `--filtered-rows publish`"
+                "manual decision required: if {changing} is never updated, add `--filtered-rows skip`; to publish \
+                 these rows too, add `--filtered-rows publish`"
             ),
         ))
     }
@@ -164,14 +175,20 @@ pub(super) fn working_publication<'a>(
     if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
         return refuse_if(publication.unusable()).map(|()| publication);
     }
-    let (name, table) = (&config.postgres.publication, database.usable_table()?.sql());
+    let name = &config.postgres.publication;
+    let table = database.usable_table()?.sql();
     let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(config));
     if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
         let own = "its own slot and publication (postgres.slot, postgres.publication)";
-        let (other, name) = (other.sql(), quote_ident(name));
+        let other = other.sql();
+        let name = quote_ident(name);
         remedy = format!(
-            "if {other} is another outbox, give {table} {own}; otherwise, {remedy}\nALTER PUBLICATION {name} DROP TABLE {other};"
+            "if {other} is another outbox, give {table} {own}; otherwise, {remedy}\n\
+             ALTER PUBLICATION {name} DROP TABLE {other};"
         );
     }
-    refuse(format!("the publication {name} does not include the inserts into {table}, so no rows would be streamed"), remedy)
+    refuse(
+        format!("the publication {name} does not include the inserts into {table}, so no rows would be streamed"),
+        remedy,
+    )
 }

@@ -44,7 +44,8 @@ impl SlotLock {
         let mut held = Vec::new();
         // The rows of a key may have come through any shard, so all shards are locked regardless of `--shard`.
         for config in shards::of(session, &Config { shard: None, ..config.clone() }).await? {
-            let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+            let slot = &config.postgres.slot;
+            let publication = &config.postgres.publication;
             let connection = Connection::connect(connector, APPLICATION_NAME).await?;
             let stream = match connection.start_replication(slot, publication, Lsn::INVALID).await {
                 Err(error) if error.kind() == ErrorKind::SlotInUse => return Err(in_use(slot)),
@@ -52,21 +53,27 @@ impl SlotLock {
             };
             let parked = parked::size(session, slot).await?.messages;
             if parked > 0 {
-                let reason = format!("{parked} messages are parked, and the messages that are queued behind them are not in Kafka");
+                let reason = format!(
+                    "{parked} messages are parked, and the messages that are queued behind them are not in Kafka"
+                );
                 let remedy =
                     "first retry or discard them (see `walpost parked list`), or publish to another topic with --to";
                 return Err(CommandError::new(exit::DECISION, reason, remedy));
             }
             held.push((config, stream));
         }
-        let (mut streams, mut recorders, mut signed_off) = (Vec::new(), Vec::new(), true);
+        let mut streams = Vec::new();
+        let mut recorders = Vec::new();
+        let mut signed_off = true;
         let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
         for (config, stream) in held {
-            let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+            let slot = &config.postgres.slot;
+            let publication = &config.postgres.publication;
             streams.push(stream);
             let Some(record) = checkpoint::read(session, slot).await? else { continue };
             signed_off &= record.state == CheckpointState::SignedOff;
-            let (version, table) = (session.server_version(), (table.schema.as_str(), table.name.as_str()));
+            let version = session.server_version();
+            let table = (table.schema.as_str(), table.name.as_str());
             let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);
             // If this process dies, the next relay then waits for the requests that it left in flight.
             if !recorder.sign_on(session, None).await? {
@@ -76,7 +83,8 @@ impl SlotLock {
         }
         if !signed_off {
             tracing::info!(
-                "waiting {} s for requests that the last relay may have left in flight, because it did not stop gracefully",
+                "waiting {} s for requests that the last relay may have left in flight, because it did not stop \
+                 gracefully",
                 TAKEOVER_DELAY.as_secs()
             );
             sleep(TAKEOVER_DELAY).await;
@@ -120,7 +128,9 @@ async fn keep_alive(streams: &mut [Stream]) {
 }
 
 fn in_use(slot: &str) -> CommandError {
-    let reason = format!("slot {slot} is in use, so old records would be mixed with new records that have the same key");
-    let remedy = "stop the relay, run this command, and start the relay again (Postgres retains new rows in the meantime); or publish to another topic with --to";
+    let reason =
+        format!("slot {slot} is in use, so old records would be mixed with new records that have the same key");
+    let remedy = "stop the relay, run this command, and start the relay again (Postgres retains new rows in the \
+        meantime); or publish to another topic with --to";
     CommandError::new(exit::TEMPORARY, reason, remedy)
 }

@@ -57,7 +57,8 @@ impl CleanupThreads {
         status: &Arc<ProcessStatus>,
         shutdown: &Shutdown,
     ) -> CommandResult<CleanupThreads> {
-        let ((last_pass, is_last_pass), mut ends) = (watch::channel(false), Vec::new());
+        let (last_pass, is_last_pass) = watch::channel(false);
+        let mut ends = Vec::new();
         for config in config.tables() {
             let modes = CleanupMode::asked_for(config);
             if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
@@ -92,6 +93,7 @@ impl CleanupThreads {
     }
 }
 
+/// Performs the cleanup of one table, and reconnects after a failure.
 struct CleanupWorker {
     config: Config,
     connector: Connector,
@@ -157,7 +159,8 @@ impl CleanupWorker {
 
     /// Performs cleanup in one SQL session, until the work ends or the connection fails.
     async fn session(&mut self, jobs: &mut (AfterPublishJob, PruneJob)) -> CommandResult<WorkerEnd> {
-        let (connector, progress) = (self.connector.clone(), Cell::new(Instant::now()));
+        let connector = self.connector.clone();
+        let progress = Cell::new(Instant::now());
         let session = &connector.sql(APPLICATION_NAME).await?;
         tokio::select! {
             end = self.clean(session, jobs, &progress) => end,
@@ -217,7 +220,8 @@ impl CleanupWorker {
                 Some(table) => table,
                 None => self.inspect(session, is_by_day).await?,
             };
-            let (outbox, name) = (&table.outbox, &self.config.postgres.table);
+            let outbox = &table.outbox;
+            let name = &self.config.postgres.table;
             if self.modes.contains(&CleanupMode::Mark) {
                 let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
                 self.status.swept.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
@@ -246,7 +250,8 @@ impl CleanupWorker {
 
     async fn inspect(&mut self, session: &Session, is_by_day: bool) -> CommandResult<InspectedTable> {
         self.config = definition::apply(session, &self.config).await?;
-        let (mut modes, at) = (self.modes.clone(), Instant::now());
+        let mut modes = self.modes.clone();
+        let at = Instant::now();
         if is_by_day && modes == [CleanupMode::DELETE_ALL] {
             // Deleting rows leaves empty partitions.
             modes.extend(self.config.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
@@ -273,7 +278,9 @@ impl CleanupWorker {
                 // The owner may create them on a schedule.
                 if !days::missing(session, &table, DAYS_NEEDED).await?.is_empty() {
                     tracing::warn!(
-                        "a partition for the coming days is missing, and inserts will fail without it: {error}; run `walpost prune --yes` daily as the table's owner, or grant the owner's role to the relay's role"
+                        "a partition for the coming days is missing, and inserts will fail without it: {error}; run \
+                         `walpost prune --yes` daily as the table's owner, or grant the owner's role to the relay's \
+                         role"
                     );
                 }
                 return Ok(DAYS_RETRY_AFTER);

@@ -27,12 +27,12 @@ pub(super) async fn run(
         status.show(vec![telemetry.clone()]);
         // Only the first relay runs the setup.
         let options = RunOptions { until_caught_up, prepare: options.prepare.take(), ..RunOptions::default() };
-        let division = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
+        let layout = match new_relay(config.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             RunOutcome::Done => return Ok(()),
             RunOutcome::Closed => continue,
-            RunOutcome::Divided(division) => division,
+            RunOutcome::Divided(layout) => layout,
         };
-        if !shards(config, &division, until_caught_up, status, &shutdown, telemetry.traces()).await? {
+        if !shards(config, &layout, until_caught_up, status, &shutdown, telemetry.traces()).await? {
             return Ok(());
         }
     }
@@ -41,13 +41,13 @@ pub(super) async fn run(
 /// Runs a relay for each shard that this process serves. Returns true if all these shards were closed by a resharding.
 async fn shards(
     config: &Config,
-    division: &ShardLayout,
+    layout: &ShardLayout,
     until_caught_up: bool,
     status: &ProcessStatus,
     shutdown: &Shutdown,
     traces: Option<Arc<Traces>>,
 ) -> CommandResult<bool> {
-    let places = division.served_by(config.shard);
+    let places = layout.served_by(config.shard);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is sharded; this process relays the slots {}", names.join(", "));
     // A relay that fails stops the others.
@@ -66,7 +66,9 @@ async fn shards(
         relays.push((telemetry, &place.slot, relay));
     }
     status.show(relays.iter().map(|(telemetry, ..)| telemetry.clone()).collect());
-    let (mut ends, mut asked, stop) = (Vec::new(), shutdown.clone(), &stop);
+    let mut ends = Vec::new();
+    let mut asked = shutdown.clone();
+    let stop = &stop;
     for (telemetry, slot, relay) in relays {
         let end = background::spawn(slot, || relay.run())?;
         ends.push(async move {

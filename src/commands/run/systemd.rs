@@ -33,7 +33,8 @@ pub(super) fn stopping() {
 async fn notify_loop(process: &ProcessStatus, mut shutdown: Shutdown) {
     let mut notifier = Notifier::new(sd_notify::watchdog_enabled());
     loop {
-        let (why_not_live, status) = (process.why_not_live(), process.status());
+        let why_not_live = process.why_not_live();
+        let status = process.status();
         let sentence = why_not_live.clone().unwrap_or_else(|| format!("{}: {}", status.state, status.reason()));
         let updates = notifier.updates(process.has_begun(), why_not_live.is_none(), &sentence, Instant::now());
         if !updates.is_empty() {

@@ -22,7 +22,8 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
         return Err(CommandError::new(
             exit::USAGE,
             format!(
-                "--to-stdout is for use without Kafka, but kafka.brokers is set to {brokers}, which would not receive these records"
+                "--to-stdout is for use without Kafka, but kafka.brokers is set to {brokers}, which would not receive \
+                 these records"
             ),
             "unset the brokers (including KAFKA_BOOTSTRAP_SERVERS and KAFKA_BROKERS), or omit --to-stdout",
         ));
@@ -31,7 +32,8 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
     config.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
     config.topics.create = TopicsCreate::Broker;
     config.http.listen = None;
-    let (token, brokers) = (config.headers.token.clone(), broker.brokers());
+    let token = config.headers.token.clone();
+    let brokers = broker.brokers();
     super::run(config, options, Events::default()).await?;
     let read = tokio::task::spawn_blocking(move || reader::everything(&brokers)).await;
     let mut records = read

@@ -35,12 +35,15 @@ impl Setup<'_> {
     pub(super) async fn finish_table(&mut self, config: &Config, keeps_first_row: bool) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(config, &table) else { return Ok(()) };
-        let (client, out) = (self.client, &mut self.out);
+        let client = self.client;
+        let out = &mut self.out;
         if days::is_by_day(client, &table).await? {
             match days::create_ahead(client, &table).await.as_deref() {
                 Ok([]) => {}
                 Ok(all @ [.., last]) => writeln!(out, "partitions: {} created, up to {last}", all.len())?,
-                Err(error) => writeln!(out, "warning: the partitions for the coming days are missing: {}", error.text())?,
+                Err(error) => {
+                    writeln!(out, "warning: the partitions for the coming days are missing: {}", error.text())?
+                }
             }
         }
         if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
@@ -67,7 +70,8 @@ impl Setup<'_> {
         if self.args.print || !matches!(checkpoint, Ok(Some(checkpoint)) if checkpoint.is_unused()) {
             return Ok(());
         }
-        let (config, mut warnings) = (&definition::apply(self.client, config).await?, Vec::new());
+        let config = &definition::apply(self.client, config).await?;
+        let mut warnings = Vec::new();
         let findings = continuity::check_tables(self.client, config).await;
         let refusal = continuity::decide(config, findings, |difference| warnings.push(difference.to_string()));
         warnings
@@ -78,7 +82,9 @@ impl Setup<'_> {
     /// Saves and prints which rows of one table the slot will never send.
     pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &PreSlotRows) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
-        let (client, out, name) = (self.client, &mut self.out, table.sql());
+        let client = self.client;
+        let out = &mut self.out;
+        let name = table.sql();
         if let Err(error) = backlog::note(client, &config.postgres.slot, table.oid, backlog).await {
             writeln!(out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
         }

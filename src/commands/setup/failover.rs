@@ -4,7 +4,7 @@ use super::{APPLICATION_NAME, Setup};
 use crate::catalog::provider::set_and_reload;
 use crate::catalog::server::{self, PhysicalReplica};
 use crate::catalog::slot::{self, FAILOVER_SLOTS};
-use crate::commands::doctor::{Outcome, Report, standby};
+use crate::commands::doctor::{DoctorReport, Outcome, standby};
 use crate::commands::slot_admin::{refuse, require_free};
 use crate::commands::{CommandResult, shards};
 use crate::config::Config;
@@ -14,10 +14,14 @@ use crate::postgres::replication::protocol::mark_for_failover;
 
 impl Setup<'_> {
     pub(super) async fn enable_failover(&mut self, config: &Config) -> CommandResult {
-        let (client, out) = (self.client, &mut *self.out);
+        let client = self.client;
+        let out = &mut *self.out;
         let server = server::server(client).await?;
         if server.version < FAILOVER_SLOTS {
-            let reason = format!("PostgreSQL {} cannot synchronize logical slots to standbys; this requires version 17 or later", server.version_text);
+            let reason = format!(
+                "PostgreSQL {} cannot synchronize logical slots to standbys; this requires version 17 or later",
+                server.version_text
+            );
             return refuse(reason, "after a failover, run `walpost recover` on the new primary");
         }
         let followers = server::followers(client).await?;
@@ -42,7 +46,10 @@ impl Setup<'_> {
         let provider = server.provider();
         let name = provider.name().unwrap_or("the provider");
         match provider.standby_settings("standby_1") {
-            None => writeln!(out, "failover is managed by {name}; docs/install.md#managed-postgres describes what happens to slots")?,
+            None => writeln!(
+                out,
+                "failover is managed by {name}; docs/install.md#managed-postgres describes what happens to slots"
+            )?,
             Some(_) if followers.iter().any(PhysicalReplica::is_standby) => {
                 if checks.is_empty() {
                     writeln!(out, "the standbys are configured correctly, as far as the primary can tell")?;
@@ -50,7 +57,11 @@ impl Setup<'_> {
             }
             Some(settings) if provider.name().is_none() => writeln!(
                 out,
-                "no standby is connected to this server. A standby needs a slot on the primary:\n  SELECT pg_create_physical_replication_slot('standby_1');\nIt also needs these settings:\n  {}\nOnce it is connected, run the following on the primary, so that walpost publishes only rows that the standby has received. Rows are then blocked while the standby is down.\n  {};",
+                "no standby is connected to this server. A standby needs a slot on the primary:\n  SELECT \
+                 pg_create_physical_replication_slot('standby_1');\n\
+                 It also needs these settings:\n  {}\n\
+                 Once it is connected, run the following on the primary, so that walpost publishes only rows that the \
+                 standby has received. Rows are then blocked while the standby is down.\n  {};",
                 settings.replace('\n', "\n  "),
                 set_and_reload("synchronized_standby_slots", "standby_1").join(";\n  ")
             )?,
@@ -58,6 +69,6 @@ impl Setup<'_> {
                 writeln!(out, "no standby is connected to this server. With {name}, a standby needs:\n  {settings}")?;
             }
         }
-        Ok(Report { checks }.lines(out)?)
+        Ok(DoctorReport { checks }.lines(out)?)
     }
 }

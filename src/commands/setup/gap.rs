@@ -13,7 +13,7 @@ use crate::table::recovery;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.
 #[derive(PartialEq)]
-pub(super) enum Gap {
+pub(super) enum GapDecision {
     None,
     /// The gap is not accepted. The slot and the checkpoint stay unchanged, but other missing objects may be created.
     Undecided(Diagnosis),
@@ -29,8 +29,9 @@ pub(super) fn decision_required(gap: Diagnosis) -> CommandError {
 }
 
 impl Setup<'_> {
-    pub(super) async fn find_gap(&mut self, config: &Config, database: &mut Inspection) -> CommandResult<Gap> {
-        let (client, slot) = (self.client, &config.postgres.slot);
+    pub(super) async fn find_gap(&mut self, config: &Config, database: &mut Inspection) -> CommandResult<GapDecision> {
+        let client = self.client;
+        let slot = &config.postgres.slot;
         database.infer_checkpoint(client, config, true).await?;
         refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
         let (diagnosis, keeps_slot) = match database.verdict(config, None) {
@@ -42,7 +43,7 @@ impl Setup<'_> {
                 if self.args.accept_gap {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
                 }
-                return Ok(Gap::None);
+                return Ok(GapDecision::None);
             }
             ResumeVerdict::Recovering(diagnosis) if !self.args.accept_gap => return Err(decision_required(diagnosis)),
             ResumeVerdict::Recovering(diagnosis) => {
@@ -58,7 +59,7 @@ impl Setup<'_> {
             }
         };
         if !self.args.accept_gap {
-            return Ok(Gap::Undecided(diagnosis));
+            return Ok(GapDecision::Undecided(diagnosis));
         }
         if !keeps_slot {
             require_free(database.slot.as_ref())?;
@@ -72,7 +73,7 @@ impl Setup<'_> {
         if recovery::is_under_way(database.checkpoint.as_ref()) {
             recovery::give_up(client, slot).await?;
         }
-        Ok(if keeps_slot { Gap::KeepSlot } else { Gap::RecreateSlot })
+        Ok(if keeps_slot { GapDecision::KeepSlot } else { GapDecision::RecreateSlot })
     }
 
     async fn print_rows_at_risk(&mut self, database: &Inspection) -> std::io::Result<()> {
@@ -89,7 +90,8 @@ impl Setup<'_> {
         let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
             return writeln!(
                 out,
-                "  these rows cannot be identified in {name}, because the checkpoint belongs to another table or database"
+                "  these rows cannot be identified in {name}, because the checkpoint belongs to another table or \
+                 database"
             );
         };
         let select = format!("SELECT * FROM {name} WHERE {}", recovery::written_since(horizon));

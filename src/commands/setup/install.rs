@@ -33,7 +33,10 @@ impl Installable {
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
             (Installable::Record, _) if preset != Preset::Walpost => refuse(
-                format!("walpost.record() requires walpost's own columns, but {table} has the layout {}", preset.as_str()),
+                format!(
+                    "walpost.record() requires walpost's own columns, but {table} has the layout {}",
+                    preset.as_str()
+                ),
                 "keep inserting rows directly, or write your own function based on sql/120_record.sql",
             ),
             (Installable::Record, _) => {
@@ -50,7 +53,9 @@ impl Installable {
             (Installable::PayloadLimit, _) => {
                 let Some(payload) = payload else {
                     return refuse(
-                        format!("the payload of {table} is not a plain column, so walpost cannot create a constraint for it"),
+                        format!(
+                            "the payload of {table} is not a plain column, so walpost cannot create a constraint for it"
+                        ),
                         "add your own constraint, based on sql/121_payload_limit.sql",
                     );
                 };
@@ -86,7 +91,8 @@ impl Setup<'_> {
                     Installable::Emit => {
                         writeln!(
                             self.out,
-                            "-- Anyone who can connect can publish events, until a superuser runs sql/124_emit_rights.sql."
+                            "-- Anyone who can connect can publish events, until a superuser runs \
+                             sql/124_emit_rights.sql."
                         )?;
                     }
                     Installable::PayloadLimit => {}
@@ -104,12 +110,14 @@ impl Setup<'_> {
     }
 
     async fn set_privileges(&mut self, object: Installable, table: &str) -> CommandResult {
-        let (client, out) = (self.client, &mut self.out);
+        let client = self.client;
+        let out = &mut self.out;
         match object {
             Installable::Record if client.batch_execute(&setup_plan::sequence_rights(table)).await.is_err() => {
                 writeln!(
                     out,
-                    "warning: this role may not grant privileges on the sequences of {table}, on which callers of walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
+                    "warning: this role may not grant privileges on the sequences of {table}, on which callers of \
+                     walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
                 )?
             }
             Installable::Record | Installable::PayloadLimit => {}
@@ -118,12 +126,13 @@ impl Setup<'_> {
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {
                     Ok(()) => writeln!(
                         out,
-                        "note: a role that calls walpost.emit() requires a grant: GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
+                        "note: a role that calls walpost.emit() requires a grant: GRANT EXECUTE ON FUNCTION \
+                         pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
                     )?,
                     Err(_) => writeln!(
                         out,
-                        "warning: this role may not revoke pg_logical_emit_message from PUBLIC, so anyone who can connect \
-                         to the database can publish events"
+                        "warning: this role may not revoke pg_logical_emit_message from PUBLIC, so anyone who can \
+                         connect to the database can publish events"
                     )?,
                 }
             }

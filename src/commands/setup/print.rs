@@ -2,9 +2,9 @@
 
 use std::io::{self, Write};
 
-use super::{OLDEST_VERSION, Setup, SetupArgs};
+use super::{Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
-use crate::catalog::server::ServerFacts;
+use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::catalog::setup_plan::{self, CurrentState, SetupPlan, StepKind};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::inspect;
@@ -51,12 +51,10 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
         if step.kind == StepKind::Slot {
             comment(
                 out,
-                "Run this after the statements above have committed, because a transaction that has written cannot create a slot.",
+                "Run this after the statements above have committed, because a transaction that has written cannot \
+                 create a slot.",
             )?;
-            comment(
-                out,
-                "Then run `walpost setup` as the relay's role. It only writes the slot's checkpoint, which",
-            )?;
+            comment(out, "Then run `walpost setup` as the relay's role. It only writes the slot's checkpoint, which")?;
             comment(out, "`walpost backfill` needs. If you do not backfill, the first `walpost run` also writes it.")?;
         }
         writeln!(out, "{}", step.script())?;

@@ -40,12 +40,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 impl Setup<'_> {
     /// Sets up the slot, or each shard if the outbox is sharded.
     pub(super) async fn each_shard(&mut self, config: &Config) -> CommandResult {
-        let (client, outbox) = (self.client, &config.postgres.slot);
-        let division = shard_layout::read(client, outbox).await?;
-        if !division.is_divided() {
+        let client = self.client;
+        let outbox = &config.postgres.slot;
+        let layout = shard_layout::read(client, outbox).await?;
+        if !layout.is_divided() {
             self.one_slot(config, None).await?;
         }
-        for shard in division.in_state(ShardState::Open) {
+        for shard in layout.in_state(ShardState::Open) {
             if config.shard.is_none_or(|only| shard.index == only) {
                 let filter = row_filter(config, inspect(client, config).await?.usable_table()?, shard)?;
                 self.one_slot(&shard.config(config), filter.as_deref()).await?;
@@ -59,7 +60,7 @@ impl Setup<'_> {
             steps::make_shards_table(client).await?;
         }
         // If the lock is taken, the prepared shards may belong to a resharding in progress.
-        if !division.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
+        if !layout.places.iter().any(is_leftover) || recovery::lock(client, outbox).await?.is_some() {
             return Ok(());
         }
         let removed = self.remove_leftovers(config).await;
@@ -69,18 +70,20 @@ impl Setup<'_> {
     }
 
     pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
-        let (client, outbox) = (self.client, &config.postgres.slot);
+        let client = self.client;
+        let outbox = &config.postgres.slot;
         let table = self.prepare_schema(config).await?;
         lock(client, outbox, "resharded or recovered").await?;
-        let division = shard_layout::read(client, outbox).await?;
-        if let Some(closing) = division.in_state(ShardState::Closing).next() {
-            let reason = format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
+        let layout = shard_layout::read(client, outbox).await?;
+        if let Some(closing) = layout.in_state(ShardState::Closing).next() {
+            let reason =
+                format!("the previous resharding is not finished: slot {} still has rows to send", closing.slot);
             let remedy = "start the relay for that slot, or see `walpost status` and `walpost parked list`";
             return Err(CommandError::new(exit::TEMPORARY, reason, remedy));
         }
         self.remove_leftovers(config).await?;
         let shards = counted(count.into(), if count == 1 { "slot" } else { "shard" });
-        let mut old: Vec<ShardSlot> = division.in_state(ShardState::Open).cloned().collect();
+        let mut old: Vec<ShardSlot> = layout.in_state(ShardState::Open).cloned().collect();
         if old.len().max(1) == count as usize {
             self.each_shard(config).await?;
             return Ok(writeln!(self.out, "the outbox already has {shards}")?);
@@ -90,7 +93,7 @@ impl Setup<'_> {
             self.one_slot(config, None).await?;
             old.push(undivided(config));
         }
-        let new = new_shards(config, &division, count)?;
+        let new = new_shards(config, &layout, count)?;
         // This list holds the row filter that each publication has after the switch.
         let mut filters = Vec::new();
         for shard in &old {
@@ -122,7 +125,8 @@ impl Setup<'_> {
         };
         if let Err(error) = switched.await {
             if let Err(error) = self.remove_leftovers(config).await {
-                let warning = "the new slots could not be removed, and retain WAL; run `walpost setup` again to remove them";
+                let warning =
+                    "the new slots could not be removed, and retain WAL; run `walpost setup` again to remove them";
                 let _ = writeln!(self.out, "warning: {warning} ({error})");
             }
             return Err(error);
@@ -134,7 +138,8 @@ impl Setup<'_> {
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
         if !config.further.is_empty() {
-            let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table can be sharded";
+            let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table \
+                can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");
         }
         let mut database = inspect(self.client, config).await?;
@@ -175,7 +180,8 @@ impl Setup<'_> {
 
     /// Removes closed shards, and those of a resharding that failed. The caller holds the outbox's lock.
     async fn remove_leftovers(&mut self, config: &Config) -> CommandResult {
-        let (client, out) = (self.client, &mut *self.out);
+        let client = self.client;
+        let out = &mut *self.out;
         for shard in shard_layout::read(client, &config.postgres.slot).await?.places.into_iter().filter(is_leftover) {
             let database = inspect(client, &shard.config(config)).await?;
             // The slot is dropped first, because it retains WAL.
@@ -204,15 +210,16 @@ impl Setup<'_> {
         }
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            let division = shard_layout::read(self.client, &config.postgres.slot).await?;
-            let closing: Vec<&str> = division.in_state(ShardState::Closing).map(|shard| shard.slot.as_str()).collect();
+            let layout = shard_layout::read(self.client, &config.postgres.slot).await?;
+            let closing: Vec<&str> = layout.in_state(ShardState::Closing).map(|shard| shard.slot.as_str()).collect();
             if closing.is_empty() {
                 return self.remove_leftovers(config).await;
             }
             if !has_relay || Instant::now() >= deadline {
                 return Ok(writeln!(
                     self.out,
-                    "the new shards start once slot {} is drained: {}. After that, `walpost setup` drops the old publication",
+                    "the new shards start once slot {} is drained: {}. After that, `walpost setup` drops the old \
+                     publication",
                     closing.join(", "),
                     if has_relay { "the relays are draining it" } else { "start the relays" }
                 )?);
@@ -228,7 +235,8 @@ type ShardFilters<'a> = [(&'a ShardSlot, Option<String>)];
 /// Runs the transaction in which the new shards replace the old ones.
 async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &ShardFilters<'_>) -> CommandResult {
     let version = catalog::server_version(client).await?;
-    let (mapped, mut has_list) = (columns::mapped_columns(config, table)?, false);
+    let mapped = columns::mapped_columns(config, table)?;
+    let mut has_list = false;
     for (shard, _) in filters {
         let publication = catalog::publication(client, version, &shard.publication, Some(table)).await?;
         has_list |= publication.is_some_and(|publication| publication.has_column_list);
@@ -264,7 +272,8 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
     if shard.count == 1 {
         return Ok(configured.cloned());
     }
-    let (mapping, shard) = (columns::mapping(config, table)?, Shard::new(shard.generation, shard.index, shard.count)?);
+    let mapping = columns::mapping(config, table)?;
+    let shard = Shard::new(shard.generation, shard.index, shard.count)?;
     let key = mapping.column_name(Field::AggregateId);
     let filter = match key.and_then(|key| table.columns.iter().find(|column| *column.name == **key)) {
         Some(key) => shard.row_filter(&key.name, key.type_oid, &key.type_name)?,
@@ -278,21 +287,23 @@ fn row_filter(config: &Config, table: &TableFacts, shard: &ShardSlot) -> Command
 }
 
 /// Returns the new shards. A single shard uses the configured names again.
-fn new_shards(config: &Config, division: &ShardLayout, count: u32) -> CommandResult<Vec<ShardSlot>> {
-    let generation = division.generation() + 1;
+fn new_shards(config: &Config, layout: &ShardLayout, count: u32) -> CommandResult<Vec<ShardSlot>> {
+    let generation = layout.generation() + 1;
     let whole = ShardSlot { generation, count, state: ShardState::Prepared, ..undivided(config) };
     if count == 1 {
         return Ok(vec![whole]);
     }
     let named = |shard: Shard| {
-        let (slot, publication) = (shard.slot(&whole.slot)?, shard.publication(&whole.publication)?);
+        let slot = shard.slot(&whole.slot)?;
+        let publication = shard.publication(&whole.publication)?;
         Ok(ShardSlot { slot, publication, index: shard.index(), ..whole })
     };
     Shard::all(generation, count)?.into_iter().map(named).collect()
 }
 
 fn undivided(config: &Config) -> ShardSlot {
-    let (slot, publication) = (config.postgres.slot.clone(), config.postgres.publication.clone());
+    let slot = config.postgres.slot.clone();
+    let publication = config.postgres.publication.clone();
     ShardSlot { slot, publication, generation: 0, index: 0, count: 1, state: ShardState::Open, closes_at: None }
 }
 
@@ -312,8 +323,13 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     }
     let ShardSlot { slot, publication, .. } = shard;
     if parked::size(client, slot).await?.messages > 0 {
-        let reason = format!("messages are parked for slot {slot}, and later messages with the same keys are queued behind them");
-        return refuse(reason, "first retry or discard them; see `walpost parked list` and `walpost parked retry --all`");
+        let reason = format!(
+            "messages are parked for slot {slot}, and later messages with the same keys are queued behind them"
+        );
+        return refuse(
+            reason,
+            "first retry or discard them; see `walpost parked list` and `walpost parked retry --all`",
+        );
     }
     // Without the setting, the new shards would include rows that the old ones exclude.
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
@@ -329,7 +345,10 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     };
     if shard.count == 1 && own.row_filter().is_some() {
         let reason = format!("publication {publication} cannot be sharded, because it has its own row filter");
-        return refuse(reason, "an outbox with route.row_filter can be sharded only if you pass --shards to its first `walpost setup`");
+        return refuse(
+            reason,
+            "an outbox with route.row_filter can be sharded only if you pass --shards to its first `walpost setup`",
+        );
     }
     Ok(())
 }

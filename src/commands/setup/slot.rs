@@ -21,8 +21,10 @@ impl Setup<'_> {
         database: &Inspection,
         recreate: bool,
     ) -> CommandResult<Option<PreSlotRows>> {
-        let (client, out) = (self.client, &mut self.out);
-        let (name, table) = (&config.postgres.slot, &config.postgres.table);
+        let client = self.client;
+        let out = &mut self.out;
+        let name = &config.postgres.slot;
+        let table = &config.postgres.table;
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();
@@ -57,11 +59,14 @@ impl Setup<'_> {
         };
         writeln!(
             out,
-            "slot {name}: created; it streams the rows that commit after {lsn}. Existing rows of {table} are not published"
+            "slot {name}: created; it streams the rows that commit after {lsn}. Existing rows of {table} are not \
+             published"
         )?;
         let limit = match server.slot_wal_limit_bytes() {
             None => "without a limit (max_slot_wal_keep_size = -1)".to_owned(),
-            Some(bytes) => format!("and is invalidated if it falls {} MiB behind (max_slot_wal_keep_size)", bytes >> 20),
+            Some(bytes) => {
+                format!("and is invalidated if it falls {} MiB behind (max_slot_wal_keep_size)", bytes >> 20)
+            }
         };
         writeln!(out, "note: while the relay or Kafka is down, the slot retains WAL, {limit}")?;
         Ok(backlog)
@@ -73,9 +78,9 @@ fn replication_remedy(role: &str, relay: Option<&str>) -> String {
     let role = quote_ident(role);
     let relay = relay.map_or_else(|| "the relay's role".to_owned(), |relay| format!("role {}", quote_ident(relay)));
     format!(
-        "role {role} lacks the REPLICATION attribute. Everything except the slot exists now: run `walpost setup` again with the \
-         connection string of {relay}. Alternatively, have a superuser run ALTER ROLE {role} REPLICATION (Amazon RDS: GRANT \
-         rds_replication TO {role}), and repeat this command"
+        "role {role} lacks the REPLICATION attribute. Everything except the slot exists now: run `walpost setup` again \
+         with the connection string of {relay}. Alternatively, have a superuser run ALTER ROLE {role} REPLICATION \
+         (Amazon RDS: GRANT rds_replication TO {role}), and repeat this command"
     )
 }
 

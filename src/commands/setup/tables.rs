@@ -17,7 +17,8 @@ use crate::units::counted;
 /// table.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its replicas, run this command, and restart them with the new settings (Postgres retains new rows in the meantime)"
+    "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its \
+     replicas, run this command, and restart them with the new settings (Postgres retains new rows in the meantime)"
 )]
 pub struct TableUnknownToRelay {
     table: String,
@@ -50,8 +51,12 @@ impl Setup<'_> {
             let Some(table) = self.find_table(config).await? else { continue };
             let not_sent = columns::not_sent(&table, &columns::mapped_columns(config, &table)?, server.version);
             if !not_sent.is_empty() {
-                let (version, names) = (&server.version_text, not_sent.join(", "));
-                let reason = format!("Postgres {version} does not replicate generated columns, such as {names} of {}", table.sql());
+                let version = &server.version_text;
+                let names = not_sent.join(", ");
+                let reason = format!(
+                    "Postgres {version} does not replicate generated columns, such as {names} of {}",
+                    table.sql()
+                );
                 return refuse(reason, columns::PLAIN_COLUMN);
             }
             refuse_if(columns::without_own_ids(config, &table).filter(|_| shares_slot))?;

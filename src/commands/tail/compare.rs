@@ -25,19 +25,20 @@ const IDS_PER_QUERY: usize = 10_000;
 /// The maximum number of ids that the report lists.
 const NAMED: usize = 10;
 
-pub(super) struct Comparison {
+/// Collects the ids of the rows in the WAL, to compare them with the polling relay's marks.
+pub(super) struct MarkComparison {
     marks: PollerMarks,
     /// The highest id at the start. Without it, rows that are missing from the WAL cannot be detected.
     last_id: Option<i64>,
     seen: HashMap<String, Instant>,
     /// The counts that are known while reading.
-    report: ComparisonReport,
+    report: MarkReport,
     marked: Vec<String>,
 }
 
 /// The result of comparing the WAL with the marks.
 #[derive(Debug, Default, Serialize, PartialEq, Eq)]
-pub(super) struct ComparisonReport {
+pub(super) struct MarkReport {
     /// The number of messages that were read from the WAL.
     in_the_log: u64,
     /// The number of those messages that the polling relay has marked.
@@ -55,7 +56,7 @@ pub(super) struct ComparisonReport {
     first_not_in_the_log: Vec<String>,
 }
 
-impl Comparison {
+impl MarkComparison {
     /// Starts a comparison. The slot must already exist, so that it receives every row that is inserted from now on.
     /// Returns `None` if the table has no mark and the comparison `is_optional`.
     pub async fn begin(
@@ -63,21 +64,22 @@ impl Comparison {
         config: &Config,
         table: &TableFacts,
         is_optional: bool,
-    ) -> CommandResult<Option<Comparison>> {
+    ) -> CommandResult<Option<MarkComparison>> {
         let mapping = Mapping::resolve(&table.relation(), &config.columns, config.preset)?;
-        let reason = format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
+        let reason =
+            format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
         let no_mark =
             CommandError::new(exit::CONFIGURATION, reason, "add --records to compare with the records in Kafka");
         let Some(marks) = PollerMarks::of(table, &mapping) else {
             return if is_optional { Ok(None) } else { Err(no_mark) };
         };
         let last_id = marks.last_id(client).await?;
-        Ok(Some(Comparison {
+        Ok(Some(MarkComparison {
             marks,
             last_id,
             seen: HashMap::new(),
             marked: Vec::new(),
-            report: ComparisonReport::default(),
+            report: MarkReport::default(),
         }))
     }
 
@@ -102,7 +104,7 @@ impl Comparison {
     }
 
     /// Returns the result. A row that was read within the grace period before `ended` may still be unmarked.
-    pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<ComparisonReport> {
+    pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<MarkReport> {
         let mut unmarked = Vec::new();
         let ids: Vec<&String> = self.seen.keys().collect();
         for ids in ids.chunks(IDS_PER_QUERY) {
@@ -113,7 +115,7 @@ impl Comparison {
         late.sort();
         let mut missed: Vec<String> = self.marked.iter().filter(|id| !self.seen.contains_key(*id)).cloned().collect();
         let in_the_log = self.seen.len() as u64;
-        Ok(ComparisonReport {
+        Ok(MarkReport {
             in_the_log: in_the_log + self.report.not_looked_at,
             marked: in_the_log - late.len() as u64 - recent.len() as u64,
             unmarked: late.len() as u64,
@@ -127,7 +129,7 @@ impl Comparison {
     }
 }
 
-impl ComparisonReport {
+impl MarkReport {
     /// Returns whether the two sides agree. A comparison in which every message was too recent has not passed.
     pub fn is_equal(&self) -> bool {
         let compared = self.marked > 0 || self.too_recent == 0;
@@ -159,7 +161,11 @@ impl ComparisonReport {
         }
         lines.push(match self.marked_and_not_in_the_log {
             Some(missed) => {
-                format!("{} marked by the polling relay but not in the WAL{}", count(missed), named(&self.first_not_in_the_log))
+                format!(
+                    "{} marked by the polling relay but not in the WAL{}",
+                    count(missed),
+                    named(&self.first_not_in_the_log)
+                )
             }
             None => "it is unknown whether the polling relay marked rows that are not in the WAL".to_owned(),
         });

@@ -14,6 +14,7 @@ const LINES: usize = 1_000;
 /// The time allowed for writing the queued lines at the end.
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
 
+/// A bounded queue of lines, which a separate thread writes to standard output.
 pub(super) struct Printer {
     lines: mpsc::Sender<String>,
     written: oneshot::Receiver<io::Result<()>>,

@@ -32,6 +32,7 @@ const OTHER_RECORDS: usize = 5_000;
 const HEADERS_MAX: usize = 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Collects the expected records of recent rows, to compare them with the old relay's records.
 pub(super) struct RecordComparison {
     config: Config,
     rows: VecDeque<ExpectedRecord>,
@@ -95,14 +96,17 @@ impl RecordComparison {
     }
 
     fn compare(mut self) -> CommandResult<RecordReport> {
-        let (began, mut topics) = (Instant::now(), BTreeMap::<Arc<str>, Vec<(usize, &ExpectedRecord)>>::new());
+        let began = Instant::now();
+        let mut topics: BTreeMap<Arc<str>, Vec<(usize, &ExpectedRecord)>> = BTreeMap::new();
         for (position, row) in self.rows.iter().enumerate() {
             topics.entry(row.record.topic.clone()).or_default().push((position, row));
         }
         let mut differences = Vec::new();
         for (topic, rows) in topics {
             let records_per_partition = i64::try_from(rows.len() + OTHER_RECORDS).unwrap_or(i64::MAX);
-            let (partitions, value_bytes, total_bytes) = (u32::MAX, usize::MAX, 8 * BYTES_MAX);
+            let partitions = u32::MAX;
+            let value_bytes = usize::MAX;
+            let total_bytes = 8 * BYTES_MAX;
             let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
             let mut sample = sample::read(&self.config, &topic, size).map_err(|error| {
                 let code = if matches!(error, SampleError::Denied) { exit::NOT_PERMITTED } else { exit::UNREACHABLE };
@@ -166,7 +170,8 @@ impl RecordReport {
         lines.extend(self.first_difference.iter().map(ToString::to_string));
         if let Some(first) = &self.first_without_record {
             lines.push(format!(
-                "No record was found for message {first}. Check route.topic, and make sure that the old relay is running."
+                "No record was found for message {first}. Check route.topic, and make sure that the old relay is \
+                 running."
             ));
         }
         if let Some(first) = &self.first_unsendable {
@@ -174,7 +179,8 @@ impl RecordReport {
         }
         if rows == self.too_recent {
             lines.push(
-                "Nothing could be compared. Run this command for longer (--seconds) while the application is writing.".to_owned(),
+                "Nothing could be compared. Run this command for longer (--seconds) while the application is writing."
+                    .to_owned(),
             );
         }
         lines.join("\n") + "\n"

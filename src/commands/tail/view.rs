@@ -35,6 +35,7 @@ pub(super) struct RowPreview {
     partition: Option<u32>,
 }
 
+/// Whether the relay would publish a row, skip it, or treat it as unsendable.
 enum RoutingOutcome {
     Publish(Record),
     /// The settings exclude the row.
@@ -113,7 +114,8 @@ impl RowPreview {
                     .iter()
                     .map(|header| format!("{}={}", Printable(&header.name), plain(header.value.as_ref(), VALUE_CHARS)))
                     .collect();
-                let (key, value) = (plain(key.as_ref(), VALUE_CHARS), plain(value.as_ref(), VALUE_CHARS));
+                let key = plain(key.as_ref(), VALUE_CHARS);
+                let value = plain(value.as_ref(), VALUE_CHARS);
                 let partition = self.partition.map(|partition| format!(" [{partition}]")).unwrap_or_default();
                 format!("{topic}{partition}  {key}  {}  {value}\n", headers.join(" "))
             }
@@ -129,7 +131,9 @@ impl RowPreview {
                 let text = |bytes: &Option<Bytes>| json!(StoredText::of(bytes.as_deref()));
                 let headers: Map<_, _> =
                     headers.iter().map(|header| (header.name.to_string(), text(&header.value))).collect();
-                json!({ "fate": "publish", "topic": **topic, "key": text(key), "headers": headers, "value": text(value) })
+                json!({
+                    "fate": "publish", "topic": **topic, "key": text(key), "headers": headers, "value": text(value),
+                })
             }
             RoutingOutcome::Skip { reason, row } => json!({ "fate": "skip", "reason": reason, "row": raw(row) }),
             RoutingOutcome::Poison { poison, row } => {

@@ -16,6 +16,7 @@ pub struct Terminal {
     pub is_unicode: bool,
 }
 
+/// The emphasis and color of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineStyle {
     Plain,
@@ -25,6 +26,7 @@ pub enum LineStyle {
     Bad,
 }
 
+/// One line of the screen.
 pub struct StyledLine {
     pub text: String,
     pub style: LineStyle,
@@ -38,7 +40,7 @@ const CHART_WIDTH: usize = 60;
 /// Returns as many lines as fit, with the most important first. `latest` is `None` until the first request has
 /// finished.
 pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> {
-    let mut page = Page { terminal, lines: Vec::new() };
+    let mut page = ScreenBuilder { terminal, lines: Vec::new() };
     match latest {
         None => page.add(LineStyle::Heading, "walpost: connecting to the relay"),
         Some(Ok(answer)) => page.relay(&answer.status, &answer.from),
@@ -55,12 +57,13 @@ pub fn of(latest: Option<&StatusResult>, terminal: Terminal) -> Vec<StyledLine> 
     page.lines
 }
 
-struct Page {
+/// Collects the lines of one screen, and fits them to the terminal's width.
+struct ScreenBuilder {
     terminal: Terminal,
     lines: Vec<StyledLine>,
 }
 
-impl Page {
+impl ScreenBuilder {
     /// Adds one line, truncated to the terminal's width and without control characters.
     fn add(&mut self, style: LineStyle, text: &str) {
         let is_unicode = self.terminal.is_unicode;
@@ -85,7 +88,8 @@ impl Page {
     /// Adds `text` after `prefix`, wrapped at spaces. Continuation lines are indented, unless the terminal is too
     /// narrow.
     fn hanging(&mut self, style: LineStyle, prefix: &str, text: &str) {
-        let (width, mut line) = (self.terminal.width.max(1), prefix.chars().collect::<Vec<_>>());
+        let width = self.terminal.width.max(1);
+        let mut line = prefix.chars().collect::<Vec<_>>();
         let indent = if line.len() <= width / 2 { line.len() } else { 0 };
         let mut separator = None;
         for word in text.split_whitespace() {
@@ -117,7 +121,8 @@ impl Page {
         self.add(LineStyle::Plain, "");
         for answer in summaries(status) {
             let style = if answer.alarming { LineStyle::Bad } else { LineStyle::Plain };
-            let (mark, detail) = (if answer.alarming { "! " } else { "  " }, answer.detail.replace('`', ""));
+            let mark = if answer.alarming { "! " } else { "  " };
+            let detail = answer.detail.replace('`', "");
             self.hanging(style, &format!("{mark}{:LABEL_WIDTH$}{:VALUE_WIDTH$} ", answer.label, answer.value), &detail);
         }
         if let Some(recent) = &status.recent {
@@ -171,7 +176,8 @@ impl Page {
         for topic in &recent.topics {
             let style = if topic.failed > 0 { LineStyle::Bad } else { LineStyle::Plain };
             let rate = topic.published_per_second.map(human_rate).unwrap_or_default();
-            let (published, failed) = (human_count(topic.published), human_count(topic.failed));
+            let published = human_count(topic.published);
+            let failed = human_count(topic.failed);
             self.add(style, &format!("{rate:>12} {published:>14} {failed:>8}  {}", topic.name));
         }
     }

@@ -80,7 +80,8 @@ impl Import<'_> {
         }
         if routing.is_none() && !transforms.is_empty() {
             let why = format!(
-                "no EventRouter applies to the rows of {table}, so they are published as change events; name the outbox table with --table"
+                "no EventRouter applies to the rows of {table}, so they are published as change events; name the \
+                 outbox table with --table"
             );
             self.refuse("transforms", why);
         }
@@ -103,7 +104,8 @@ impl Import<'_> {
                 match routing.map(|routing| &routing.topic) {
                     None => Some(pattern.is_match(&self.change_topic(table))),
                     Some(topic) if !topic.contains('{') => Some(pattern.is_match(topic)),
-                    // The topic depends on the row. Only a pattern for all topics, or for Debezium's own, has a certain result.
+                    // The topic depends on the row. Only a pattern for all topics, or for Debezium's own, has a certain
+                    // result.
                     Some(topic)
                         if literal_around_group(&text)
                             .is_some_and(|it| topic.starts_with(&it.0) && topic.ends_with(&it.2)) =>
@@ -148,8 +150,12 @@ impl Import<'_> {
             ["auth", "secret", "password", "token", "key"].iter().any(|it| name.to_lowercase().contains(it))
         };
         if let Some((name, _)) = header.as_ref().filter(|(name, _)| is_credential(name)) {
-            let (name, origin) = (word(name), self.options.name(&key));
-            self.out.step(format!("Set WALPOST_HEADERS_FIXED to all fixed headers, including {name}=VALUE ({origin}), which may be a secret."));
+            let name = word(name);
+            let origin = self.options.name(&key);
+            self.out.step(format!(
+                "Set WALPOST_HEADERS_FIXED to all fixed headers, including {name}=VALUE ({origin}), which may be a \
+                 secret."
+            ));
             return None;
         }
         // Kafka Connect parses the literal, and reformats fractions, times and JSON.
@@ -159,7 +165,11 @@ impl Import<'_> {
                 || text.starts_with(|first: char| first.is_alphabetic() || "/_".contains(first)) && text != "null"
         };
         if !header.as_ref().is_some_and(|(_, value)| is_kept(value)) {
-            self.refuse(&key, "Kafka Connect rewrites such a value; remove the transformation, and set headers.fixed to the value that the records actually have");
+            self.refuse(
+                &key,
+                "Kafka Connect rewrites such a value; remove the transformation, and set headers.fixed to the value \
+                 that the records actually have",
+            );
         }
         header
     }
@@ -167,7 +177,8 @@ impl Import<'_> {
     pub(super) fn note_tracing(&mut self, key: &str) {
         self.options.take(key);
         self.out.differs(format!(
-            "{}: walpost does not add a tracing header. Publish a traceparent column with headers.columns, and set traces.endpoint to export spans.",
+            "{}: walpost does not add a tracing header. Publish a traceparent column with headers.columns, and set \
+             traces.endpoint to export spans.",
             self.options.name(key)
         ));
     }

@@ -4,16 +4,17 @@ use super::Import;
 use super::output::word;
 use crate::config::Converter;
 
-const NO_REGISTRY: &str = "which walpost does not support. If the application stores the encoded bytes in a bytea column, see columns.schema_id";
+const NO_REGISTRY: &str = "which walpost does not support. If the application stores the encoded bytes in a bytea \
+    column, see columns.schema_id";
 
 /// The converters that the routing depends on.
-pub(super) struct Formats {
+pub(super) struct RecordFormats {
     pub value: Converter,
     pub headers: Converter,
 }
 
 impl Import<'_> {
-    pub(super) fn converters(&mut self, has_envelope: bool) -> Formats {
+    pub(super) fn converters(&mut self, has_envelope: bool) -> RecordFormats {
         let [_, value, headers] = [("key", "key"), ("value", "value"), ("header", "headers")].map(|(part, setting)| {
             let mut origins = Vec::new();
             let converter = match self.options.is_server {
@@ -44,7 +45,7 @@ impl Import<'_> {
                 self.set(&format!("connect.{setting}"), mode, &[key]);
             }
         }
-        Formats { value, headers }
+        RecordFormats { value, headers }
     }
 
     fn connect_converter(&mut self, part: &str, has_envelope: bool, origins: &mut Vec<String>) -> Converter {
@@ -62,7 +63,9 @@ impl Import<'_> {
                 Some(worker) => self.options.inherit(worker, &key, &key),
                 None if part == "header" => {}
                 None => self.out.assume(format!(
-                    "The connector uses its worker's {key}. walpost assumes JsonConverter with schemas, which is the default of Kafka Connect. If the worker uses another converter, the records will differ, so import again with --worker FILE."
+                    "The connector uses its worker's {key}. walpost assumes JsonConverter with schemas, which is the \
+                     default of Kafka Connect. If the worker uses another converter, the records will differ, so \
+                     import again with --worker FILE."
                 )),
             }
         }

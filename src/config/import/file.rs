@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use crate::config::written;
+use crate::config::normalize;
 
 mod json;
 mod properties;
@@ -36,7 +36,7 @@ pub(super) fn read(path: &Path, parse: fn(&str) -> Result<Properties, String>) -
         if input.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
             return Err(io::Error::other("it is larger than 1 MiB, so it cannot be a connector's configuration"));
         }
-        written::decode(bytes)
+        normalize::decode(bytes)
     };
     let parsed = text().map_err(|error| error.to_string()).and_then(|text| parse(&text));
     parsed.map_err(|problem| FileError { path: path.to_owned(), problem })
@@ -56,7 +56,8 @@ pub(super) fn connector(text: &str) -> Result<Properties, String> {
             return Err("it defines several connectors; put the outbox connector into a separate file".to_owned());
         }
     }
-    let expected = "it has no option connector.class; the file must be a connector in the JSON or properties format of Kafka Connect, a Strimzi KafkaConnector, or the application.properties of Debezium Server";
+    let expected = "it has no option connector.class; the file must be a connector in the JSON or properties format of \
+        Kafka Connect, a Strimzi KafkaConnector, or the application.properties of Debezium Server";
     flatten(found.pop().ok_or(expected)?)
 }
 
@@ -79,13 +80,14 @@ pub(super) fn worker(text: &str) -> Result<Properties, String> {
             return flatten(options);
         }
     }
-    Err("it has neither bootstrap.servers nor a converter, or it is a connector's file; --worker expects the properties of a Kafka Connect worker or a Strimzi KafkaConnect"
+    Err("it has neither bootstrap.servers nor a converter, or it is a connector's file; --worker expects the \
+        properties of a Kafka Connect worker or a Strimzi KafkaConnect"
         .to_owned())
 }
 
 /// Parses the file, and detects its format from the first line that is not a comment.
 fn documents(text: &str) -> Result<Vec<Value>, String> {
-    let text = written::trim(text).replace("\r\n", "\n").replace('\r', "\n");
+    let text = normalize::trim(text).replace("\r\n", "\n").replace('\r', "\n");
     // This removes the fences of a code block that was copied from Markdown.
     let text = Vec::from_iter(text.lines().map(|line| if line.starts_with("```") { "" } else { line })).join("\n");
     if text.contains('\0') {

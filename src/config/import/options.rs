@@ -14,12 +14,14 @@ const SERVER_PREFIXES: [(&str, &str); 4] = [
 /// The profile of Quarkus under which Debezium Server runs.
 const SERVER_PROFILE: &str = "%prod.";
 
+/// The options of a connector or a worker.
 #[derive(Clone)]
-pub(super) struct Options {
+pub(super) struct ConnectorOptions {
     entries: BTreeMap<String, OptionEntry>,
     pub is_server: bool,
 }
 
+/// The value of one option, and whether the translation has handled it.
 #[derive(Clone)]
 struct OptionEntry {
     /// The name in the file.
@@ -28,8 +30,8 @@ struct OptionEntry {
     is_taken: bool,
 }
 
-impl Options {
-    pub fn of_connector(properties: Properties) -> Options {
+impl ConnectorOptions {
+    pub fn of_connector(properties: Properties) -> ConnectorOptions {
         let is_server = !properties.contains_key("connector.class");
         let (of_profile, others): (Vec<_>, Vec<_>) =
             properties.into_iter().partition(|(name, _)| name.starts_with(SERVER_PROFILE));
@@ -42,19 +44,19 @@ impl Options {
             let value = if is_server { value.replace("$$", "$").replace("\\$", "$") } else { value };
             (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false })
         };
-        Options { entries: others.into_iter().chain(of_profile).map(entry).collect(), is_server }
+        ConnectorOptions { entries: others.into_iter().chain(of_profile).map(entry).collect(), is_server }
     }
 
-    pub fn of_worker(properties: Properties) -> Options {
+    pub fn of_worker(properties: Properties) -> ConnectorOptions {
         let entry = |(key, value): (String, String)| {
             let name = format!("the worker's {key}");
             (key, OptionEntry { name, value: value.trim().to_owned(), is_taken: false })
         };
-        Options { entries: properties.into_iter().map(entry).collect(), is_server: false }
+        ConnectorOptions { entries: properties.into_iter().map(entry).collect(), is_server: false }
     }
 
     /// Copies the options with this prefix from `other`, under a new prefix, unless they are set already.
-    pub fn inherit(&mut self, other: &Options, prefix: &str, new_prefix: &str) {
+    pub fn inherit(&mut self, other: &ConnectorOptions, prefix: &str, new_prefix: &str) {
         for (key, entry) in &other.entries {
             if let Some(rest) = key.strip_prefix(prefix) {
                 self.entries.entry(format!("{new_prefix}{rest}")).or_insert_with(|| entry.clone());

@@ -10,7 +10,10 @@ use crate::config::Environment;
 
 /// Matches `${...}`, `{{...}}` and `__NAME__` anywhere, and `$NAME`, `%NAME%` and `<name>` as a whole value.
 static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| {
-    let pattern = r"\$\{([^}]*)\}|\{\{[^}]*\}\}|__([A-Z][A-Z0-9_]*[A-Z0-9])__|^\$([A-Z][A-Z0-9_]*)$|^%([A-Z][A-Z0-9_]*)%$|^<[^<>]*>$";
+    let pattern = concat!(
+        r"\$\{([^}]*)\}|\{\{[^}]*\}\}|__([A-Z][A-Z0-9_]*[A-Z0-9])__",
+        r"|^\$([A-Z][A-Z0-9_]*)$|^%([A-Z][A-Z0-9_]*)%$|^<[^<>]*>$",
+    );
     Regex::new(pattern).expect("the pattern is valid")
 });
 
@@ -68,7 +71,8 @@ fn is_variable(name: &str) -> bool {
 }
 
 pub(super) fn parts(text: &str) -> Vec<ValuePart<'_>> {
-    let (mut parts, mut end) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut end = 0;
     for captures in PLACEHOLDER.captures_iter(text) {
         let Some(whole) = captures.get(0) else { continue };
         parts.extend((whole.start() > end).then(|| ValuePart::Text(&text[end..whole.start()])));

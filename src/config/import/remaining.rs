@@ -11,15 +11,15 @@ const OF_CHANGE_EVENTS: &str = "this affects only change events, which the event
 const UNNECESSARY: &[(&str, &str)] = &[
     (
         OF_THE_PLATFORM,
-        "name tasks.max tasks.max.enforce connector.plugin.version config.action.reload config.providers config.providers. offset. \
-         offsets. exactly.once.support transaction.boundary transaction.boundary. quarkus. debezium. log. custom. openlineage. \
-         statistics. notification. guardrail. executor. internal. memory.management. topic.creation. admin.override. \
-         consumer.override. signal. read.only",
+        "name tasks.max tasks.max.enforce connector.plugin.version config.action.reload config.providers \
+         config.providers. offset. offsets. exactly.once.support transaction.boundary transaction.boundary. quarkus. \
+         debezium. log. custom. openlineage. statistics. notification. guardrail. executor. internal. \
+         memory.management. topic.creation. admin.override. consumer.override. signal. read.only",
     ),
     (
         OF_THE_SLOT,
-        "plugin.name slot. publication. publish.via.partition.root replica.identity.autoset.values status.update.interval.ms lsn. \
-         flush.lsn.source xmin.fetch.interval.ms schema.refresh.mode",
+        "plugin.name slot. publication. publish.via.partition.root replica.identity.autoset.values \
+         status.update.interval.ms lsn. flush.lsn.source xmin.fetch.interval.ms schema.refresh.mode",
     ),
     ("walpost keeps no schema history", "schema.history. database.history database.history. include.schema.changes"),
     ("walpost advances an idle slot without heartbeats", "heartbeat. topic.heartbeat."),
@@ -34,10 +34,11 @@ const UNNECESSARY: &[(&str, &str)] = &[
     ("walpost logs and parks a row that cannot be sent", "errors. event.processing. event.converting."),
     (
         OF_CHANGE_EVENTS,
-        "topic.prefix topic.delimiter topic.naming.strategy topic.transaction tombstones.on.delete message.key.columns sourceinfo. \
-         skip.messages.without.change unavailable.value.placeholder toasted.value.placeholder transaction.metadata.factory \
-         table.ignore.builtin provide.transaction.metadata extended.headers.enabled skipped.operations truncate.handling.mode \
-         field.name.adjustment.mode schema.name.adjustment.mode include.schema.comments message.prefix.",
+        "topic.prefix topic.delimiter topic.naming.strategy topic.transaction tombstones.on.delete message.key.columns \
+         sourceinfo. skip.messages.without.change unavailable.value.placeholder toasted.value.placeholder \
+         transaction.metadata.factory table.ignore.builtin provide.transaction.metadata extended.headers.enabled \
+         skipped.operations truncate.handling.mode field.name.adjustment.mode schema.name.adjustment.mode \
+         include.schema.comments message.prefix.",
     ),
     ("this configures only the JDBC connection of the connector", "database. driver."),
     (

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::Import;
 use super::chain::literal_around_group;
-use super::converters::Formats;
+use super::converters::RecordFormats;
 use super::output::word;
 use super::references::{self, ValuePart};
 use crate::config::Converter;
@@ -88,7 +88,8 @@ impl Import<'_> {
         };
         for entry in self.list(&key(PLACEMENT)) {
             let parts: Vec<&str> = entry.split(':').map(str::trim).collect();
-            let (column, name) = (parts[0].to_owned(), (*parts.get(2).unwrap_or(&parts[0])).to_owned());
+            let column = parts[0].to_owned();
+            let name = (*parts.get(2).unwrap_or(&parts[0])).to_owned();
             match parts
                 .get(1)
                 .filter(|_| parts.len() <= 3 && !parts.contains(&""))
@@ -122,7 +123,8 @@ impl Import<'_> {
             );
             return topic.to_owned();
         };
-        let (mut template, mut end) = (String::new(), 0);
+        let mut template = String::new();
+        let mut end = 0;
         for captures in GROUP.captures_iter(&replacement) {
             let (Some(whole), Some(name)) = (captures.get(0), captures.get(1).or(captures.get(2))) else { continue };
             template += &self.topic_text(&keys[1], &replacement[end..whole.start()]);
@@ -154,7 +156,8 @@ impl Import<'_> {
                 ValuePart::Reference(reference) => match &reference.variable {
                     Some(variable) => {
                         self.out.step(format!(
-                            "Set the variable {variable} to the value that it has for the connector, because the topic name contains it."
+                            "Set the variable {variable} to the value that it has for the connector, because the topic \
+                             name contains it."
                         ));
                         template += &format!("{{env:{variable}}}");
                     }
@@ -166,7 +169,7 @@ impl Import<'_> {
         template
     }
 
-    pub(super) fn write_routing(&mut self, routing: Routing, formats: &Formats) {
+    pub(super) fn write_routing(&mut self, routing: Routing, formats: &RecordFormats) {
         let key = |name: &str| format!("{}{name}", routing.prefix);
         self.set("preset", "event-router", &["transforms", &key("type")]);
         self.set("on_null_key", "allow", &[]);
@@ -207,14 +210,17 @@ impl Import<'_> {
         self.other_router_options(&routing, formats);
     }
 
-    fn write_headers(&mut self, routing: &Routing, formats: &Formats) {
+    fn write_headers(&mut self, routing: &Routing, formats: &RecordFormats) {
         let origins = Vec::from_iter(routing.header_origins.iter().map(String::as_str));
         let mut names: Vec<&str> = Vec::new();
         for (name, _) in routing.headers.iter().chain(&routing.fixed_headers) {
             if names.contains(&name.as_str()) {
                 self.refuse(
                     origins[0],
-                    format!("the header {} is written twice, but walpost writes each header name only once", word(name)),
+                    format!(
+                        "the header {} is written twice, but walpost writes each header name only once",
+                        word(name)
+                    ),
                 );
             }
             names.push(name);
@@ -246,7 +252,8 @@ impl Import<'_> {
             if formats.headers == Converter::JsonWithSchema {
                 self.refuse(
                     "header.converter",
-                    "walpost does not write a schema for an inserted header; set headers.fixed to the value that the records actually have",
+                    "walpost does not write a schema for an inserted header; set headers.fixed to the value that the \
+                     records actually have",
                 );
             }
             let fixed = routing.fixed_headers.iter().map(|(name, text)| (name.clone(), Value::from(value(text))));
@@ -254,13 +261,14 @@ impl Import<'_> {
         }
     }
 
-    fn other_router_options(&mut self, routing: &Routing, formats: &Formats) {
+    fn other_router_options(&mut self, routing: &Routing, formats: &RecordFormats) {
         let key = |name: &str| format!("{}{name}", routing.prefix);
         let names_schema = !routing.envelope.is_empty() && formats.value == Converter::JsonWithSchema;
         if names_schema && let Some(prefix) = self.topic_prefix() {
             self.options.take("topic.prefix");
             self.set("connect.schema_prefix", prefix, &["topic.prefix"]);
-            let text = "The name of the envelope's schema contains each row's own aggregate type, whereas Debezium reuses the name from an earlier row.";
+            let text = "The name of the envelope's schema contains each row's own aggregate type, whereas Debezium \
+                reuses the name from an earlier row.";
             self.out.differs(text.to_owned());
         }
         for option in [key("table.field.event.schema.version"), "schema.name.adjustment.mode".to_owned()] {

@@ -16,7 +16,9 @@ const SHARED_PROPERTIES: [&str; 4] = ["security.protocol", "sasl.mechanism", "co
 
 impl Import<'_> {
     pub(super) fn connect_to_postgres(&mut self) {
-        let (mut url, mut origins, mut is_literal) = ("postgres://".to_owned(), Vec::new(), true);
+        let mut url = "postgres://".to_owned();
+        let mut origins = Vec::new();
+        let mut is_literal = true;
         for (key, before, after) in [
             ("database.user", "", "@"),
             ("database.hostname", "", ""),
@@ -69,7 +71,9 @@ impl Import<'_> {
             );
         }
         if self.options.take("database.sslpassword").is_some() {
-            self.out.step("Add sslpassword to the connection string in WALPOST_DATABASE_URL (database.sslpassword).".to_owned());
+            self.out.step(
+                "Add sslpassword to the connection string in WALPOST_DATABASE_URL (database.sslpassword).".to_owned(),
+            );
         }
         let slot = self.options.take("slot.name").unwrap_or_else(|| "debezium".to_owned());
         let slot = if references::first(&slot).is_some() { "SLOT" } else { word(&slot) };
@@ -145,20 +149,22 @@ impl Import<'_> {
 
     fn producer_option(&mut self, key: &str) {
         let Some(value) = self.options.take(key) else { return };
-        let (property, name) = (&key[PRODUCER.len()..], self.options.name(key));
+        let property = &key[PRODUCER.len()..];
+        let name = self.options.name(key);
         match property {
             "partitioner.class" if !value.ends_with(".DefaultPartitioner") => {
                 self.refuse(
                     key,
-                    "walpost cannot run a Java partitioner; remove the option if route.partitioner selects the same hash function",
+                    "walpost cannot run a Java partitioner; remove the option if route.partitioner selects the same \
+                     hash function",
                 );
             }
             "partitioner.ignore.keys" if value != "false" => {
                 self.refuse(key, "walpost always chooses the partition by the key")
             }
-            "interceptor.classes" => {
-                self.out.differs(format!("{name}: walpost does not run interceptors, so it does not write the headers that they add."))
-            }
+            "interceptor.classes" => self.out.differs(format!(
+                "{name}: walpost does not run interceptors, so it does not write the headers that they add."
+            )),
             "key.serializer" | "value.serializer"
                 if !value.ends_with(".StringSerializer") && !value.ends_with(".ByteArraySerializer") =>
             {
@@ -166,10 +172,14 @@ impl Import<'_> {
             }
             "sasl.mechanism" if value == "AWS_MSK_IAM" => self.set("kafka.aws_iam", true, &[key]),
             "sasl.jaas.config" | "sasl.client.callback.handler.class" if value.contains("software.amazon.msk") => {
-                self.out.step(format!("Give walpost the AWS credentials from {name}, as described in docs/install.md#aws."));
+                self.out.step(format!(
+                    "Give walpost the AWS credentials from {name}, as described in docs/install.md#aws."
+                ));
             }
             "sasl.mechanism" if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&value.as_str()) => {
-                self.out.step(format!("Configure the Kafka login as described in docs/install.md#logins-with-cloud-identities ({name})."));
+                self.out.step(format!(
+                    "Configure the Kafka login as described in docs/install.md#logins-with-cloud-identities ({name})."
+                ));
             }
             _ if SHARED_PROPERTIES.contains(&property) && references::first(&value).is_some() => {
                 self.out.step(format!("Set {} for {name}.", kafka::variable(property)));
@@ -187,7 +197,10 @@ impl Import<'_> {
                     "Configure the equivalent of {name} in [kafka.properties], as described in docs/security.md#kafka."
                 ));
             }
-            _ => self.not_needed(key, "walpost has its own producer, which waits for all in-sync replicas and preserves the order"),
+            _ => self.not_needed(
+                key,
+                "walpost has its own producer, which waits for all in-sync replicas and preserves the order",
+            ),
         }
     }
 
@@ -203,8 +216,8 @@ impl Import<'_> {
             let options = self.options.remaining("topic.creation.");
             options.iter().for_each(|key| _ = self.options.take(key));
             self.set("topics.create", "never", &Vec::from_iter(keys.iter().chain(&options).map(String::as_str)));
-            let text =
-                "Create new topics yourself, because walpost can create topics only with one explicit number of partitions for all of them.";
+            let text = "Create new topics yourself, because walpost can create topics only with one explicit number of \
+                partitions for all of them.";
             return self.out.step(text.to_owned());
         };
         let shape = [("partitions", partitions), ("replication", replication)];

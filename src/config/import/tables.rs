@@ -37,7 +37,8 @@ impl Import<'_> {
         let mut outboxes: Vec<(TableName, Routing)> = Vec::new();
         for (table, columns) in self.captured(key, source)? {
             if self.is_own_table(&table) {
-                self.out.differs(format!("{table} is used by Debezium itself, so walpost does not publish its changes."));
+                self.out
+                    .differs(format!("{table} is used by Debezium itself, so walpost does not publish its changes."));
                 continue;
             }
             let Some(mut routing) = self.follow_chain(&transforms, &table) else { continue };
@@ -62,7 +63,7 @@ impl Import<'_> {
                     "import each table with --table, and put the settings that differ into [tables.\"schema.name\"]";
                 self.refuse("transforms", format!("{first} and {table} are routed differently; {remedy}"));
             }
-            self.out.further_tables.push(table.to_string());
+            self.out.additional_tables.push(table.to_string());
         }
         Ok(Some(routing))
     }
@@ -86,7 +87,8 @@ impl Import<'_> {
                     patterns.is_empty() || matches(&patterns, &format!("{}.{}", it.schema, it.name))
                 };
                 self.out.assume(
-                    "The file lists only the outbox tables that exist now. Add a section for each table that is created later."
+                    "The file lists only the outbox tables that exist now. Add a section for each table that is \
+                     created later."
                         .to_owned(),
                 );
                 let name = |it: &CatalogTable| TableName { schema: Some(it.schema.clone()), name: it.name.clone() };
@@ -97,7 +99,8 @@ impl Import<'_> {
         let [excluded, schemas, excluded_schemas] = FILTERS.map(|key| self.patterns(key));
         let mut seen = Vec::new();
         tables.retain(|(table, _)| {
-            let (schema, name) = (table.schema.as_deref().unwrap_or_default(), dotted(table));
+            let schema = table.schema.as_deref().unwrap_or_default();
+            let name = dotted(table);
             let is_captured = (schemas.is_empty() || matches(&schemas, schema))
                 && !matches(&excluded_schemas, schema)
                 && !matches(&excluded, &name)
@@ -123,7 +126,8 @@ impl Import<'_> {
                 self.refuse(key, "it excludes a column that the event router needs, so Debezium's task fails too");
             } else if is_changed {
                 self.out.assume(format!(
-                    "{} excludes a column of the additional field placement, so walpost does not publish that column either.",
+                    "{} excludes a column of the additional field placement, so walpost does not publish that column \
+                     either.",
                     self.options.name(key)
                 ));
             } else {
@@ -167,6 +171,7 @@ impl Import<'_> {
     }
 }
 
+/// A table that the connector captures, with its columns if they are known.
 type CapturedTable<'a> = (TableName, Option<&'a [String]>);
 
 /// Returns the name as Debezium writes it, without quotes.

@@ -79,11 +79,19 @@ fn every_form_of_one_connector_gives_the_same_file() {
 
 #[test]
 fn every_option_is_named_and_no_secret_is_copied() {
-    let more = "database.sslpassword=hunter2\nproducer.override.sasl.jaas.config=Module required password=\"hunter2\";\n\
-                producer.override.ssl.keystore.password=hunter2\nschema.history.internal.producer.sasl.jaas.config=hunter2\n\
-                unknown.option=hunter2\ntransforms.unused.secret=hunter2\nslot.name=mine\nheartbeat.action.query=select 'hunter2'\n\
-                key.converter.schemas.enable=false\nerrors.tolerance=all\ntopic.creation.default.partitions=3\n\
-                topic.creation.default.replication.factor=2\ntopic.creation.default.cleanup.policy=compact,delete\n";
+    let more = "database.sslpassword=hunter2\n\
+        producer.override.sasl.jaas.config=Module required password=\"hunter2\";\n\
+        producer.override.ssl.keystore.password=hunter2\n\
+        schema.history.internal.producer.sasl.jaas.config=hunter2\n\
+        unknown.option=hunter2\n\
+        transforms.unused.secret=hunter2\n\
+        slot.name=mine\n\
+        heartbeat.action.query=select 'hunter2'\n\
+        key.converter.schemas.enable=false\n\
+        errors.tolerance=all\n\
+        topic.creation.default.partitions=3\n\
+        topic.creation.default.replication.factor=2\n\
+        topic.creation.default.cleanup.policy=compact,delete\n";
     for password in
         ["hunter2", "${env:DB_PASSWORD}", "${DB_PASSWORD:hunter2}", "${file:/hunter2:x}", "hun${ter2}", "$HUNTER2"]
     {
@@ -114,13 +122,17 @@ fn a_converter_takes_its_options_from_the_file_that_names_it() {
     assert!(import(&properties("")).unwrap().contains("--worker"));
     for worker in [
         format!(
-            "bootstrap.servers=k:1\nkey.converter.schemas.enable=false\nvalue.converter={json}\nvalue.converter.schemas.enable=false"
+            "bootstrap.servers=k:1\nkey.converter.schemas.enable=false\nvalue.converter={json}\n\
+             value.converter.schemas.enable=false"
         ),
         format!(
-            "CONNECT_BOOTSTRAP_SERVERS=k:1\nCONNECT_VALUE_CONVERTER={json}\nCONNECT_VALUE_CONVERTER_SCHEMAS_ENABLE=false"
+            "CONNECT_BOOTSTRAP_SERVERS=k:1\nCONNECT_VALUE_CONVERTER={json}\n\
+             CONNECT_VALUE_CONVERTER_SCHEMAS_ENABLE=false"
         ),
         format!(
-            "kind: KafkaConnect\nspec:\n  bootstrapServers: k:1\n  config:\n    value.converter: {json}\n    value.converter.schemas.enable: false"
+            "kind: KafkaConnect\n\
+             spec:\n  bootstrapServers: k:1\n  config:\n    value.converter: {json}\n    \
+             value.converter.schemas.enable: false"
         ),
     ] {
         let config =
@@ -149,10 +161,18 @@ fn debezium_server_has_its_own_names_and_defaults() {
 fn further_transformations_shape_the_topic_and_the_headers() {
     let config = settings(
         &import(&properties(
-            "table.include.list=a.outbox,b\\\\.Outbox,a.noise\ntransforms=drop,o,rename,add\ntransforms.drop.type=x.Filter\n\
-             transforms.drop.predicate=noise\npredicates.noise.type=x.TopicNameMatches\npredicates.noise.pattern=shop.a.no.*\n\
-             transforms.rename.type=x.RegexRouter\ntransforms.rename.regex=shop\\\\.(.*)\ntransforms.rename.replacement=${STAGE}-$1\n\
-             transforms.add.type=x.InsertHeader\ntransforms.add.header=origin\ntransforms.add.value.literal=cdc\n\
+            "table.include.list=a.outbox,b\\\\.Outbox,a.noise\n\
+             transforms=drop,o,rename,add\n\
+             transforms.drop.type=x.Filter\n\
+             transforms.drop.predicate=noise\n\
+             predicates.noise.type=x.TopicNameMatches\n\
+             predicates.noise.pattern=shop.a.no.*\n\
+             transforms.rename.type=x.RegexRouter\n\
+             transforms.rename.regex=shop\\\\.(.*)\n\
+             transforms.rename.replacement=${STAGE}-$1\n\
+             transforms.add.type=x.InsertHeader\n\
+             transforms.add.header=origin\n\
+             transforms.add.value.literal=cdc\n\
              transforms.o.table.fields.additional.placement=type:header:kind, at:envelope",
         ))
         .unwrap(),
@@ -169,9 +189,13 @@ fn further_transformations_shape_the_topic_and_the_headers() {
 #[test]
 fn an_excluded_column_and_a_credential_in_a_header_are_not_carried_over() {
     let toml = import(&properties(
-        "transforms.o.table.fields.additional.placement=kept:header,hidden:header\ncolumn.exclude.list=public.outbox.hidden\n\
-         transforms.o.table.field.additional.missing=ignore\ntransforms=o,add\ntransforms.add.type=x.InsertHeader\n\
-         transforms.add.header=Authorization\ntransforms.add.value.literal=Bearer hunter2",
+        "transforms.o.table.fields.additional.placement=kept:header,hidden:header\n\
+         column.exclude.list=public.outbox.hidden\n\
+         transforms.o.table.field.additional.missing=ignore\n\
+         transforms=o,add\n\
+         transforms.add.type=x.InsertHeader\n\
+         transforms.add.header=Authorization\n\
+         transforms.add.value.literal=Bearer hunter2",
     ))
     .unwrap();
     assert_eq!(Vec::from_iter(settings(&toml).headers.columns.into_keys()), ["kept"]);
@@ -229,7 +253,8 @@ proptest! {
     fn any_option_is_refused_or_gives_valid_toml(
         name in proptest::sample::select(vec![
             "database.user", "slot.name", "table.include.list", "transforms", "transforms.o.route.topic.regex",
-            "transforms.o.route.topic.replacement", "transforms.o.table.fields.additional.placement", "key.converter", "",
+            "transforms.o.route.topic.replacement", "transforms.o.table.fields.additional.placement",
+            "key.converter", "",
         ]),
         text in "[a.:,$\\{\\}()*\"\\\\\n\u{1b}é ]{0,12}|a:header:\\PC{1,4}",
     ) {

@@ -1,6 +1,6 @@
 //! Explains the properties that only the Java client and its related programs have.
 
-use crate::config::written::fold;
+use crate::config::normalize::fold;
 
 /// The properties for which there is specific advice.
 const INSTEAD: &[(&str, &str)] = &[
@@ -32,19 +32,21 @@ const INSTEAD: &[(&str, &str)] = &[
     ("basic.auth.user.info", "walpost does not contact a schema registry, so remove it"),
     (
         "schema.registry.url",
-        "walpost does not contact a schema registry; use columns.schema_id to name a column that contains the schema id",
+        "walpost does not contact a schema registry; use columns.schema_id to name a column that contains the schema \
+         id",
     ),
 ];
 
 /// The properties that have no equivalent in librdkafka.
 const ALONE: &str = "
-    auto.register.schemas interceptor.classes metadata.max.idle.ms metric.reporters metrics.num.samples metrics.recording.level
-    metrics.sample.window.ms partitioner.adaptive.partitioning.enable partitioner.availability.timeout.ms
-    sasl.kerberos.ticket.renew.jitter sasl.kerberos.ticket.renew.window.factor sasl.login.class sasl.login.connect.timeout.ms
-    sasl.login.read.timeout.ms sasl.login.refresh.buffer.seconds sasl.login.refresh.min.period.seconds
-    sasl.login.refresh.window.factor sasl.login.refresh.window.jitter sasl.login.retry.backoff.max.ms sasl.login.retry.backoff.ms
-    sasl.oauthbearer.jwks.endpoint.url security.providers socket.connection.setup.timeout.max.ms ssl.engine.factory.class
-    ssl.keymanager.algorithm ssl.provider ssl.secure.random.implementation ssl.trustmanager.algorithm transaction.two.phase.commit.enable
+    auto.register.schemas interceptor.classes metadata.max.idle.ms metric.reporters metrics.num.samples
+    metrics.recording.level metrics.sample.window.ms partitioner.adaptive.partitioning.enable
+    partitioner.availability.timeout.ms sasl.kerberos.ticket.renew.jitter sasl.kerberos.ticket.renew.window.factor
+    sasl.login.class sasl.login.connect.timeout.ms sasl.login.read.timeout.ms sasl.login.refresh.buffer.seconds
+    sasl.login.refresh.min.period.seconds sasl.login.refresh.window.factor sasl.login.refresh.window.jitter
+    sasl.login.retry.backoff.max.ms sasl.login.retry.backoff.ms sasl.oauthbearer.jwks.endpoint.url security.providers
+    socket.connection.setup.timeout.max.ms ssl.engine.factory.class ssl.keymanager.algorithm ssl.provider
+    ssl.secure.random.implementation ssl.trustmanager.algorithm transaction.two.phase.commit.enable
 ";
 
 /// Returns the names of all these properties.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{PROTOCOL, is_secret};
 use crate::config::amounts::AmountKind;
-use crate::config::{redact, values, written};
+use crate::config::{normalize, redact, values};
 
 const SWITCHES: &str = "
     allow.auto.create.topics api.version.request delivery.report.only.error enable.gapless.guarantee enable.idempotence
@@ -21,8 +21,8 @@ const COUNTS: &str = "
 
 const PATHS: &str = "
     https.ca.location sasl.kerberos.keytab sasl.oauthbearer.assertion.file sasl.oauthbearer.assertion.jwt.template.file
-    sasl.oauthbearer.assertion.private.key.file ssl.ca.location ssl.certificate.location ssl.crl.location ssl.key.location
-    ssl.keystore.location
+    sasl.oauthbearer.assertion.private.key.file ssl.ca.location ssl.certificate.location ssl.crl.location
+    ssl.key.location ssl.keystore.location
 ";
 
 const CHOICES: &[(&str, &[&str])] = &[
@@ -45,10 +45,10 @@ pub(super) const MECHANISMS: &[&str] = &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-51
 /// Returns the normalized value, or the reason why it is invalid. `name` must be canonical.
 pub fn plain(name: &str, text: &str) -> Result<String, String> {
     if is_secret(name) {
-        let secret = not_empty(written::secret(text)?)?;
+        let secret = not_empty(normalize::secret(text)?)?;
         return if name.ends_with(".pem") { pem(name, &secret) } else { Ok(secret) };
     }
-    let text = written::clean(text);
+    let text = normalize::clean(text);
     if name.ends_with(".pem") {
         return pem(name, text);
     }
@@ -90,12 +90,14 @@ pub fn plain(name: &str, text: &str) -> Result<String, String> {
 }
 
 fn unsupported_mechanism(mechanism: &str) -> Option<&'static str> {
-    match written::fold(mechanism).as_str() {
+    match normalize::fold(mechanism).as_str() {
         "awsmskiam" => Some(
-            "walpost does not use the mechanism AWS_MSK_IAM; remove this property, and set kafka.aws_iam = true (WALPOST_KAFKA_AWS_IAM)",
+            "walpost does not use the mechanism AWS_MSK_IAM; remove this property, and set kafka.aws_iam = true \
+             (WALPOST_KAFKA_AWS_IAM)",
         ),
         "gssapi" | "kerberos" => Some(
-            "walpost does not support Kerberos (GSSAPI); use a listener with SCRAM-SHA-512, OAUTHBEARER or client certificates",
+            "walpost does not support Kerberos (GSSAPI); use a listener with SCRAM-SHA-512, OAUTHBEARER or client \
+             certificates",
         ),
         _ => None,
     }
@@ -129,15 +131,18 @@ pub fn is_probe(name: &str, text: &str) -> bool {
 fn path(text: &str) -> Result<String, String> {
     if text.contains("-----BEGIN") {
         return Err(
-            "must be a path, but is the contents of a PEM file; specify the path, or use the property that ends with .pem".to_owned()
+            "must be a path, but is the contents of a PEM file; specify the path, or use the property that ends with \
+             .pem"
+                .to_owned(),
         );
     }
-    let path = written::path(text, Path::new(""));
+    let path = normalize::path(text, Path::new(""));
     let extension = path.extension().map(|extension| extension.to_string_lossy().to_ascii_lowercase());
     if matches!(extension.as_deref(), Some("jks" | "truststore")) {
         let shown = redact::path(&path);
         return Err(format!(
-            "{shown} is a Java key store, but librdkafka accepts only PEM files, or a PKCS#12 file in ssl.keystore.location"
+            "{shown} is a Java key store, but librdkafka accepts only PEM files, or a PKCS#12 file in \
+             ssl.keystore.location"
         ));
     }
     Ok(path.to_string_lossy().into_owned())

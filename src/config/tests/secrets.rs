@@ -34,8 +34,15 @@ proptest! {
     fn no_problem_shows_a_secret(secret in "[A-Za-z0-9+/]{12,40}") {
         let url = format!("postgres://walpost:{secret}@h/d");
         let file = File::new(&format!(
-            "databse_url = \"{url}\"\n[postgres]\nurl = [\"{url}\"]\npasword = \"{secret}\"\n[kafka]\n\
-             sasl = \"{secret}\"\n[kafka.properties]\nsasl.pasword = \"{secret}\"\nsasl.password = {{ x = \"{secret}\" }}"
+            "databse_url = \"{url}\"\n\
+             [postgres]\n\
+             url = [\"{url}\"]\n\
+             pasword = \"{secret}\"\n\
+             [kafka]\n\
+             sasl = \"{secret}\"\n\
+             [kafka.properties]\n\
+             sasl.pasword = \"{secret}\"\n\
+             sasl.password = {{ x = \"{secret}\" }}"
         ));
         let mut given = file.given();
         given.settings.push(("kafka.brokers", "--brokers".to_owned(), Secret::new(&url)));

@@ -120,7 +120,7 @@ impl Mapping {
             }
             let configured = field.configured(columns);
             let required = match field {
-                Field::AggregateId => !columns.key_may_lack || !configured.is_empty(),
+                Field::AggregateId => !columns.key_optional || !configured.is_empty(),
                 Field::Payload => true,
                 Field::MessageId => {
                     configured.is_empty() && mapping.found(Field::Id).is_none() && columns.id.is_empty()
@@ -172,7 +172,7 @@ impl Mapping {
             _ => {
                 let config = config.of_table(&relation.schema, &relation.name);
                 let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
-                if mapping.found(Field::AggregateId).is_none() && !config.columns.key_may_lack {
+                if mapping.found(Field::AggregateId).is_none() && !config.columns.key_optional {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::AggregateId, Vec::new())]));
                 }

@@ -13,31 +13,33 @@ const NAME: &str = "kafka.rights";
 /// The name that stands for a future topic in requests. This topic is never created.
 pub const SAMPLE: &str = "walpost-doctor";
 
-struct Right {
+/// An ACL that walpost needs on its topics, with the consequence of lacking it.
+struct RequiredAcl {
     operation: &'static str,
     has: fn(&Rights) -> bool,
     outcome: Outcome,
     why: &'static str,
 }
 
-const RIGHTS: [Right; 3] = [
-    Right {
+const REQUIRED_ACLS: [RequiredAcl; 3] = [
+    RequiredAcl {
         operation: "Write",
         has: |rights| rights.write,
         outcome: Outcome::Fail,
         why: "the rows for these topics are blocked, and eventually block all later rows",
     },
-    Right {
+    RequiredAcl {
         operation: "Read",
         has: |rights| rights.read,
         outcome: Outcome::Warn,
         why: "after a crash, walpost cannot detect which rows are already published, so it publishes duplicates",
     },
-    Right {
+    RequiredAcl {
         operation: "DescribeConfigs",
         has: |rights| rights.describe_configs,
         outcome: Outcome::Warn,
-        why: "walpost cannot read the topics' limits, so it detects an oversized batch only when the broker rejects it, and cannot warn about too few replicas",
+        why: "walpost cannot read the topics' limits, so it detects an oversized batch only when the broker rejects \
+            it, and cannot warn about too few replicas",
     },
 ];
 
@@ -52,7 +54,7 @@ pub struct TopicPattern<'a> {
 /// Checks the ACLs on existing topics.
 pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<Check> {
     let commands = AdminCommands::new(config);
-    let lacks = |right: &Right| {
+    let lacks = |right: &RequiredAcl| {
         let lacking =
             topics.iter().filter(|(_, access)| matches!(access, TopicAccess::Exists(rights) if !(right.has)(rights)));
         let lacking: Vec<&str> = lacking.map(|(topic, _)| &**topic).collect();
@@ -65,7 +67,7 @@ pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>,
             remedy: commands.grant(&[right.operation], names.prefix, !names.is_literal),
         })
     };
-    RIGHTS.iter().filter_map(lacks).collect()
+    REQUIRED_ACLS.iter().filter_map(lacks).collect()
 }
 
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
@@ -75,7 +77,10 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         Check::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },
-            format!("walpost's principal lacks the ACL Describe on every topic of {template}, so it cannot see whether any of them exist"),
+            format!(
+                "walpost's principal lacks the ACL Describe on every topic of {template}, so it cannot see whether any \
+                 of them exist"
+            ),
             "no row can be published",
             AdminCommands::new(config).grant(&["Write", "Read", "DescribeConfigs"], names.prefix, !names.is_literal),
         )
@@ -84,7 +89,8 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
 pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<Check> {
-    let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all later rows";
+    let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
+        later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });
     let outcome = if asked { Outcome::Fail } else { Outcome::Warn };
     let (saw, remedy) = match is_denied(problem.code) {

@@ -10,7 +10,8 @@ fn table() -> TableFacts {
 }
 
 fn publication() -> PublicationFacts {
-    let (schema, name) = ("public".to_owned(), "outbox_messages".to_owned());
+    let schema = "public".to_owned();
+    let name = "outbox_messages".to_owned();
     PublicationFacts {
         other_tables: Vec::new(),
         oid: 1,
@@ -78,7 +79,8 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
 }
 
 fn changed(change: impl FnOnce(&mut PublicationFacts, &mut TableFacts)) -> Vec<(&'static str, Outcome, String)> {
-    let (mut publication, mut table) = (publication(), table());
+    let mut publication = publication();
+    let mut table = table();
     change(&mut publication, &mut table);
     odd(Some(&publication), Some(&table))
 }

@@ -147,7 +147,8 @@ fn a_foreign_reader_and_a_forgotten_slot_are_named() {
         with_slot(move |slot| {
             slot.active = true;
             slot.holder = serde_json::from_value(serde_json::json!({
-                "pid": 7, "user": null, "application": application, "address": "10.0.0.1", "since": "2026-01-02 03:04:05 UTC",
+                "pid": 7, "user": null, "application": application, "address": "10.0.0.1",
+                "since": "2026-01-02 03:04:05 UTC",
                 "wait_event": null
             }))
             .unwrap();

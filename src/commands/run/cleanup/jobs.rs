@@ -72,9 +72,10 @@ fn after_sweep(started: Instant) -> Instant {
 
 /// Marks or deletes rows as soon as they are in Kafka.
 ///
-/// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings, are swept
-/// until the horizon has passed the start of this job, and again when a message that was parked by then is resolved. The job
-/// starts over when a column changes, because the receipts of that moment may no longer match their rows.
+/// New rows come with receipts. Rows that were published without them, by an earlier release or with other settings,
+/// are swept until the horizon has passed the start of this job, and again when a message that was parked by then is
+/// resolved. The job starts over when a column changes, because the receipts of that moment may no longer match their
+/// rows.
 #[derive(Default)]
 pub(super) struct AfterPublishJob {
     /// The sweeps continue until the horizon reaches this transaction. It is `None` before the first pass.
@@ -158,7 +159,9 @@ impl PruneJob {
 
     /// Prunes the rows that the horizon covers, and returns the earliest time for the next pass.
     async fn prune_by_horizon(&mut self, context: &JobContext<'_>, cleaner: &Cleaner) -> CommandResult<Instant> {
-        let (session, evidence, started) = (context.session, context.evidence().await?, Instant::now());
+        let session = context.session;
+        let evidence = context.evidence().await?;
+        let started = Instant::now();
         if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
             let old = days::old(session, &context.outbox.table, older_than).await?;
             let dropped = days::drop_published(session, cleaner, &evidence, old).await?.dropped;
@@ -182,7 +185,8 @@ impl PruneJob {
             }
             Ok(())
         };
-        let (mut pass, mut is_complete) = (ReceiptScan::default(), true);
+        let mut pass = ReceiptScan::default();
+        let mut is_complete = true;
         while !pass.is_over() {
             step(&mut pass).await?;
             if pass.young_batches >= YOUNG_BATCHES {

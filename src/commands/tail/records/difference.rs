@@ -12,7 +12,8 @@ use crate::relay::continuity::compare::is_of_debezium;
 
 /// The number of bytes that are shown before the first differing byte.
 const CONTEXT_BYTES: usize = 20;
-const SAME_JSON: &str = "The values are the same JSON, and differ only in whitespace, escapes or the order of fields. A consumer that parses them sees no difference.";
+const SAME_JSON: &str = "The values are the same JSON, and differ only in whitespace, escapes or the order of fields. \
+    A consumer that parses them sees no difference.";
 
 /// One part of a record that differs.
 #[derive(Debug, Serialize)]
@@ -38,10 +39,12 @@ impl RecordDifference {
 impl fmt::Display for RecordDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RecordDifference { message_id, topic, partition, offset, part, old_relay, walpost, remedy } = self;
-        let (message_id, part) = (Printable(message_id), Printable(part));
+        let message_id = Printable(message_id);
+        let part = Printable(part);
         writeln!(
             f,
-            "The first difference is in the {part} of message {message_id} ({topic}, partition {partition}, offset {offset}):"
+            "The first difference is in the {part} of message {message_id} ({topic}, partition {partition}, offset \
+             {offset}):"
         )?;
         write!(f, "  old relay: {old_relay}\n  walpost:   {walpost}\n{remedy}")
     }
@@ -56,8 +59,9 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     // A record without a key can be in any partition.
     let partition = numbers(theirs.partition.into(), (ours.partition_hash % partitions.max(1)).into())
         .filter(|_| ours.key.is_some());
-    let partition = partition
-        .map(|it| ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` reports which partitioner matches."));
+    let partition = partition.map(|it| {
+        ("partition".to_owned(), it, "Check route.partitioner; `walpost doctor` reports which partitioner matches.")
+    });
     let json = |value: Option<&[u8]>| serde_json::from_slice::<Value>(value?).ok();
     let value = bytes(theirs.value.as_deref(), ours.value.as_deref());
     let is_same_json =
@@ -83,7 +87,8 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     let timestamp = theirs.timestamp.zip(ours.timestamp).and_then(|(theirs, ours)| numbers(theirs, ours.get()));
     let timestamp = timestamp.map(|it| ("timestamp".to_owned(), it, "Check connect.timestamp."));
     let (part, (old_relay, walpost), remedy) = key.or(partition).or(value).or(header).or(timestamp).or(spelling)?;
-    let (message_id, topic) = (String::from_utf8_lossy(&row.message_id).into_owned(), theirs.topic.clone());
+    let message_id = String::from_utf8_lossy(&row.message_id).into_owned();
+    let topic = theirs.topic.clone();
     Some(RecordDifference {
         message_id,
         topic,

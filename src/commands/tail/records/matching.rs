@@ -16,7 +16,7 @@ const CLOCK_SKEW: Duration = Duration::from_secs(10);
 
 /// A property by which a row is matched with its record. The variants go from the most to the least reliable.
 #[derive(PartialEq, Eq, Hash)]
-enum Clue {
+enum MatchKey {
     /// A long message id, in any header or anywhere in the value.
     UniqueId(Vec<u8>),
     /// A short message id in any header, combined with the key or the value.
@@ -27,28 +27,29 @@ enum Clue {
 
 /// Returns the record of each row. Each record is matched with at most one row.
 pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord]) -> Vec<Option<&'a ConsumedRecord>> {
-    let mut by_clue: HashMap<Clue, Vec<usize>> = HashMap::new();
+    let mut by_match_key: HashMap<MatchKey, Vec<usize>> = HashMap::new();
     for (index, record) in records.iter().enumerate() {
-        let (key, mut texts) = (plain(record.key.as_deref()), Vec::new());
+        let key = plain(record.key.as_deref());
+        let mut texts = Vec::new();
         let value = canonical(record.value.as_deref(), &mut texts);
-        let mut clues = Vec::from_iter(texts.into_iter().map(Clue::UniqueId));
+        let mut match_keys = Vec::from_iter(texts.into_iter().map(MatchKey::UniqueId));
         for id in record.headers.iter().map(|(_, value)| plain(value.as_deref())) {
             match id.len() >= UNIQUE_ID_BYTES {
-                true => clues.push(Clue::UniqueId(id)),
-                false => clues.extend([&key, &value].map(|with| Clue::IdWith(id.clone(), with.clone()))),
+                true => match_keys.push(MatchKey::UniqueId(id)),
+                false => match_keys.extend([&key, &value].map(|with| MatchKey::IdWith(id.clone(), with.clone()))),
             }
         }
-        clues.extend([Clue::KeyAndValue(key, value.clone()), Clue::Value(value)]);
-        clues.into_iter().for_each(|clue| by_clue.entry(clue).or_default().push(index));
+        match_keys.extend([MatchKey::KeyAndValue(key, value.clone()), MatchKey::Value(value)]);
+        match_keys.into_iter().for_each(|match_key| by_match_key.entry(match_key).or_default().push(index));
     }
-    let mut matcher = Matcher { records, by_clue, is_taken: vec![false; records.len()] };
+    let mut matcher = Matcher { records, by_match_key, is_taken: vec![false; records.len()] };
     let keys_and_values = rows.iter().map(|ExpectedRecord { record, .. }| {
         (plain(record.key.as_deref()), canonical(record.value.as_deref(), &mut Vec::new()))
     });
     let (keys, values): (Vec<_>, Vec<_>) = keys_and_values.unzip();
     let mut found = Vec::from_iter(rows.iter().map(|row| matcher.take_by_unique_id(row)));
     for with in [&values, &keys] {
-        matcher.take_last(&mut found, |row| Clue::IdWith(rows[row].message_id.to_vec(), with[row].clone()));
+        matcher.take_last(&mut found, |row| MatchKey::IdWith(rows[row].message_id.to_vec(), with[row].clone()));
     }
     // If the old relay writes message ids, a row whose id is absent has no record, even if another record looks the
     // same.
@@ -61,8 +62,8 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
             rows.first().filter(|row| row.record.timestamp.is_none()).map(|row| row.seen_at.elapsed() + CLOCK_SKEW);
         let since = since.and_then(|age| UNIX_EPOCH.elapsed().ok()?.checked_sub(age)?.as_millis().try_into().ok());
         matcher.is_taken = Vec::from_iter(records.iter().map(|record| record.timestamp < since));
-        matcher.take_last(&mut found, |row| Clue::KeyAndValue(keys[row].clone(), values[row].clone()));
-        matcher.take_last(&mut found, |row| Clue::Value(values[row].clone()));
+        matcher.take_last(&mut found, |row| MatchKey::KeyAndValue(keys[row].clone(), values[row].clone()));
+        matcher.take_last(&mut found, |row| MatchKey::Value(values[row].clone()));
     }
     found
 }
@@ -70,7 +71,7 @@ pub(super) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
 /// Tracks which records have already been matched with a row.
 struct Matcher<'a> {
     records: &'a [ConsumedRecord],
-    by_clue: HashMap<Clue, Vec<usize>>,
+    by_match_key: HashMap<MatchKey, Vec<usize>>,
     is_taken: Vec<bool>,
 }
 
@@ -81,7 +82,7 @@ impl<'a> Matcher<'a> {
         let is_id = |(name, value): &(String, Option<Vec<u8>>)| {
             row.record.header(name).is_some() && plain(value.as_deref()) == row.message_id
         };
-        let candidates = self.by_clue.get(&Clue::UniqueId(row.message_id.to_vec()))?.iter().copied();
+        let candidates = self.by_match_key.get(&MatchKey::UniqueId(row.message_id.to_vec()))?.iter().copied();
         let mut free = candidates.filter(|index| !self.is_taken[*index]);
         let index =
             free.clone().find(|index| self.records[*index].headers.iter().any(is_id)).or_else(|| free.next())?;
@@ -91,9 +92,9 @@ impl<'a> Matcher<'a> {
 
     /// Matches each remaining row with a record. It works backwards, so that older records with equal content are
     /// ignored.
-    fn take_last(&mut self, found: &mut [Option<&'a ConsumedRecord>], clue_of: impl Fn(usize) -> Clue) {
+    fn take_last(&mut self, found: &mut [Option<&'a ConsumedRecord>], match_key_of: impl Fn(usize) -> MatchKey) {
         for (row, found) in found.iter_mut().enumerate().rev().filter(|(_, found)| found.is_none()) {
-            let Some(candidates) = self.by_clue.get_mut(&clue_of(row)) else { continue };
+            let Some(candidates) = self.by_match_key.get_mut(&match_key_of(row)) else { continue };
             if let Some(index) = std::iter::from_fn(|| candidates.pop()).find(|index| !self.is_taken[*index]) {
                 (*found, self.is_taken[index]) = (Some(&self.records[index]), true);
             }
@@ -142,7 +143,8 @@ mod tests {
     use crate::message::router::{Header, Record};
 
     fn row(id: &'static str, value: &'static str) -> ExpectedRecord {
-        let (key, headers) = (Some("k".into()), vec![Header { name: "id".into(), value: Some(id.into()) }]);
+        let key = Some("k".into());
+        let headers = vec![Header { name: "id".into(), value: Some(id.into()) }];
         let record =
             Record { topic: "t".into(), key, value: Some(value.into()), headers, partition_hash: 0, timestamp: None };
         ExpectedRecord { message_id: id.into(), record, seen_at: Instant::now() }
@@ -151,7 +153,9 @@ mod tests {
     fn record(id: Option<&str>, value: &str, age_seconds: i64) -> ConsumedRecord {
         let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
         let headers = Vec::from_iter(id.map(|id| ("id".to_owned(), Some(id.into()))));
-        let (key, value, timestamp) = (Some(b"\"k\"".to_vec()), Some(value.into()), Some(now - age_seconds * 1_000));
+        let key = Some(b"\"k\"".to_vec());
+        let value = Some(value.into());
+        let timestamp = Some(now - age_seconds * 1_000);
         ConsumedRecord {
             topic: "t".into(),
             partition: 0,

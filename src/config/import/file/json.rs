@@ -9,7 +9,9 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
 
 /// Replaces comments and trailing commas with spaces, so that an error keeps its line and column.
 fn strict(text: &[u8]) -> Vec<u8> {
-    let (mut strict, mut at, mut comma) = (text.to_vec(), 0, None);
+    let mut strict = text.to_vec();
+    let mut at = 0;
+    let mut comma = None;
     let end_of = |from: usize, end: &[u8]| {
         let length = text[from..].windows(end.len()).position(|window| window == end);
         length.map_or(text.len(), |length| from + length + end.len())

@@ -2,16 +2,18 @@
 
 use serde_json::{Map, Value};
 
-use crate::config::written;
+use crate::config::normalize;
 
 /// Parses the file. If a name occurs twice, the last value applies.
 pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
-    let (mut options, mut lines) = (Map::new(), text.lines().map(str::trim_start).zip(1..));
+    let mut options = Map::new();
+    let mut lines = text.lines().map(str::trim_start).zip(1..);
     while let Some((first, number)) = lines.next() {
         if first.is_empty() || first.starts_with(['#', '!']) {
             continue;
         }
-        let (mut line, mut part) = (String::new(), first);
+        let mut line = String::new();
+        let mut part = first;
         while part.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1 {
             line.push_str(&part[..part.len() - 1]);
             part = lines.next().map_or("", |(next, _)| next);
@@ -20,7 +22,7 @@ pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
         let (name, value) = split(&line);
         let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
         // An environment file can have quotes around its values.
-        options.insert(unescaped(name)?, written::clean(&unescaped(value)?).into());
+        options.insert(unescaped(name)?, normalize::clean(&unescaped(value)?).into());
     }
     Ok(options)
 }
@@ -39,7 +41,8 @@ fn split(line: &str) -> (&str, &str) {
 }
 
 fn unescape(text: &str) -> Option<String> {
-    let (mut units, mut characters) = (Vec::new(), text.chars());
+    let mut units = Vec::new();
+    let mut characters = text.chars();
     while let Some(mut character) = characters.next() {
         if character == '\\' {
             character = match characters.next().unwrap_or('\\') {

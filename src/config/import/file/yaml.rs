@@ -24,6 +24,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Value>, String> {
     }
 }
 
+/// Builds JSON values from the events of the YAML parser.
 struct YamlReader<'a> {
     parser: Parser<std::str::Chars<'a>>,
     /// Each anchor's value, as JSON.

@@ -78,6 +78,7 @@ pub struct DeliveryReport {
     pub delay_max: Duration,
 }
 
+/// The distribution of the times from commit to arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
     pub messages: usize,

@@ -65,7 +65,9 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
         return Err("is a line of a .pgpass file; use only the password, or set PGPASSFILE to that file");
     }
     match text.contains(" # ") {
-        true => Err("contains ` # `; remove the comment, or put the value in quotes if these characters are part of the secret"),
+        true => Err(
+            "contains ` # `; remove the comment, or put the value in quotes if these characters are part of the secret",
+        ),
         false => Ok(text),
     }
 }
@@ -87,14 +89,14 @@ pub fn fold(name: &str) -> String {
 
 /// Splits a list such as `a,b` or `["a", "b"]`. `separators` are accepted in addition to commas, and empty items are
 /// ignored.
-pub fn items(text: &str, further: &[char]) -> Vec<String> {
+pub fn items(text: &str, separators: &[char]) -> Vec<String> {
     if let Ok(items) = serde_json::from_str::<Vec<String>>(text) {
         return items;
     }
     // `[::1]` is an address.
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let text = inside.filter(|inside| !inside.contains(['[', ']', ':']) || inside.contains('"')).unwrap_or(text);
-    let separates = |c: char| matches!(c, ',' | '\n') || further.contains(&c);
+    let separates = |c: char| matches!(c, ',' | '\n') || separators.contains(&c);
     text.split(separates).map(clean).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
@@ -131,12 +133,16 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes[2..].as_chunks::<2>();
         let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-        text.ok().filter(|_| rest.is_empty()).ok_or_else(|| wrong("the file has a UTF-16 byte order mark, but is not valid UTF-16".to_owned()))
+        text.ok()
+            .filter(|_| rest.is_empty())
+            .ok_or_else(|| wrong("the file has a UTF-16 byte order mark, but is not valid UTF-16".to_owned()))
     };
     match bytes.as_slice() {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => Err(wrong("the file is UTF-16 without a byte order mark; save it as UTF-8".to_owned())),
+        [first, 0, ..] if *first != 0 => {
+            Err(wrong("the file is UTF-16 without a byte order mark; save it as UTF-8".to_owned()))
+        }
         _ => {
             let text = String::from_utf8(bytes).map_err(|error| {
                 let valid = error.utf8_error().valid_up_to();
@@ -237,8 +243,8 @@ mod tests {
             file(&path, 100)
         };
         let utf16: Vec<u16> = "\u{feff}é\r\n".encode_utf16().collect();
-        let (little, big) =
-            (utf16.iter().flat_map(|unit| unit.to_le_bytes()), utf16.iter().flat_map(|unit| unit.to_be_bytes()));
+        let little = utf16.iter().flat_map(|unit| unit.to_le_bytes());
+        let big = utf16.iter().flat_map(|unit| unit.to_be_bytes());
         assert_eq!(read(&little.collect::<Vec<_>>()).unwrap(), "é\r\n");
         assert_eq!(read(&big.collect::<Vec<_>>()).unwrap(), "é\r\n");
         assert_eq!(read("\u{feff}é".as_bytes()).unwrap(), "é");
