@@ -40,6 +40,7 @@ pub(crate) mod schema;
 mod secret;
 pub mod settings;
 pub(crate) mod show;
+mod table_config;
 mod tables;
 pub(crate) mod template;
 #[cfg(test)]
@@ -54,6 +55,7 @@ pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use secret::{Secret, SecretFileError, SecretSource};
+pub use table_config::TableConfig;
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -94,7 +96,7 @@ pub struct Config {
     pub traces: Traces,
     pub log: Log,
     /// The tables in `[tables]`, which share the slot with `postgres.table`.
-    pub further: Vec<Config>,
+    pub additional_tables: Vec<TableConfig>,
 }
 
 impl Default for Config {

@@ -223,7 +223,7 @@ impl Inspection {
         config: &Config,
     ) -> Result<Result<Vec<TableFacts>, Diagnosis>, QueryError> {
         let mut entries = Vec::new();
-        for config in config.tables().skip(1) {
+        for config in config.tables().iter().skip(1) {
             let name = TableName::parse(&config.postgres.table);
             let name = name.map_err(|error| query::read(client, "the table").unreadable(error))?;
             let lookup = catalog::table(client, &name).await?;
@@ -232,7 +232,8 @@ impl Inspection {
         let first_name = self.table().map_or_else(|| self.table_name.clone(), TableFacts::table_name);
         entries.insert(0, (first_name, self.publication.clone(), self.lookup.clone()));
         let tables = check_tables(config, &entries);
-        for ((config, table), (_, publication, _)) in config.tables().zip(tables.iter().flatten()).zip(&entries) {
+        for ((config, table), (_, publication, _)) in config.tables().iter().zip(tables.iter().flatten()).zip(&entries)
+        {
             if let Some(publication) = publication
                 && let Some(mismatch) = row_filter::mismatch(client, config, table, publication).await?
             {
@@ -254,7 +255,7 @@ type TableEntry = (TableName, Option<PublicationFacts>, TableLookup);
 fn check_tables(config: &Config, entries: &[TableEntry]) -> Result<Vec<TableFacts>, Diagnosis> {
     let mut tables = Vec::<TableFacts>::new();
     let ours = &config.postgres.publication;
-    for (config, (name, publication, lookup)) in config.tables().zip(entries) {
+    for (config, (name, publication, lookup)) in config.tables().iter().zip(entries) {
         let table = usable(name, lookup).map_err(|problem| problem.diagnosis)?;
         let sql = table.sql();
         if !name.is(&table.schema, &table.name) {

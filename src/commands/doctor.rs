@@ -63,7 +63,8 @@ async fn all_shards_and_tables(config: &Config) -> Findings {
     let mut all: Option<Findings> = None;
     let shards = shards::each(config).await;
     let shards = shards.iter().map(|shard| (shard, &shard.postgres.slot, shard.postgres.slot != config.postgres.slot));
-    let tables = config.further.iter().map(|further| (further, &further.postgres.table, false));
+    let tables = Vec::from_iter(config.additional_tables.iter().map(|table| config.for_table(table)));
+    let tables = tables.iter().map(|table| (table, &table.postgres.table, false));
     for (one, name, is_shard) in shards.chain(tables) {
         let mut found = postgres(one, is_shard).await;
         let all = all.get_or_insert_with(|| found.clone());

@@ -88,7 +88,7 @@ impl HandBackArgs {
         relayed: &Config,
         console: &mut Console<'_>,
     ) -> CommandResult {
-        if !config.further.is_empty() {
+        if !config.additional_tables.is_empty() {
             let reason =
                 "the slot also serves other tables ([tables] in the settings), which would no longer be published";
             return refuse(reason, "give this outbox its own relay and slot first");

@@ -47,13 +47,13 @@ pub struct PruneArgs {
 
 impl PruneArgs {
     pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
-        let tables: Vec<&Config> = match &self.in_table {
+        let tables: Vec<Config> = match &self.in_table {
             Some(table) => vec![config.named(table).ok_or_else(|| CommandError::unknown_table(table))?],
             // An age on the command line applies to the main table only.
-            None if self.older_than.is_some() => vec![config],
-            None => config.tables().collect(),
+            None if self.older_than.is_some() => vec![config.clone()],
+            None => config.tables(),
         };
-        let ages = tables.into_iter().filter_map(|table| Some((table, self.older_than.or(table.prune.older_than)?)));
+        let ages = tables.iter().filter_map(|table| Some((table, self.older_than.or(table.prune.older_than)?)));
         let ages: Vec<_> = ages.collect();
         if ages.is_empty() {
             return Err(CommandError::new(

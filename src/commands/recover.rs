@@ -168,7 +168,7 @@ impl Recovery<'_> {
     }
 
     /// Prints what would be published and, unless this is a dry run, asks for confirmation.
-    async fn preview(&self, plan: &RecoveryPlan<'_>, console: &mut Console<'_>) -> CommandResult {
+    async fn preview(&self, plan: &RecoveryPlan, console: &mut Console<'_>) -> CommandResult {
         let slot = &self.config.postgres.slot;
         let action = "publish the rows";
         if !self.args.dry_run && console.answers.is_none() {
@@ -178,7 +178,7 @@ impl Recovery<'_> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
         for rows in plan.tables() {
             rows.open(&mut reader).await?;
-            let mut source = TableSource::new(rows.config, &rows.relation)?;
+            let mut source = TableSource::new(&rows.config, &rows.relation)?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
         }
         // No transaction may stay open during the prompt.
@@ -205,7 +205,7 @@ impl Recovery<'_> {
     /// [`TablePublisher::load_parked`].
     async fn open(
         &self,
-        plan: &RecoveryPlan<'_>,
+        plan: &RecoveryPlan,
         requeue: Option<&Config>,
     ) -> CommandResult<(TablePublisher<'_>, TableReader)> {
         let mut publisher = TablePublisher::new(if self.args.backfill { Origin::Backfill } else { Origin::Recover });
@@ -224,7 +224,7 @@ impl Recovery<'_> {
         Ok((publisher, reader))
     }
 
-    fn is_first_backfill(&self, plan: &RecoveryPlan<'_>) -> bool {
+    fn is_first_backfill(&self, plan: &RecoveryPlan) -> bool {
         self.args.backfill && plan.checkpoint.is_unused()
     }
 

@@ -103,14 +103,15 @@ impl ReplayArgs {
         ReplayFilter { since, until, ids, aggregate_type, aggregate_ids, message_ids }
     }
 
-    pub async fn run(&self, mut config: &Config, console: &mut Console<'_>) -> CommandResult {
+    pub async fn run(&self, config: &Config, console: &mut Console<'_>) -> CommandResult {
         if self.choice() == ReplayFilter::default() && !self.all {
             let remedy = "use --since, --until, --ids, --type, --key, --message or --all";
             return Err(CommandError::new(exit::USAGE, "no rows are selected", remedy));
         }
-        if let Some(table) = &self.in_table {
-            config = config.named(table).ok_or_else(|| CommandError::unknown_table(table))?;
-        }
+        let config = match &self.in_table {
+            Some(table) => &config.named(table).ok_or_else(|| CommandError::unknown_table(table))?,
+            None => config,
+        };
         if let Some(topic) = &self.to {
             check_topic_name(topic.as_bytes()).map_err(|why| {
                 CommandError::new(exit::USAGE, format!("--to {topic:?} is not a valid topic name: {why}"), "")

@@ -115,7 +115,7 @@ fn telemetry_of(config: &Config, shard: Option<u32>) -> Arc<Telemetry> {
     let telemetry = Telemetry::of_shard(env!("CARGO_PKG_VERSION"), &details, shard);
     telemetry.metrics.expect_retries(Target::Postgres, ["session"]);
     telemetry.metrics.expect_retries(Target::Kafka, crate::kafka::REBUILD_REASONS);
-    let tables: Vec<&str> = config.tables().map(|config| config.postgres.table.as_str()).collect();
+    let tables: Vec<String> = config.tables().into_iter().map(|config| config.postgres.table).collect();
     telemetry.update(|status| {
         status.slot.name = Some(config.postgres.slot.clone());
         status.table = Some(tables.join(", "));

@@ -166,7 +166,7 @@ impl Setup<'_> {
             self.enable_failover(config).await?;
         }
         if !self.args.print {
-            for config in config.tables() {
+            for config in &config.tables() {
                 self.finish_table(config, keeps_first_row).await?;
             }
         }
@@ -239,7 +239,7 @@ impl Setup<'_> {
             && !self.args.takes_over
             && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
         {
-            for config in config.tables() {
+            for config in &config.tables() {
                 self.save_backlog(config, &backlog).await?;
             }
         }

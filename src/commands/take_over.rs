@@ -53,7 +53,7 @@ impl TakeOverArgs {
         let database = inspect(client, config).await?;
         self.check_slots(client, config, &database).await?;
         check_topics(client, config).await?;
-        for table in config.tables().filter(|table| table.route.row_filter.is_empty()) {
+        for table in config.tables().iter().filter(|table| table.route.row_filter.is_empty()) {
             self.check_row_filters(client, table, out).await?;
         }
         if let Some(checkpoint) = &database.checkpoint {
@@ -71,7 +71,7 @@ impl TakeOverArgs {
             );
         };
         // A table that was added to an existing slot is published only from then on.
-        let is_complete = database.slot.is_none() || config.further.is_empty();
+        let is_complete = database.slot.is_none() || config.additional_tables.is_empty();
         let start = if is_complete { recorded.confirmed_lsn } else { catalog::identity(client).await?.flush_lsn };
 
         let mut shutdown = Shutdown::on_signals().map_err(CommandError::signals)?;

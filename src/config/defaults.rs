@@ -80,6 +80,6 @@ fn blank() -> Config {
         http: Http::default(),
         traces: Traces::default(),
         log: Log { level: String::new(), format: None },
-        further: Vec::new(),
+        additional_tables: Vec::new(),
     }
 }

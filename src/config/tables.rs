@@ -2,12 +2,11 @@
 //! settings of each table.
 
 use std::collections::HashMap;
-use std::iter::once;
 
 use super::assignment::{Assignment, AssignmentTarget, EffectiveSetting};
 use super::problem::{Problem, SettingSource};
 use super::settings::{self, Setting};
-use super::{Config, Environment};
+use super::{Config, ConnectFormat, Environment, TableConfig};
 use crate::names::TableName;
 
 /// The section of the file that holds one section for each table.
@@ -52,31 +51,6 @@ fn section(name: &str) -> String {
     format!("{TABLES}.{}", toml::Value::String(name.to_owned()))
 }
 
-impl Config {
-    /// Returns the settings of each table that shares the slot, starting with `postgres.table`. Dropped tables are
-    /// omitted.
-    pub fn tables(&self) -> impl Iterator<Item = &Config> {
-        once(self).chain(self.further.iter().filter(|further| further.postgres.dropped_oid.is_none()))
-    }
-
-    /// Returns the settings of the table with this name, or those of `postgres.table` if no additional table has the
-    /// name.
-    pub fn of_table(&self, schema: &str, name: &str) -> &Config {
-        self.further.iter().find(|config| config.is_table(schema, name)).unwrap_or(self)
-    }
-
-    /// Returns the settings of the table that the user names on the command line.
-    pub fn named(&self, table: &str) -> Option<&Config> {
-        let wanted = TableName::parse(table).ok()?;
-        self.tables().find(|config| TableName::parse(&config.postgres.table).is_ok_and(|name| name == wanted))
-    }
-
-    /// Returns whether `postgres.table` has this name. If the setting has no schema, any schema matches.
-    pub fn is_table(&self, schema: &str, name: &str) -> bool {
-        TableName::parse(&self.postgres.table).is_ok_and(|table| table.is(schema, name))
-    }
-}
-
 /// Adds the file's additional tables to a configuration that is otherwise complete.
 pub(super) fn add(
     config: &mut Config,
@@ -93,7 +67,7 @@ pub(super) fn add(
         problems.push(Problem::at(&surplus.source, section(&surplus.name), text));
         return;
     }
-    let mut further: Vec<(TableName, Config)> = Vec::new();
+    let mut additional_tables: Vec<TableConfig> = Vec::new();
     for TableSection { name, source, entries } in tables {
         let section = section(&name);
         let mut problem = |text: String| problems.push(Problem::at(&source, &section, text));
@@ -112,9 +86,9 @@ pub(super) fn add(
             problem(format!("is the same table as {other}; list each table only once"));
             continue;
         }
-        known.insert(table.clone(), section.clone());
-        let mut own = Config { further: Vec::new(), ..config.clone() };
-        own.postgres.first_table = Some(std::mem::replace(&mut own.postgres.table, name));
+        known.insert(table, section.clone());
+        let mut own = config.clone();
+        own.postgres.table = name;
         let mut has_topic = false;
         for entry in &entries {
             let AssignmentTarget::Setting(setting) = entry.target else { continue };
@@ -131,34 +105,27 @@ pub(super) fn add(
             let value = Some(toml::Value::String(own.route.topic.clone()));
             sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
         }
-        further.push((table, own));
+        additional_tables.push(TableConfig::from(own));
     }
-    let names: Vec<TableName> = TableName::parse(&config.postgres.table)
-        .into_iter()
-        .chain(further.iter().map(|(name, _)| name.clone()))
-        .collect();
-    let others =
-        |of: usize| names.iter().enumerate().filter(move |(index, _)| *index != of).map(|(_, name)| name.clone());
-    for (index, (_, own)) in further.iter_mut().enumerate() {
-        own.postgres.others = others(index + 1).collect();
-    }
-    config.postgres.others = others(0).collect();
-    config.further = further.into_iter().map(|(_, own)| own).collect();
+    config.postgres.others = additional_tables.iter().filter_map(|table| TableName::parse(&table.name).ok()).collect();
+    config.additional_tables = additional_tables;
 }
 
 /// Applies the defaults that depend on other settings, and resolves the variables in the topic of each table.
 pub(super) fn complete(config: &mut Config, environment: &Environment, problems: &mut Vec<Problem>) {
-    let mut complete = |config: &mut Config| {
-        config.connect.complete();
-        match with_variables(&config.route.topic, environment) {
-            Ok(topic) => config.route.topic = topic,
+    let mut complete = |connect: &mut ConnectFormat, template: &mut String| {
+        connect.complete();
+        match with_variables(template, environment) {
+            Ok(topic) => *template = topic,
             // Several tables can share one template, whose problem is reported only once.
             Err(text) if problems.iter().any(|problem| problem.text == text) => {}
             Err(text) => problems.push(Problem { source: None, key: Some("route.topic".to_owned()), text }),
         }
     };
-    complete(config);
-    config.further.iter_mut().for_each(complete);
+    complete(&mut config.connect, &mut config.route.topic);
+    for table in &mut config.additional_tables {
+        complete(&mut table.connect, &mut table.topic);
+    }
 }
 
 /// Replaces each `{env:NAME}` of a topic template with the value of the variable.
@@ -197,13 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn a_further_table_has_what_it_sets_and_else_what_all_have() {
+    fn an_additional_table_inherits_the_settings_that_it_does_not_override() {
         let config = loaded(
             "on_null_key = \"allow\"\n[route]\ntopic = \"all\"\n[tables.\"Billing.Outbox\"]\nroute.topic = \"bills\"\n\
              after_publish = \"delete\"\n[tables.public.odd.columns]\npayload = \"body\"\n",
         )
         .unwrap();
-        let [bills, odd] = config.further.as_slice() else { panic!("{:?}", config.further.len()) };
+        let tables = config.tables();
+        let [_, bills, odd] = tables.as_slice() else { panic!("{} tables", tables.len()) };
         assert_eq!((bills.route.topic.as_str(), bills.after_publish), ("bills", AfterPublish::Delete));
         assert_eq!((odd.route.topic.as_str(), odd.after_publish), ("all", AfterPublish::Keep));
         assert_eq!((odd.on_null_key, odd.columns.payload.as_slice()), (config.on_null_key, &["body".to_owned()][..]));
@@ -215,8 +183,24 @@ mod tests {
         assert_eq!(odd.postgres.first_table.as_deref(), Some("outbox_messages"));
     }
 
+    /// A setting that `PER_TABLE` allows but `TableConfig` does not store would be silently ignored.
     #[test]
-    fn what_a_further_table_cannot_have_is_refused_with_its_line() {
+    fn every_per_table_setting_reaches_the_configuration_of_its_table() {
+        let unchanged = format!("{:?}", loaded("[tables.\"a.b\"]\n").unwrap().tables()[1]);
+        for setting in settings::SETTINGS.iter().filter(|setting| is_per_table(setting)) {
+            let value = match &setting.kind {
+                settings::Kind::Choice(choices) => format!("{:?}", choices[choices.len() - 1].0),
+                settings::Kind::Switch(_) => "true".to_owned(),
+                _ if setting.example.is_empty() => "\"other\"".to_owned(),
+                _ => setting.example.to_owned(),
+            };
+            let config = loaded(&format!("[tables.\"a.b\"]\n{} = {value}\n", setting.key)).unwrap();
+            assert_ne!(format!("{:?}", config.tables()[1]), unchanged, "{}", setting.key);
+        }
+    }
+
+    #[test]
+    fn invalid_table_sections_are_rejected_with_their_line() {
         for (text, line, expected) in [
             ("[tables.outbox]\n", 1, "must include the table's schema"),
             ("[tables.\"a.b.c\"]\n", 1, "more than two parts"),

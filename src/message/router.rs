@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner};
+use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner, TableConfig};
 use crate::message::outbox::{
     Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW,
     column_names, nearest_name, table_name,
@@ -116,16 +116,16 @@ pub struct Router {
     /// A reusable buffer in which topic names are built.
     scratch: Vec<u8>,
     /// The routers of the additional tables.
-    further: Vec<(TableName, Router)>,
+    additional_tables: Vec<(TableName, Router)>,
 }
 
 impl Router {
     /// Creates a router, and parses its topic templates.
     pub fn new(config: &Config) -> Result<Router, TemplateError> {
-        let of_table = |own: &Config| {
+        let of_table = |table: &TableConfig| {
             // Loading the settings has already validated the name.
-            let name = TableName::parse(&own.postgres.table).ok()?;
-            Some(Router::new(own).map(|router| (name, router)))
+            let name = TableName::parse(&table.name).ok()?;
+            Some(Router::new(&config.for_table(table)).map(|router| (name, router)))
         };
         Ok(Router {
             template: Template::parse(&config.route.topic)?,
@@ -139,15 +139,15 @@ impl Router {
             topics: InternedNames::default(),
             header_names: InternedNames::default(),
             scratch: Vec::new(),
-            further: config.further.iter().filter_map(of_table).collect::<Result<_, _>>()?,
+            additional_tables: config.additional_tables.iter().filter_map(of_table).collect::<Result<_, _>>()?,
         })
     }
 
     /// Returns the router that is responsible for this relation.
     fn of(&mut self, relation: &Relation) -> &mut Router {
-        let index = self.further.iter().position(|(name, _)| name.is(&relation.schema, &relation.name));
+        let index = self.additional_tables.iter().position(|(name, _)| name.is(&relation.schema, &relation.name));
         match index {
-            Some(index) => &mut self.further[index].1,
+            Some(index) => &mut self.additional_tables[index].1,
             None => self,
         }
     }

@@ -464,7 +464,7 @@ fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartB
     // Rows in the WAL may have other columns, and are checked when they arrive.
     let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
     match columns::mapped_columns(config, table) {
-        Err(error) if config.further.is_empty() => Err(misconfigured(error.text(), remedy)),
+        Err(error) if config.additional_tables.is_empty() => Err(misconfigured(error.text(), remedy)),
         _ => Ok(()),
     }
 }

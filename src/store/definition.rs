@@ -50,8 +50,10 @@ pub enum TopicRefusal {
 pub async fn apply(client: &Client, config: &Config) -> Result<Config, QueryError> {
     let mut config = config.clone();
     apply_to_table(client, &mut config).await?;
-    for further in &mut config.further {
-        apply_to_table(client, further).await?;
+    for index in 0..config.additional_tables.len() {
+        let mut table = config.for_table(&config.additional_tables[index]);
+        apply_to_table(client, &mut table).await?;
+        config.additional_tables[index] = table.into();
     }
     Ok(config)
 }
@@ -254,9 +256,9 @@ pub async fn follow_dropped_tables(
     current: &str,
 ) -> Result<bool, QueryError> {
     let Some(oids) = fingerprint::tables_if_only_they_differ(recorded, current) else { return Ok(false) };
-    let tables = std::iter::once(config).chain(&config.further);
-    let names: Vec<String> =
-        tables.filter_map(|table| Some(TableName::parse(&table.postgres.table).ok()?.to_string())).collect();
+    let tables =
+        std::iter::once(&config.postgres.table).chain(config.additional_tables.iter().map(|table| &table.name));
+    let names: Vec<String> = tables.filter_map(|table| Some(TableName::parse(table).ok()?.to_string())).collect();
     let postgres = &config.postgres;
     let params: Params<'_> = &[&postgres.slot, &recorded, &current, &oids, &names, &postgres.publication];
     let followed =

@@ -50,7 +50,8 @@ impl ScratchOutbox {
         let mut config = config.clone();
         config.name.clone_from(&name);
         config.postgres.table.clone_from(&name);
-        (config.further, config.postgres.others) = (Vec::new(), Vec::new());
+        config.additional_tables.clear();
+        config.postgres.others.clear();
         config.postgres.slot.clone_from(&name);
         config.postgres.publication.clone_from(&name);
         config.route.topic = name;

@@ -53,7 +53,7 @@ impl Recovery<'_> {
         // Invalid settings and missing privileges must be detected before the slot is dropped.
         let mut sources = Vec::new();
         for rows in plan.tables() {
-            sources.push((rows, TableSource::new(rows.config, &rows.relation)?));
+            sources.push((rows, TableSource::new(&rows.config, &rows.relation)?));
             log_lock_wait("the table", rows.open(&mut reader)).await?;
         }
         let mut consistent_point = None;
@@ -102,11 +102,11 @@ impl Recovery<'_> {
     }
 
     /// Returns the receipt policy of each table. Rows outside the horizon's scope need receipts, even in a plain table.
-    async fn receipt_policies(&self, plan: &RecoveryPlan<'_>) -> CommandResult<Vec<Arc<ReceiptPolicy>>> {
+    async fn receipt_policies(&self, plan: &RecoveryPlan) -> CommandResult<Vec<Arc<ReceiptPolicy>>> {
         let mut policies = Vec::new();
         for rows in plan.tables() {
             let policy =
-                ReceiptPolicy::read(&self.control, rows.config, &rows.table, rows.row_filter.as_deref()).await?;
+                ReceiptPolicy::read(&self.control, &rows.config, &rows.table, rows.row_filter.as_deref()).await?;
             policies.extend(policy.map(Arc::new));
         }
         if plan.at_risk == RowsAtRisk::All || plan.publication_changed() {
@@ -116,7 +116,7 @@ impl Recovery<'_> {
     }
 
     /// Removes all existing rows from the horizon's scope.
-    async fn reset_first_rows(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
+    async fn reset_first_rows(&self, plan: &RecoveryPlan) -> CommandResult {
         let client = &self.control;
         let outbox = self.config.postgres.outbox();
         let forgotten = first_rows::forget(client, outbox, None).await;
@@ -132,7 +132,7 @@ impl Recovery<'_> {
     }
 
     /// Commits the state `recovering`.
-    async fn begin(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
+    async fn begin(&self, plan: &RecoveryPlan) -> CommandResult {
         let control = &self.control;
         checkpoint::make_durable(control).await?;
         // A backend that waits for a lock must not write the checkpoint long after this process has exited. If the
@@ -151,7 +151,7 @@ impl Recovery<'_> {
 
     /// Recreates the slot, and returns its consistent point. `reader` stays in the slot's snapshot, with a lock on each
     /// table.
-    async fn recreate_slot(&self, plan: &RecoveryPlan<'_>, reader: &mut TableReader) -> CommandResult<Lsn> {
+    async fn recreate_slot(&self, plan: &RecoveryPlan, reader: &mut TableReader) -> CommandResult<Lsn> {
         let control = &self.control;
         let name = &self.config.postgres.slot;
         let takeover_at = Instant::now() + TAKEOVER_DELAY;
@@ -190,7 +190,7 @@ impl Recovery<'_> {
     }
 
     /// Drops the lost or advanced slot, or the slot that an interrupted recovery created.
-    async fn drop_slot(&self, plan: &RecoveryPlan<'_>) -> CommandResult {
+    async fn drop_slot(&self, plan: &RecoveryPlan) -> CommandResult {
         let name = &self.config.postgres.slot;
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Some(existing) = slot::facts(&self.control, name).await? {
@@ -235,7 +235,7 @@ impl Recovery<'_> {
     }
 
     /// Writes the new slot's checkpoint.
-    async fn finish(&self, plan: &RecoveryPlan<'_>, consistent_point: Lsn) -> CommandResult<EpochStart> {
+    async fn finish(&self, plan: &RecoveryPlan, consistent_point: Lsn) -> CommandResult<EpochStart> {
         let database = &plan.database;
         let table = &plan.first.table;
         let publication = &self.config.postgres.publication;

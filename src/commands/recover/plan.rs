@@ -18,7 +18,7 @@ use crate::store::{backlog, shard_layout};
 use crate::table::recovery::{self, RiskUnknown, RowsAtRisk};
 
 /// Describes which rows a recovery publishes, and why.
-pub(super) struct RecoveryPlan<'a> {
+pub(super) struct RecoveryPlan {
     pub reason: String,
     /// Whether the slot is kept, because it is healthy and in use. Only rows from before the slot are then published.
     pub keeps_slot: bool,
@@ -26,12 +26,12 @@ pub(super) struct RecoveryPlan<'a> {
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
     /// The rows of `postgres.table`.
-    pub first: TableRows<'a>,
-    others: Vec<TableRows<'a>>,
+    pub first: TableRows,
+    others: Vec<TableRows>,
 }
 
-impl RecoveryPlan<'_> {
-    pub fn tables(&self) -> impl Iterator<Item = &TableRows<'_>> {
+impl RecoveryPlan {
+    pub fn tables(&self) -> impl Iterator<Item = &TableRows> {
         std::iter::once(&self.first).chain(&self.others)
     }
 
@@ -54,7 +54,7 @@ enum RecoveryAction {
 
 impl Recovery<'_> {
     /// Returns the plan. If there is nothing to do, it prints that and returns `None`.
-    pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan<'_>>> {
+    pub(super) async fn plan(&self, console: &mut Console<'_>) -> CommandResult<Option<RecoveryPlan>> {
         let client = &self.control;
         let slot = &self.config.postgres.slot;
         if self.args.backfill
@@ -192,12 +192,7 @@ impl Recovery<'_> {
         }
     }
 
-    async fn select_rows(
-        &self,
-        database: Inspection,
-        reason: String,
-        keeps_slot: bool,
-    ) -> CommandResult<RecoveryPlan<'_>> {
+    async fn select_rows(&self, database: Inspection, reason: String, keeps_slot: bool) -> CommandResult<RecoveryPlan> {
         super::rows::working_publication(self.config, &database)?;
         refuse_if(database.row_filter_mismatch(&self.control, self.config).await?)?;
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
@@ -226,7 +221,7 @@ impl Recovery<'_> {
         };
         let first = self.table_rows(self.config, &database, at_risk, is_late).await?;
         let mut others = Vec::new();
-        for config in self.config.tables().skip(1) {
+        for config in self.config.tables().iter().skip(1) {
             let other = self.inspect(config).await?;
             let table = other.usable_table()?;
             if at_risk != RowsAtRisk::All && !fingerprint::names(&checkpoint.fingerprint, table.oid) {

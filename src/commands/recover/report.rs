@@ -20,7 +20,7 @@ impl Recovery<'_> {
     pub(super) fn print_json(
         &self,
         reason: &str,
-        rows: Option<(&RecoveryPlan<'_>, &RowCounts)>,
+        rows: Option<(&RecoveryPlan, &RowCounts)>,
         new_epoch: Option<EpochStart>,
         out: &mut dyn Write,
     ) -> CommandResult {
@@ -62,12 +62,7 @@ impl Recovery<'_> {
         Ok(writeln!(out, "nothing to {}: {reason}", if self.args.backfill { "publish" } else { "recover" })?)
     }
 
-    pub(super) fn print_preview(
-        &self,
-        plan: &RecoveryPlan<'_>,
-        tally: &RowCounts,
-        out: &mut dyn Write,
-    ) -> CommandResult {
+    pub(super) fn print_preview(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
         writeln!(out, "  {}", plan.first.select)?;
@@ -88,7 +83,7 @@ impl Recovery<'_> {
 
     pub(super) fn print_result(
         &self,
-        plan: &RecoveryPlan<'_>,
+        plan: &RecoveryPlan,
         tally: &RowCounts,
         new_epoch: Option<EpochStart>,
         out: &mut dyn Write,
@@ -117,7 +112,7 @@ impl Recovery<'_> {
         )?)
     }
 
-    fn print_rows(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
+    fn print_rows(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let which = match plan.at_risk {
             RowsAtRisk::Since(horizon) => &format!("written by transaction {horizon} or later"),
             RowsAtRisk::All if self.args.backfill => "not marked as published",
@@ -136,7 +131,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    fn print_notes(&self, plan: &RecoveryPlan<'_>, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
+    fn print_notes(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         let counts = [
             (tally.skipped, "skipped, as configured"),
             (

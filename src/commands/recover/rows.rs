@@ -20,8 +20,8 @@ use crate::table::recovery::{self, RowSelection, RowsAtRisk};
 use crate::units::counted;
 
 /// The rows of one table that are to be published.
-pub(super) struct TableRows<'a> {
-    pub config: &'a Config,
+pub(super) struct TableRows {
+    pub config: Config,
     pub table: TableFacts,
     pub mapping: Mapping,
     pub relation: Arc<Relation>,
@@ -32,7 +32,7 @@ pub(super) struct TableRows<'a> {
     pub given_up: u64,
 }
 
-impl TableRows<'_> {
+impl TableRows {
     /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
     pub async fn open(&self, reader: &mut TableReader) -> CommandResult {
         let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
@@ -50,13 +50,13 @@ impl TableRows<'_> {
 }
 
 impl Recovery<'_> {
-    pub(super) async fn table_rows<'a>(
+    pub(super) async fn table_rows(
         &self,
-        config: &'a Config,
+        config: &Config,
         database: &Inspection,
         at_risk: RowsAtRisk,
         is_late: bool,
-    ) -> CommandResult<TableRows<'a>> {
+    ) -> CommandResult<TableRows> {
         let table = database.usable_table()?;
         let publication = working_publication(config, database)?;
         let mapping = columns::mapping(config, table)?;
@@ -112,7 +112,7 @@ impl Recovery<'_> {
             unmarked_only: self.args.unmarked_only,
         }
         .sql();
-        Ok(TableRows { config, table: table.clone(), mapping, relation, select, row_filter, given_up })
+        Ok(TableRows { config: config.clone(), table: table.clone(), mapping, relation, select, row_filter, given_up })
     }
 
     /// Returns the condition that corresponds to the publication's row filter.

@@ -59,7 +59,7 @@ impl CleanupThreads {
     ) -> CommandResult<CleanupThreads> {
         let (last_pass, is_last_pass) = watch::channel(false);
         let mut ends = Vec::new();
-        for config in config.tables() {
+        for config in &config.tables() {
             let modes = CleanupMode::asked_for(config);
             if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
                 status.swept.pruned(&config.postgres.table);

@@ -14,7 +14,7 @@ use crate::names::TableName;
 impl Setup<'_> {
     /// Prints the first table's `plan`, with the steps of the other tables before the slot.
     pub(super) async fn print(&mut self, config: &Config, server: &ServerFacts, mut plan: SetupPlan) -> CommandResult {
-        for config in config.tables().skip(1) {
+        for config in config.tables().iter().skip(1) {
             let mut database = inspect(self.client, config).await?;
             if !self.args.create_table {
                 database.usable_table()?;

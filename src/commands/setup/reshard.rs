@@ -137,7 +137,7 @@ impl Setup<'_> {
 
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, config: &Config) -> CommandResult<TableFacts> {
-        if !config.further.is_empty() {
+        if !config.additional_tables.is_empty() {
             let reason = "the slot serves several tables ([tables] in the settings), but only a slot with one table \
                 can be sharded";
             return refuse(reason, "give the busiest table its own relay and slot");

@@ -46,8 +46,8 @@ impl Setup<'_> {
 
     /// Checks that the existing tables can be published and can share a slot, before anything is created.
     pub(super) async fn check_tables(&mut self, config: &Config, server: &ServerFacts) -> CommandResult {
-        let shares_slot = !config.further.is_empty();
-        for config in config.tables() {
+        let shares_slot = !config.additional_tables.is_empty();
+        for config in &config.tables() {
             let Some(table) = self.find_table(config).await? else { continue };
             let not_sent = columns::not_sent(&table, &columns::mapped_columns(config, &table)?, server.version);
             if !not_sent.is_empty() {
@@ -68,7 +68,7 @@ impl Setup<'_> {
     /// change.
     pub(super) async fn add_tables(&mut self, config: &Config, of_first: &Inspection) -> CommandResult {
         let first = of_first.usable_table()?;
-        for config in config.tables().skip(1) {
+        for config in config.tables().iter().skip(1) {
             let postgres = &config.postgres;
             let mut database = inspect(self.client, config).await?;
             let table = self.ensure_table(config, &mut database).await?;
@@ -101,8 +101,12 @@ impl Setup<'_> {
                 }
             }
         }
-        if !config.further.is_empty() {
-            writeln!(self.out, "{}: added to the same slot", counted(config.further.len() as u64, "additional table"))?;
+        if !config.additional_tables.is_empty() {
+            writeln!(
+                self.out,
+                "{}: added to the same slot",
+                counted(config.additional_tables.len() as u64, "additional table")
+            )?;
         }
         Ok(())
     }

@@ -158,7 +158,7 @@ fn debezium_server_has_its_own_names_and_defaults() {
 }
 
 #[test]
-fn further_transformations_shape_the_topic_and_the_headers() {
+fn additional_transformations_shape_the_topic_and_the_headers() {
     let config = settings(
         &import(&properties(
             "table.include.list=a.outbox,b\\\\.Outbox,a.noise\n\
@@ -177,7 +177,7 @@ fn further_transformations_shape_the_topic_and_the_headers() {
         ))
         .unwrap(),
     );
-    assert_eq!(Vec::from_iter(config.tables().map(|it| &it.postgres.table)), ["a.outbox", "b.\"Outbox\""]);
+    assert_eq!(Vec::from_iter(config.tables().into_iter().map(|it| it.postgres.table)), ["a.outbox", "b.\"Outbox\""]);
     assert_eq!(config.route.topic, "dev-{aggregate_type}");
     assert_eq!(
         [&config.headers.fixed["origin"], &config.headers.origin, &config.headers.columns["kind"]],

@@ -170,7 +170,7 @@ impl Mapping {
         match relation.oid {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
             _ => {
-                let config = config.of_table(&relation.schema, &relation.name);
+                let config = &*config.of_table(&relation.schema, &relation.name);
                 let mut mapping = Mapping::resolve_rows(relation, &config.columns, config.preset, RelationSource::Wal)?;
                 if mapping.found(Field::AggregateId).is_none() && !config.columns.key_optional {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.

@@ -48,7 +48,7 @@ impl TableWatch {
     pub(super) async fn poll(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
         let has_several = self.tables.len() > 1;
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
-        table.check_updates(client, config.of_table(&table.facts.schema, &table.facts.name)).await?;
+        table.check_updates(client, &config.of_table(&table.facts.schema, &table.facts.name)).await?;
         if table.facts.kind == RelationKind::Partitioned && receipts::access(client).await? == ReceiptAccess::Writable {
             table.check_partitions(client, config.postgres.outbox()).await?;
         }

@@ -56,8 +56,8 @@ pub struct KnownTables {
 impl KnownTables {
     /// The tables of a relay that has inspected `tables`, and those that were dropped, whose rows may still be in the WAL.
     pub fn of(config: &Config, tables: &[TableFacts]) -> KnownTables {
-        let dropped = config.further.iter().filter_map(|Config { postgres, .. }| {
-            let (oid, name) = (postgres.dropped_oid?, TableName::parse(&postgres.table).ok()?);
+        let dropped = config.additional_tables.iter().filter_map(|table| {
+            let (oid, name) = (table.dropped_oid?, TableName::parse(&table.name).ok()?);
             Some(KnownTable { oid, name, moving_columns: Vec::new(), new_rows_are_marked: false })
         });
         let tables: Vec<KnownTable> = tables.iter().map(KnownTable::of).chain(dropped).collect();
@@ -109,7 +109,7 @@ impl RowMapper {
         now: Instant,
     ) {
         let (config, metrics) = (publisher.config, publisher.observer.metrics);
-        let renamed = if config.further.is_empty() { None } else { self.renamed(row) };
+        let renamed = if config.additional_tables.is_empty() { None } else { self.renamed(row) };
         let row = renamed.as_ref().unwrap_or(row);
         if publisher.parking.queues.has_tables() {
             let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
@@ -176,7 +176,7 @@ impl RowMapper {
     fn on_bad_table(&self, row: &Row, position: StreamPosition, problem: Diagnosis, publisher: &mut StreamPublisher) {
         let reason = PoisonReason::BadTable.as_str();
         match (self.known.contains(&row.relation), publisher.policy()) {
-            (true, OnPoison::Park) if !publisher.config.further.is_empty() => {
+            (true, OnPoison::Park) if !publisher.config.additional_tables.is_empty() => {
                 let state = ParkedState::because(reason, &problem.to_string());
                 publisher.park_with_table(row, position, id_of(row, publisher.config).as_deref(), state);
             }
@@ -243,7 +243,7 @@ impl RowMapper {
                 "rows of {name} were written before the publication had {columns}: those values count as NULL (docs/tables.md)"
             );
         }
-        let config = publisher.config.of_table(&relation.schema, &relation.name);
+        let config = &*publisher.config.of_table(&relation.schema, &relation.name);
         let known = self.known.find(relation).or(self.known.tables.first().filter(|_| self.known.any_name));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |table| &table.moving_columns), config, &mapping);
         let identifies_moves = !moving.is_empty() && !known.is_some_and(|table| table.new_rows_are_marked);
@@ -260,5 +260,6 @@ impl RowMapper {
 }
 
 fn id_of(row: &Row, config: &Config) -> Option<Bytes> {
-    row_id(row, &config.of_table(&row.relation.schema, &row.relation.name).columns)
+    let table = config.additional_table(&row.relation.schema, &row.relation.name);
+    row_id(row, table.map_or(&config.columns, |table| &table.columns))
 }

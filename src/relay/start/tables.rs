@@ -17,12 +17,13 @@ use crate::store::{definition, first_rows};
 impl SessionStarter {
     /// `publication` is described as it relates to the first table.
     pub(super) fn warn_about_tables(&mut self, tables: &[TableFacts], publication: Option<&PublicationFacts>) {
-        for dropped in self.config.further.iter().map(|config| &config.postgres) {
+        for dropped in &self.config.additional_tables {
             if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(Warning::Columns(oid))) {
-                tracing::warn!("table {} was dropped; remove its section from the settings", dropped.table);
+                tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
             }
         }
-        let tables = self.config.tables().zip(tables);
+        let configs = self.config.tables();
+        let tables = configs.iter().zip(tables);
         for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
             let (name, relation) = (table.sql(), table.relation());
             Mapping::warnings(&relation, config)
@@ -59,7 +60,7 @@ impl SessionStarter {
         if receipts::create_if_missing(client).await? != ReceiptAccess::Writable {
             return Ok(());
         }
-        for (config, table) in self.config.tables().zip(tables) {
+        for (config, table) in self.config.tables().iter().zip(tables) {
             definition::store(client, config, table)
                 .await?
                 .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
@@ -99,7 +100,7 @@ impl SessionStarter {
     ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
         let (access, mut policies) = (receipts::access(client).await?, Vec::new());
         if access == ReceiptAccess::Writable {
-            for (config, table) in self.config.tables().zip(tables) {
+            for (config, table) in self.config.tables().iter().zip(tables) {
                 let publication =
                     catalog::publication(client, version, &config.postgres.publication, Some(table)).await?;
                 let row_filter = publication.as_ref().and_then(PublicationFacts::row_filter);

@@ -78,7 +78,8 @@ impl LargeRow {
         }
         let locator = ValueLocator::of(row, mapping)?;
         // A framed or converted value differs from the contents of the column.
-        let converter = config.of_table(&row.relation.schema, &row.relation.name).connect.value;
+        let table = config.additional_table(&row.relation.schema, &row.relation.name);
+        let converter = table.map_or(config.connect.value, |table| table.connect.value);
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {
