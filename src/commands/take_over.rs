@@ -85,8 +85,9 @@ impl TakeOverArgs {
         let position = tokio::select! {
             position = self.follow_connector(client, start, out) => position?,
             () = shutdown.asked() => return Err(unfinished("the takeover was interrupted".to_owned())),
-            () = sleep(self.timeout) => return Err(unfinished(format!("the connector did not release slot {theirs} in \
-                time (--timeout)"))),
+            () = sleep(self.timeout) => {
+                return Err(unfinished(format!("the connector did not release slot {theirs} in time (--timeout)")));
+            }
         };
 
         writeln!(out, "Step 4 of 4: copying the position of slot {theirs}.")?;

@@ -1,13 +1,17 @@
 //! Translates the connector's connections to Postgres and Kafka, and its settings for creating topics.
 
-use std::fmt::Write as _;
-
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use toml::{Table, Value};
 
 use super::Import;
 use super::output::word;
 use super::references::{self, ValuePart};
 use crate::config::kafka;
+
+/// The characters that are percent-encoded in each part of a URL.
+const IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-').remove(b'~');
+const IN_HOSTS: &AsciiSet = &IN_NAME.remove(b',').remove(b':').remove(b'[').remove(b']');
+const IN_PARAMETER: &AsciiSet = &IN_NAME.remove(b'/');
 
 const PRODUCER: &str = "producer.override.";
 const CREATION: &str = "topic.creation.default.";
@@ -46,8 +50,13 @@ impl Import<'_> {
                         is_literal = false;
                         url += "HOSTNAME";
                     }
-                    ValuePart::Text(text) if key == "database.hostname" => url += &encoded(text, ",:[]"),
-                    ValuePart::Text(text) => url += &encoded(text, if before.ends_with('=') { "/" } else { "" }),
+                    ValuePart::Text(text) if key == "database.hostname" => {
+                        url.extend(utf8_percent_encode(text, IN_HOSTS))
+                    }
+                    ValuePart::Text(text) if before.ends_with('=') => {
+                        url.extend(utf8_percent_encode(text, IN_PARAMETER))
+                    }
+                    ValuePart::Text(text) => url.extend(utf8_percent_encode(text, IN_NAME)),
                     ValuePart::Reference(reference) => match reference.variable {
                         Some(variable) => url += &format!("${variable}"),
                         None => url += &key.trim_start_matches("database.").to_uppercase(),
@@ -231,13 +240,4 @@ impl Import<'_> {
             self.set("topics.config", config, &Vec::from_iter(options.iter().map(String::as_str)));
         }
     }
-}
-
-/// Percent-encodes a part of a URL, except for the characters in `kept`.
-fn encoded(text: &str, kept: &str) -> String {
-    text.bytes().fold(String::new(), |mut url, byte| {
-        let is_kept = byte.is_ascii_alphanumeric() || b"._-~".contains(&byte) || kept.as_bytes().contains(&byte);
-        let _ = if is_kept { write!(url, "{}", char::from(byte)) } else { write!(url, "%{byte:02X}") };
-        url
-    })
 }
