@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_of_postgres_leaves_the_word_to_the_server() {
+    fn the_generic_message_of_tokio_postgres_is_omitted() {
         #[derive(Debug, thiserror::Error)]
         #[error("db error")]
         struct Client(#[source] std::io::Error);

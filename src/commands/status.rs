@@ -205,7 +205,7 @@ mod tests {
         (telemetry, server)
     }
 
-    /// An address where nothing listens.
+    /// Returns an address on which nothing listens.
     async fn nobody() -> SocketAddr {
         TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
     }

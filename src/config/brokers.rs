@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_broker_is_named_and_not_repeated() {
+    fn an_invalid_broker_is_reported_without_being_quoted() {
         for (wrong, cause) in [
             ("", "no broker"),
             ("a:0", "port"),

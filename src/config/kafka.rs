@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_property_that_breaks_a_promise_is_refused_with_the_reason() {
+    fn a_property_that_breaks_a_guarantee_is_rejected_with_the_reason() {
         let refused = [
             ("acks", "1", "in-sync"),
             ("request.required.acks", "0", "in-sync"),

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_of_the_pen_is_named_and_a_different_word_is_not() {
+    fn a_typo_gets_a_suggestion_and_a_different_word_does_not() {
         let known = ["window.bytes", "window.messages", "http.listen"];
         assert_eq!(nearest("windw.bytes", known), Some("window.bytes"));
         assert_eq!(nearest("http.lisetn", known), Some("http.listen"));

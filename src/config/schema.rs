@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use crate::config::{CommandLineSettings, Environment, RequiredServers, load, show, template};
 
-    /// A validator that is not ours, of Debian's package python3-jsonschema.
+    /// Runs an independent validator, from Debian's package python3-jsonschema.
     const VALIDATOR: &str = "
 import json, sys
 from jsonschema import Draft7Validator
@@ -144,9 +144,9 @@ validator = Draft7Validator(schema)
 print(json.dumps([[error.message for error in validator.iter_errors(file)] for file in files]))
 ";
 
-    /// What the validator says of each file; nothing of one that is right. None: it is not on this machine.
+    /// Returns the validator's errors for each file, or `None` if the validator is not installed.
     fn complaints<T: AsRef<str>>(files: &[T]) -> Option<Vec<Vec<String>>> {
-        // The distribution's own, or one that was installed beside it.
+        // The module can belong to the distribution's Python or to another one.
         let has_it = |python: &&str| {
             let import = Command::new(python).args(["-c", "from jsonschema import Draft7Validator"]).output();
             import.is_ok_and(|output| output.status.success())

@@ -1,4 +1,4 @@
-//! The configuration as a whole: every setting through every layer, every problem at once, no secret anywhere.
+//! Tests the loader as a whole, with every setting from every source.
 
 use super::problem::Problem;
 use super::settings::{Kind, SETTINGS, Setting, find};
@@ -6,7 +6,7 @@ use super::*;
 
 mod secrets;
 
-/// A value that is not the default, as the environment writes it and as the file writes it.
+/// Returns a value other than the default, in the syntax of a variable and in that of the file.
 fn other_value(setting: &Setting) -> (&'static str, &'static str) {
     match (&setting.kind, setting.key) {
         (_, "kafka.brokers") => ("other-1:9092,other-2:9092", "[\"other-1:9092\", \"other-2:9092\"]"),
@@ -110,8 +110,8 @@ fn every_setting_is_taken_from_the_file_the_environment_and_its_flag() {
     }
 }
 
-/// `docker --env-file` keeps quotes and comments, Kubernetes' secrets end with a line break, files of Windows with a
-/// carriage return.
+/// `docker --env-file` keeps quotes and comments, Kubernetes secrets end with a line break, and Windows files end with
+/// a carriage return.
 #[test]
 fn what_tools_leave_around_a_value_changes_nothing() {
     for setting in SETTINGS {
@@ -187,7 +187,7 @@ fn the_winning_layer_gives_the_value() {
     assert_eq!(loaded.config.kafka.properties["batch.size"].expose(), "9");
 
     given.settings.push(("postgres.slot", "--slot".to_owned(), Secret::new("from_flag")));
-    // The other name of linger.ms.
+    // This is the alias of linger.ms.
     given.properties.push(("queue.buffering.max.ms".to_owned(), Secret::new("5")));
     let loaded = load(&given, &variables, RequiredServers::default()).unwrap();
     assert_eq!(loaded.config.postgres.slot, "from_flag");
@@ -200,7 +200,7 @@ fn foreign_variables_are_read_in_their_order_and_an_empty_one_counts_as_unset() 
     assert_eq!(both.config.kafka.brokers.as_deref(), Some("a:1"));
     let second = from_environment([("KAFKA_BOOTSTRAP_SERVERS", ""), ("KAFKA_BROKERS", "b:1")]).unwrap();
     assert_eq!(second.config.kafka.brokers.as_deref(), Some("b:1"));
-    // What another program's variable says is checked only where it counts.
+    // A variable of another program is validated only if it takes effect.
     assert!(from_environment([("RUST_LOG", "inof")]).is_err());
     assert!(from_environment([("RUST_LOG", "inof"), ("WALPOST_LOG_LEVEL", "info")]).is_ok());
 }
@@ -220,7 +220,7 @@ fn the_defaults_are_those_that_are_documented() {
     assert_eq!((config.headers.token.as_str(), config.headers.created_at.as_str()), ("token", ""));
     assert_eq!((config.on_poison, config.on_route_error), (OnPoison::Park, OnRouteError::Wait));
     assert_eq!((config.log.level.as_str(), config.log.format), ("info", None));
-    // What the table calls a default is what its own kind accepts.
+    // Every default is a valid value of its setting.
     for setting in SETTINGS.iter().filter(|setting| setting.default.is_some()) {
         let text = accept::RawValue::Text(setting.default.unwrap().to_owned());
         assert!(setting.accept(&mut Config::default(), &text).is_ok(), "{}", setting.key);
@@ -278,12 +278,12 @@ fn all_problems_are_reported_at_once_each_with_its_place() {
 }
 
 #[test]
-fn a_missing_end_is_a_problem_only_where_it_is_needed() {
+fn a_missing_server_is_a_problem_only_if_it_is_required() {
     let needs = RequiredServers { postgres: true, kafka: false };
     assert!(load(&CommandLineSettings::default(), &Environment::default(), needs).is_err());
     assert!(load(&CommandLineSettings::default(), &environment([("PGHOST", "/run/postgresql")]), needs).is_ok());
     assert!(load(&CommandLineSettings::default(), &environment([("DATABASE_URL", "postgres://h/d")]), needs).is_ok());
-    // The file could name them, had it been readable: it is the one problem.
+    // The unreadable file might have named the servers, so it is the only problem.
     let given =
         CommandLineSettings { file: Some("/nonexistent/walpost.toml".into()), ..CommandLineSettings::default() };
     let problems = problems(load(&given, &Environment::default(), needs));
@@ -354,7 +354,7 @@ fn every_secret_can_be_a_file_and_loses_its_line_end() {
             "kafka.properties.sasl.oauthbearer.client.secret_file",
         ),
     ] {
-        // In the file, a path counts from the file's own directory.
+        // A path in the file is relative to the file's directory.
         let file = File::new(text);
         let path = file.directory.path().join("secret");
         std::fs::write(&path, "hunter2\n\n").unwrap();
@@ -385,7 +385,7 @@ fn one_layer_may_say_a_thing_only_once() {
     for problems in twice {
         assert!(matches!(problems.as_slice(), [one] if one.contains("specified twice")), "{problems:?}");
     }
-    // Different layers do not contradict each other, and a file that does not count need not exist.
+    // Different sources do not conflict, and a secret file that is overridden need not exist.
     let file =
         File::new("[postgres]\nurl_file = \"nowhere\"\n[kafka.properties]\n\"sasl.password_file\" = \"nowhere\"");
     let variables = environment([("WALPOST_DATABASE_URL", "x"), ("WALPOST_KAFKA_SASL_PASSWORD", "y")]);

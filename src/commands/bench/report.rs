@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_whom_the_loop_waited_for_or_itself() {
+    fn the_bottleneck_follows_from_the_loop_time() {
         assert_eq!(Bottleneck::of(shares(0.3, 0.65, 0.05)), Bottleneck::Postgres);
         assert_eq!(Bottleneck::of(shares(0.9, 0.05, 0.05)), Bottleneck::Walpost);
         assert_eq!(Bottleneck::of(shares(0.4, 0.1, 0.5)), Bottleneck::Kafka);

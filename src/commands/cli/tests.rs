@@ -1,4 +1,4 @@
-//! The command line as a user types it.
+//! Tests the command line as a user types it.
 
 use std::path::PathBuf;
 
@@ -109,7 +109,7 @@ fn every_flag_of_a_setting_reaches_the_configuration() {
 }
 
 #[test]
-fn each_command_asks_for_the_ends_that_it_needs() {
+fn each_command_requires_only_the_servers_that_it_uses() {
     let complaints = |line| {
         let cli = parse(line).unwrap();
         match load(&cli, &Environment::default()) {
@@ -138,7 +138,7 @@ fn what_a_user_types_wrong_is_usage() {
 
 #[test]
 fn the_help_says_what_a_beginner_needs() {
-    // However wide the terminal is: lines are wrapped by its width.
+    // Whitespace is normalized, because clap wraps lines at the terminal's width.
     let long = help_of("--help").split_ascii_whitespace().collect::<Vec<_>>().join(" ");
     for line in [
         "Relays a transactional outbox from Postgres to Kafka",

@@ -230,7 +230,7 @@ mod tests {
     fn all_that_was_committed_arrived_in_order_and_nothing_else_did() {
         let mut books = Books::of(&[("1", "a"), ("2", "b"), ("3", "a")]);
         books.ledger.rolled_back(row("4", "a", books.start));
-        // Keys may pass each other.
+        // Messages with different keys may overtake each other.
         for (id, key) in [("2", "b"), ("1", "a"), ("3", "a")] {
             assert_eq!(books.arrives(id, key, 5), ArrivalKind::New { wait: Duration::from_millis(5) });
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_is_counted_and_breaks_no_promise() {
+    fn a_duplicate_is_counted_but_violates_no_guarantee() {
         let mut books = Books::of(&[("1", "a"), ("2", "a")]);
         books.arrives("1", "a", 1);
         books.arrives("2", "a", 1);

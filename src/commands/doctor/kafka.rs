@@ -248,7 +248,7 @@ mod tests {
         TopicInfo { partitions: 6, replication, max_message_bytes: Some(1_048_588), min_insync_replicas: least }
     }
 
-    /// The same for each topic.
+    /// The access that every topic reports.
     struct Scripted {
         info: TopicInfo,
         access: TopicAccess,

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_that_only_healing_needs_are_a_warning_with_the_grant() {
+    fn missing_recovery_privileges_cause_a_warning_with_the_grant() {
         let (outcome_, text) = outcome(&RoleFacts { table_select: Some(false), ..role() }, "rights.table");
         assert_eq!(outcome_, Outcome::Warn);
         assert!(text.contains("--grants \"Relay\""), "{text}");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_table_its_rights_are_not_judged() {
+    fn table_privileges_are_not_checked_without_a_table() {
         let none = RoleFacts { table_schema_usage: None, table_select: None, ..role() };
         assert!(checks(&none, Provider::Owner, &tried(), None).iter().all(|check| check.name != "rights.table"));
     }

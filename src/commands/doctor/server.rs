@@ -380,7 +380,7 @@ mod tests {
         })
     }
 
-    /// The one check that is not in order.
+    /// Expects exactly one check not to pass.
     fn odd(change: impl FnOnce(&mut ServerFacts)) -> (&'static str, Outcome, String) {
         let mut odd: Vec<Check> = run(change, 0.0, None).into_iter().filter(|c| c.outcome != Outcome::Ok).collect();
         assert_eq!(odd.len(), 1, "{odd:?}");
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_in_order_has_nothing_to_mend() {
+    fn a_correctly_configured_server_passes() {
         assert!(run(|_| (), 1.0, None).iter().all(|check| check.outcome == Outcome::Ok));
     }
 
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_server_is_no_matter_when_our_slot_is_among_them() {
+    fn exhausted_slots_pass_if_our_slot_exists() {
         let checks = run(|s| s.slots.push(slot("walpost", false, 0)), 0.0, None);
         assert!(checks.iter().all(|check| check.outcome == Outcome::Ok), "{checks:?}");
     }

@@ -194,7 +194,7 @@ mod tests {
         checks.into_iter().map(|c| (c.name, c.outcome, format!("{} {} {}", c.saw, c.why, c.remedy))).collect()
     }
 
-    /// The one check that is not in order.
+    /// Expects exactly one check not to pass.
     #[track_caller]
     fn odd(checks: Vec<(&'static str, Outcome, String)>, name: &str, outcome: Outcome, text: &str) {
         let odd: Vec<_> = checks.into_iter().filter(|check| check.1 != Ok).collect();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_with_everything_is_in_order_and_a_server_without_any_has_nothing_to_mend() {
+    fn a_configured_standby_and_a_server_without_standbys_pass() {
         assert!(seen(170_000, true, "standby_1", &[standby()]).iter().all(|check| check.1 == Ok));
         assert!(seen(170_000, true, "", &[]).iter().all(|check| check.1 == Ok));
         assert_eq!(seen(170_000, false, "", &[]), []);
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_slot_that_a_failover_would_lose_is_a_warning_where_there_are_standbys() {
         odd(seen(170_000, false, "standby_1", &[standby()]), "slot.failover", Warn, "walpost setup --failover");
-        // One that is down now, or an archiver.
+        // This replica is either a standby that is down or an archiver.
         let waits = PhysicalReplica { slot: Some("standby_1".into()), ..PhysicalReplica::default() };
         odd(seen(170_000, false, "", &[waits]), "slot.failover", Warn, "walpost setup --failover");
         odd(seen(160_000, false, "", &[standby()]), "slot.failover", Warn, "walpost recover");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archiver_is_no_standby_and_nothing_is_said_of_what_may_not_be_seen() {
+    fn archivers_and_hidden_replicas_are_not_treated_as_standbys() {
         let archiver = PhysicalReplica { replays: false, feedback: false, has_logical_slots: false, ..standby() };
         assert!(seen(170_000, true, "", std::slice::from_ref(&archiver)).iter().all(|check| check.1 == Ok));
         let hidden = PhysicalReplica { hidden: true, ..archiver };
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_provider_fails_over_with_the_disk_read_replicas_are_no_matter() {
+    fn read_replicas_are_ignored_if_the_provider_fails_over_with_the_disk() {
         let (slot, server) = facts(170_000, false, "", &["cloudsqlsuperuser"]);
         assert_eq!(checks(&StandbyInput { server: &server, slot: &slot, followers: &[standby()] }), []);
         let (slot, server) = facts(170_000, true, "", &["rds_superuser"]);

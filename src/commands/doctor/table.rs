@@ -132,12 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_table_is_in_order() {
+    fn a_plain_table_passes() {
         assert_eq!(failing(&judged(|_| (), 170_000)), Vec::<&str>::new());
     }
 
     #[test]
-    fn a_table_outside_the_wal_fails_with_the_statement_that_mends_it() {
+    fn an_unlogged_table_fails_with_the_statement_that_fixes_it() {
         let checks = judged(|table| table.persistence = Persistence::Unlogged, 170_000);
         assert_eq!(failing(&checks), ["table.exists"]);
         assert!(checks[0].remedy.contains("SET LOGGED"), "{checks:?}");
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_none_is_said_first() {
+    fn an_invalid_table_name_is_reported_first() {
         let checks = [name("a b").unwrap_err()];
         assert_eq!(failing(&checks), ["table.name"]);
     }

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_thing_is_said_when_it_is_true_and_news() {
+    fn each_notification_is_sent_only_when_it_is_due() {
         let mut notifier = Notifier::new(Some(Duration::from_secs(30)));
         let began = Instant::now();
         let mut said = |seconds, has_begun, is_live, sentence| {
@@ -117,14 +117,14 @@ mod tests {
         assert_eq!(said(1, true, true, "starting: a"), ["READY=1"]);
         assert_eq!(said(9, true, true, "starting: a"), Vec::<String>::new());
         assert_eq!(said(10, true, true, "streaming: b"), ["STATUS=streaming: b", "WATCHDOG=1"]);
-        // A loop that stands still gets no sign of life, however long it is due.
+        // A blocked loop gets no watchdog notification, even if one is overdue.
         assert_eq!(said(45, true, false, "stands\n"), ["STATUS=stands"]);
         assert_eq!(said(46, true, false, "stands\n"), Vec::<String>::new());
         assert_eq!(said(47, true, true, "a\nSTOPPING=1\r\nb"), ["STATUS=a STOPPING=1 b", "WATCHDOG=1"]);
     }
 
     #[test]
-    fn without_a_watchdog_there_is_no_sign_of_life() {
+    fn no_watchdog_notification_is_sent_without_a_watchdog() {
         let mut notifier = Notifier::new(None);
         assert_eq!(notifier.updates(true, true, "a", Instant::now()).len(), 2);
         assert_eq!(notifier.pause(), POLL_EVERY);

@@ -40,7 +40,7 @@ fn import(connector: &str) -> Result<String, String> {
     import_bytes(connector.as_bytes(), None)
 }
 
-/// The result of an import, as the loader reads it.
+/// Loads the file that an import has generated.
 fn settings(toml: &str) -> Config {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), toml).unwrap();

@@ -1,4 +1,4 @@
-//! Whatever is written wherever: no secret is shown, and nothing panics.
+//! Tests that no input, in any position, reveals a secret or causes a panic.
 
 use proptest::prelude::*;
 
@@ -29,7 +29,7 @@ proptest! {
         }
     }
 
-    /// An address or a property under a wrong name or of a wrong type, an address in the wrong setting.
+    /// These secrets have the wrong name or type, or are in the wrong setting.
     #[test]
     fn no_problem_shows_a_secret(secret in "[A-Za-z0-9+/]{12,40}") {
         let url = format!("postgres://walpost:{secret}@h/d");

@@ -31,7 +31,7 @@ fn publication() -> PublicationFacts {
     }
 }
 
-/// The checks that are not in order.
+/// Returns the checks that did not pass.
 fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Vec<(&'static str, Outcome, String)> {
     let name = TableName { schema: None, name: "outbox_messages".into() };
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
@@ -90,7 +90,7 @@ fn names(odd: &[(&'static str, Outcome, String)]) -> Vec<(&'static str, Outcome)
 }
 
 #[test]
-fn a_publication_as_setup_makes_it_is_in_order() {
+fn the_publication_from_setup_passes() {
     assert_eq!(changed(|_, _| ()), []);
 }
 

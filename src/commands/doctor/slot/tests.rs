@@ -47,7 +47,7 @@ fn record() -> Checkpoint {
     }
 }
 
-/// The checks that are not in order, after a change to a situation that is.
+/// Applies a change to a healthy state, and returns the checks that did not pass.
 fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
     let cap = ServerSetting { setting: "102400".into(), unit: Some("MB".into()), pending_restart: false };
     let server = ServerFacts {
@@ -115,7 +115,7 @@ fn only(odd: Vec<(&'static str, Outcome, String)>, name: &str, outcome: Outcome,
 }
 
 #[test]
-fn a_slot_as_setup_leaves_it_is_in_order() {
+fn the_slot_from_setup_passes() {
     assert_eq!(odd(|_| ()), []);
     assert_eq!(odd(|case| case.record = None), []);
 }
@@ -160,7 +160,7 @@ fn a_foreign_reader_and_a_forgotten_slot_are_named() {
 }
 
 #[test]
-fn wal_that_piles_up_is_said_with_the_room_that_is_left() {
+fn retained_wal_is_reported_with_the_remaining_allowance() {
     only(with_slot(|slot| slot.wal_status = Some(WalStatus::Unreserved)), "slot.wal", Fail, "max_slot_wal_keep_size");
     only(with_slot(|slot| slot.safe_wal_size = Some(1 << 30)), "slot.wal", Warn, "1.0 GiB until it is invalidated");
     only(with_slot(|slot| slot.current_lsn = Some(Lsn(11 << 30))), "slot.wal", Warn, "retains 11.0 GiB");
@@ -172,7 +172,7 @@ fn wal_that_piles_up_is_said_with_the_room_that_is_left() {
 }
 
 #[test]
-fn the_room_that_is_offered_to_a_slot_at_risk_is_more_than_it_holds() {
+fn the_proposed_limit_exceeds_the_retained_wal() {
     let far_above_the_cap = with_slot(|slot| {
         slot.wal_status = Some(WalStatus::Unreserved);
         (slot.restart_lsn, slot.current_lsn) = (Some(Lsn(0)), Some(Lsn(300 << 30)));
