@@ -128,7 +128,7 @@ fn print_json(document: &impl serde::Serialize, out: &mut dyn Write) -> io::Resu
 }
 
 fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dyn Write) -> io::Result<()> {
-    let mut line = |label: &str, value: &str| writeln!(out, "{label:<12}{value}");
+    let mut line = |label: &str, value: &str| writeln!(out, "{label:<13} {value}");
     if let Some(note) = note {
         line("note", &note)?;
     }
@@ -236,7 +236,7 @@ mod tests {
     async fn a_relay_of_another_slot_is_not_mistaken_for_ours() {
         let (_telemetry, server) = relay("other").await;
         let text = printed(&config(Some(server.address())), false, None).await;
-        assert!(text.starts_with("note") && text.contains("reads slot \"other\", not \"walpost\""), "{text}");
+        assert!(text.starts_with("note") && text.contains("reads slot \"other\" instead of"), "{text}");
         server.stop().await;
     }
 

@@ -328,7 +328,7 @@ mod tests {
             ("metadata.broker.list", "h:9092", "kafka.brokers"),
             ("group.id", "x", "consumer property"),
             ("isolation.level", "read_committed", "consumer property"),
-            ("enable.auto.commit", "false", "consumers"),
+            ("enable.auto.commit", "false", "consumer property"),
             ("dr_msg_cb", "x", "program"),
             ("opaque", "x", "program"),
         ];

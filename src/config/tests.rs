@@ -266,7 +266,7 @@ fn all_problems_are_reported_at_once_each_with_its_place() {
         ("--kafka: ", "did you mean linger.ms?"),
         ("WALPOST_FEEDBACK_INTERVAL: ", "5s or 5ms"),
         ("WALPOST_SLOTT: ", "did you mean WALPOST_SLOT?"),
-        ("WALPOST_KAFKA_GROUP_ID: ", "consumers"),
+        ("WALPOST_KAFKA_GROUP_ID: ", "consumer property"),
         ("WALPOST_PUBLICATION: ", "is empty"),
         ("postgres.url: ", "WALPOST_DATABASE_URL"),
         ("kafka.brokers: ", "WALPOST_BROKERS"),

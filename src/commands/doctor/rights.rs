@@ -170,7 +170,7 @@ mod tests {
         assert!(text.contains("lacks UPDATE"), "{text}");
         assert_eq!(outcome(&role(), "rights.checkpoint").0, Outcome::Ok);
         assert_eq!(outcome(&role(), "rights.parked").0, Outcome::Ok);
-        for (missing, word) in [(Some(vec!["INSERT".into()]), "no INSERT"), (None, "there is no table")] {
+        for (missing, word) in [(Some(vec!["INSERT".into()]), "lacks INSERT"), (None, "there is no table")] {
             let (outcome_, text) = outcome(&RoleFacts { parked_missing: missing, ..role() }, "rights.parked");
             assert!(outcome_ == Outcome::Warn && text.contains(word), "{text}");
         }

@@ -214,7 +214,7 @@ fn an_option_that_changes_records_in_another_way_is_refused_by_name() {
         ("transforms.o.route.topic.replacement=${routedBy}", "no group routedBy"),
         ("transforms.o.table.fields.additional.placement=a:header:x,b:header:x", "written twice"),
         ("transforms.o.table.fields.additional.placement=a", "an entry is not"),
-        ("transforms.o.table.expand.json.payload=perhaps", "not one of"),
+        ("transforms.o.table.expand.json.payload=perhaps", "must be one of"),
         ("transforms.o.table.field.event.key=${env:UNSET}", "the variable UNSET"),
         ("column.mask.with.5.chars=public.outbox.payload", "does not mask"),
         ("producer.override.partitioner.class=com.example.Own", "Java partitioner"),

@@ -27,7 +27,7 @@ fn a_run_until_caught_up_prints_its_error_once() {
     drop_slot(&outbox);
     let run = outbox.fixture.walpost("run --until-caught-up");
     let failures = [
-        (run.clone(), "is gone"),
+        (run.clone(), "no longer exists"),
         (run.clone().env("WALPOST_TABLE", "missing"), "there is no table"),
         (run.postgres(&postgres, "missing"), "does not exist"),
     ];
