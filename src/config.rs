@@ -139,7 +139,7 @@ impl Postgres {
 }
 
 /// The section `[kafka]`, which configures the connection to the brokers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kafka {
     /// The comma-separated bootstrap brokers. They can be `None` if the command does not need Kafka.
     pub brokers: Option<String>,
@@ -150,6 +150,20 @@ pub struct Kafka {
     pub secret_files: BTreeMap<String, PathBuf>,
     /// The source of OAUTHBEARER tokens.
     pub token: TokenSettings,
+    /// The largest size of the pool of producers.
+    pub max_producers: usize,
+}
+
+impl Default for Kafka {
+    fn default() -> Kafka {
+        Kafka {
+            brokers: None,
+            properties: BTreeMap::new(),
+            secret_files: BTreeMap::new(),
+            token: TokenSettings::default(),
+            max_producers: 8,
+        }
+    }
 }
 
 /// The policy for topics that do not exist.

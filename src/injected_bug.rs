@@ -40,6 +40,12 @@ bugs! {
     ForgetsTheFirstRecord,
     /// A record passes earlier ones of its topic that wait until the topic is open.
     OvertakesItsTopic,
+    /// A record passes earlier ones that wait for its partition.
+    OvertakesItsPartition,
+    /// A partition changes its producer while it has records in flight.
+    MovesAPartitionInFlight,
+    /// A producer does not open a partition that another producer has opened.
+    TrustsAnotherProducersOpening,
     /// A report of success without an offset counts.
     TrustsNoOffset,
     /// A record that was perhaps stored counts as delivered.

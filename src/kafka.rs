@@ -1,14 +1,14 @@
-//! Publishing to Kafka, through librdkafka, which no other module names. Records go in in WAL order; a [`Delivery`] comes
-//! back for each, out of order across partitions.
+//! Publishes records to Kafka through librdkafka, which no other module names. Records enter in WAL order, and a
+//! [`Delivery`] comes back for each. Deliveries of different partitions can arrive in any order.
 //!
 //! ```text
-//!  sink       order, retries and deduplication; reaches Kafka only through `client`, and hears back through `mailbox`
-//!  producer   one librdkafka producer, with its `topic_handles` and `delivery_poller`
-//!  worker     a thread for blocking requests: `metadata_worker` (over `admin_client`) and `tail` (read-back)
-//!  refusal    what an error code means, and its remedy (with `admin_commands`)
-//!  properties librdkafka's settings
-//!  credentials  creates every client, and renews tokens, passwords and certificates; `login` explains a refused one
-//!  reader     consumers for commands; `stand_in` is a mock broker for the demo
+//!  sink         ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
+//!  producer     one librdkafka producer, with its `topic_handles` and `delivery_poller`
+//!  worker       a thread for blocking requests: `metadata_worker` (which uses `admin_client`) and `read_back`
+//!  refusal      the meaning of each error code, and its remedy (with `admin_commands`)
+//!  properties   librdkafka's settings
+//!  credentials  creation of all clients, and renewal of their credentials; `login` explains a rejected login
+//!  reader       consumers for commands; `mock_broker` serves the demo and `--to-stdout`
 //! ```
 
 use std::sync::Arc;
@@ -39,34 +39,34 @@ pub mod rights;
 pub mod sample;
 pub mod sink;
 pub mod mock_broker;
-pub mod tail;
+pub mod read_back;
 mod topic_handles;
 mod worker;
 
 pub use properties::SettingsRefused;
 pub use sink::KafkaSink;
 
-/// The number of a row that was read, counted from 0 over the life of a tracker.
+/// The sequence number that the relay gives to each row it reads. It starts at 0 for each `AckTracker`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub usize);
 
-/// The outcome for a record.
+/// The final result of publishing one record.
 #[derive(Debug)]
 pub enum Delivery {
-    /// The broker has confirmed it.
+    /// The broker has acknowledged the record.
     Delivered { ticket: Ticket, topic: TopicId, bytes: usize, publish_latency: std::time::Duration, at: Instant },
-    /// It was not produced, because its topic already contains it.
+    /// The record was not produced, because its topic already contains it.
     AlreadyDelivered { ticket: Ticket },
     /// The broker has proved that this record can never be stored as it is. It stays with the sink until
     /// [`KafkaSink::take`], [`KafkaSink::replace`] or [`KafkaSink::freeze`].
     Poison { ticket: Ticket, reason: &'static str, sentence: String, record: Box<Record> },
 }
 
-/// A topic by its number in this sink: [`KafkaSink::topic_name`] returns its name.
+/// The number that the sink gives to a topic. [`KafkaSink::topic_name`] returns the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicId(pub u32);
 
-/// What the sink waits for, for the state that the probes show.
+/// The reason why the sink is waiting, which the status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
     Topic(BlockedTopic),
@@ -82,17 +82,18 @@ pub enum WaitReason {
 pub struct BlockedTopic {
     pub topic: String,
     pub problem: String,
-    /// What the user must change.
+    /// The change that the user must make.
     pub fix: String,
-    /// A retry is enough once that is done.
+    /// Whether a retry succeeds after that change, without a restart.
     pub retry_suffices: bool,
     pub since: Instant,
-    /// Since when the cluster rejects it. None if the brokers are unreachable or a partition has no leader.
+    /// The time since which the cluster has rejected the topic's records. This is `None` if the brokers are unreachable
+    /// or a partition has no leader.
     pub refused_since: Option<Instant>,
 }
 
 impl BlockedTopic {
-    /// For a relay that keeps waiting for the topic.
+    /// Returns the diagnosis for a relay that keeps waiting for the topic.
     pub fn diagnosis(&self) -> Diagnosis {
         self.diagnosis_with("walpost retries automatically")
     }
@@ -105,7 +106,7 @@ impl BlockedTopic {
     }
 }
 
-/// The oldest record that the broker has not confirmed.
+/// The oldest record that the broker has not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldestPendingRecord {
     pub ticket: Ticket,
@@ -127,13 +128,13 @@ pub const REBUILD_REASONS: [&str; 10] = [
     "credentials",
 ];
 
-/// What to report while no broker has answered. `error` has a remedy only if the cause is known.
+/// Returns the diagnosis to report while no broker has answered. `error` has a remedy only if the cause is known.
 pub fn no_broker(error: Diagnosis) -> Diagnosis {
     const REMEDY: &str = "start the brokers, or fix kafka.brokers (--brokers) or what the error names";
     if error.remedy.is_empty() { Diagnosis::new(format!("no broker answers: {}", error.reason), REMEDY) } else { error }
 }
 
-/// The version of librdkafka that is linked in.
+/// Returns the version of librdkafka that is linked in.
 pub fn librdkafka_version() -> String {
     rdkafka::util::get_rdkafka_version().1
 }

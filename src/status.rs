@@ -40,7 +40,9 @@ pub use crate::units::{human_bytes, human_count, human_seconds, utc};
 pub use cleanup_metrics::CleanupMetrics;
 pub use describe::{facts, or_unknown};
 pub use events::Events;
-pub use health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status, WalStatus};
+pub use health::{
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status, WalStatus,
+};
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
 pub use leader::LeaderStatus;
@@ -171,6 +173,14 @@ impl Telemetry {
     pub fn in_flight(&self, messages: u64, bytes: u64) {
         self.metrics.in_flight_messages.set(messages as i64);
         self.metrics.in_flight_bytes.set(bytes as i64);
+    }
+
+    /// Reports the number of Kafka producers, whether a broker is throttling them, and the delays that brokers have
+    /// imposed since the last call.
+    pub fn producers(&self, count: usize, is_throttled: bool, delays: Duration) {
+        self.metrics.kafka_producers.set(count as i64);
+        self.metrics.kafka_throttled_seconds.inc_by(delays.as_secs_f64());
+        self.lock().status.producers = ProducerStatus { count: Some(count as u64), throttled: Some(is_throttled) };
     }
 
     /// Reports when the oldest unacknowledged row was read. Its age is computed on request, so that it keeps growing

@@ -253,6 +253,12 @@ pub static SETTINGS: &[Setting] = &[
     )
     .default("false"),
     Setting::new(
+        "kafka.max_producers",
+        Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
+        "The maximum number of Kafka producers. Each producer opens one connection to each broker",
+    )
+    .default("8"),
+    Setting::new(
         "topics.create",
         Kind::Joined(|c, text| {
             c.topics.create = values::topics_create(text)?;

@@ -1,5 +1,5 @@
-//! Blocking requests to the cluster: its identity, and describing, creating and deleting topics. Used by the metadata worker
-//! and by commands.
+//! Sends blocking requests to the cluster, to read its identity and to describe, create and delete topics. The metadata
+//! worker and the commands use it.
 
 use std::collections::BTreeMap;
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -20,21 +20,22 @@ use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
 use crate::kafka::{SettingsRefused, contact, creation, properties, worker};
 
-/// Longer than a broker failover.
+/// This is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new topic may take to get its leaders before it counts as missing.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// A topic's settings are optional, and not every compatible broker reports them.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Topics per DescribeConfigs request: the response has all settings of each.
+/// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// Limits of the check of advertised addresses.
+/// These two values limit the check of the advertised addresses.
 const BROKERS_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A probe reads the settings of this many topics, under-replicated ones first.
 const PROBED_TOPICS_MAX: usize = 5;
 
+/// What `doctor` and `setup` report about a cluster.
 pub struct ClusterOverview {
     pub identity: ClusterIdentity,
     pub topics: Vec<Arc<str>>,
@@ -42,6 +43,7 @@ pub struct ClusterOverview {
     pub unreachable: Vec<String>,
 }
 
+/// A librdkafka admin client whose methods block.
 pub struct AdminClient {
     client: LoggedIn<rdkafka::admin::AdminClient<QuietContext>>,
     config: Config,
@@ -56,12 +58,12 @@ impl AdminClient {
         Ok(AdminClient { client, config: config.clone(), runtime })
     }
 
-    /// Does not wait for a broker.
+    /// Creates a client for a command. This does not wait for a broker.
     pub fn alone(config: &Config) -> Result<AdminClient, SettingsRefused> {
         Ok(AdminClient::open(config)?)
     }
 
-    /// Needed after a request without a response: a client can hang forever, silently, once a broker has frozen.
+    /// Replaces the client after a request without a response. A client can hang forever once a broker has frozen.
     pub(super) fn reconnect(&mut self) {
         if let Ok(fresh) = AdminClient::open(&self.config) {
             std::mem::replace(self, fresh).close_in_background();
@@ -110,7 +112,7 @@ impl AdminClient {
         rights::describe(self.client.inner(), topic, REQUEST_TIMEOUT).unwrap_or(TopicAccess::Unknown)
     }
 
-    /// Those of the topics that exist with all their leaders, in one request and without their settings.
+    /// Returns the topics that exist and have all their leaders. It sends one request, and does not read the settings.
     pub(super) fn available_topics(&self, names: &[Arc<str>]) -> Result<BTreeMap<Arc<str>, TopicInfo>, TopicProblem> {
         let metadata = self.metadata(None)?;
         let topics = topics_by_name(&metadata);
@@ -125,7 +127,7 @@ impl AdminClient {
         }
     }
 
-    /// `max.message.bytes` and `min.insync.replicas` of the topics that report them.
+    /// Returns `max.message.bytes` and `min.insync.replicas` of the topics that report them.
     fn settings<'a>(&self, topics: impl Iterator<Item = &'a str>) -> BTreeMap<String, (Option<usize>, Option<usize>)> {
         let resources = Vec::from_iter(topics.map(ResourceSpecifier::Topic));
         if resources.is_empty() {
@@ -140,8 +142,8 @@ impl AdminClient {
         settings.collect()
     }
 
-    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or reports its
-    /// error.
+    /// Lets the brokers create several topics in parallel. [`AdminClient::ensure_topic`] then waits for each, or
+    /// reports its error.
     pub(super) fn start_creation(&self, names: &[Arc<str>]) {
         match self.config.topics.create {
             TopicsCreate::Never => {}
@@ -163,7 +165,7 @@ impl AdminClient {
             let text = format!("it is missing and could not be created as topics.create specifies: {text}");
             return Err(self.explain(name, TopicProblem::new(code, text)));
         }
-        // Counted from the first response: until then the broker had no reason to create it.
+        // The time is counted from the first response, because the broker had no reason to create the topic before.
         let until = Instant::now() + CREATION_TIMEOUT;
         while info.as_ref().is_err_and(|problem| may_appear(problem.code)) && Instant::now() < until {
             thread::sleep(RETRY_EVERY);
@@ -198,7 +200,8 @@ impl AdminClient {
             TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
             TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
         };
-        let (client, shape) = (self.client.inner(), (partitions, replication));
+        let client = self.client.inner();
+        let shape = (partitions, replication);
         let results =
             creation::create_topics(client, names, shape, &self.config.topics.config, validate_only, REQUEST_TIMEOUT)?;
         for (topic, _) in results.iter().filter(|(_, result)| result.is_ok() && !validate_only) {
@@ -240,7 +243,8 @@ fn options(timeout: Duration) -> AdminOptions {
 
 /// Clients connect to the advertised addresses, whichever one they started with.
 fn why_unreachable(broker: &MetadataBroker) -> Option<String> {
-    let (host, port) = (broker.host(), u16::try_from(broker.port()).ok()?);
+    let host = broker.host();
+    let port = u16::try_from(broker.port()).ok()?;
     let mut why = "the name has no address".to_owned();
     for address in (host, port).to_socket_addrs().map_err(|error| why = error.to_string()).into_iter().flatten() {
         why = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).err()?.to_string();

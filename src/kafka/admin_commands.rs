@@ -1,10 +1,11 @@
-//! Command lines for Kafka's own tools, with walpost's brokers and principal filled in, for remedies.
+//! Builds the command lines for Kafka's own tools that remedies suggest.
 
 use crate::config::Config;
 
-/// For key, headers and framing, which count, too.
+/// The key, the headers and the framing also count towards a topic's limit.
 const HEADROOM: u64 = 16 << 10;
 
+/// Builds commands in which walpost's brokers and principal are already filled in.
 #[derive(Clone, Debug, Default)]
 pub struct AdminCommands {
     brokers: String,
@@ -18,7 +19,7 @@ impl AdminCommands {
         let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().trim());
         let principal = match (property("sasl.username"), property("security.protocol")) {
             (Some(user), _) => user,
-            // A certificate's name, which the broker may have shortened.
+            // The principal is the name in a certificate, which the broker may have shortened.
             (None, Some(protocol)) if !protocol.eq_ignore_ascii_case("plaintext") => "PRINCIPAL",
             (None, _) => "ANONYMOUS",
         };
@@ -70,7 +71,8 @@ fn iam_grant(operations: &[&str], topic: &str, is_prefix: bool) -> String {
         "DescribeConfigs" => ", kafka-cluster:DescribeTopicDynamicConfiguration",
         _ => "",
     };
-    let (actions, wildcard) = (String::from_iter(operations.iter().map(action)), if is_prefix { "*" } else { "" });
+    let actions = String::from_iter(operations.iter().map(action));
+    let wildcard = if is_prefix { "*" } else { "" };
     let cluster =
         if operations.contains(&"Write") { ", and kafka-cluster:WriteDataIdempotently on the cluster" } else { "" };
     format!("in the IAM policy, allow kafka-cluster:DescribeTopic{actions} on the topic {topic}{wildcard}{cluster}")

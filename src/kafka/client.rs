@@ -1,5 +1,5 @@
-//! What the sink needs from a Kafka client, so that the simulation can replace librdkafka. No method blocks; results arrive
-//! through the mailbox.
+//! Defines what the sink needs from a Kafka client, so that the simulation can replace librdkafka. No method blocks.
+//! The results arrive through the mailbox.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use crate::kafka::metadata::MetadataRequest;
 use crate::kafka::metadata_worker;
 use crate::kafka::producer::Producer;
 use crate::kafka::properties::ProducerKind;
-use crate::kafka::tail::{TailReader, TailRequest};
+use crate::kafka::read_back::{TailReader, TailRequest};
 use crate::kafka::worker::Worker;
 use crate::message::router::Record;
 
+/// Creates producers, and requests metadata and the ends of partitions.
 pub trait Client: Send {
-    /// A new producer, whose reports carry `generation`. Only the first call may block, to validate the settings.
+    /// Creates a producer whose reports carry `generation`. Only the first call may block, to validate the settings.
     fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn Produce>>;
 
     fn request(&self, request: MetadataRequest);
@@ -28,6 +29,11 @@ pub trait Client: Send {
 /// A producer. Each record that it accepts gets exactly one report.
 pub trait Produce: Send {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code>;
+
+    /// Returns false while the producer is still being created in the background.
+    fn has_started(&self) -> bool {
+        true
+    }
 
     /// After a fatal error nothing more can be sent.
     fn fatal_error(&self) -> Option<Code>;
@@ -44,6 +50,7 @@ pub trait Produce: Send {
     fn close(self: Box<Self>);
 }
 
+/// The [`Client`] that talks to real brokers.
 pub struct Librdkafka {
     config: Arc<Config>,
     has_producer: Cell<bool>,

@@ -1,5 +1,5 @@
-//! One connection attempt with a client of its own, which says why it failed. The admin client cannot: only a client that is
-//! polled receives connection errors.
+//! Makes one connection attempt with a client of its own, and explains a failure. The admin client cannot do that,
+//! because only a client that is polled receives connection errors.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,21 +19,22 @@ use crate::kafka::mailbox::{Inbox, Mailbox};
 use crate::kafka::metadata::ClusterIdentity;
 use crate::kafka::{SettingsRefused, properties, worker};
 
-/// Longer than a broker failover.
+/// This is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// For another request, if the first one has ended without a connection error.
+/// The time for another request, if the first one has ended without a connection error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// After an error that waiting does not cure, the other bootstrap brokers get this long to respond.
 const REFUSAL_GRACE: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// The cluster's identity and metadata. Blocks. The remedy of an error is empty if the brokers are merely unreachable.
+/// Returns the cluster's identity and metadata, and blocks until then. The remedy of an error is empty if the brokers
+/// are merely unreachable.
 pub fn cluster(config: &Config) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
     let credentials = Credentials::of(config).map_err(not_created)?;
     attempt(config, &credentials, &credentials.files(), false)
 }
 
-/// Whether a broker accepts a login with these files. Blocks, and leaves it to the caller to log the outcome.
+/// Checks whether a broker accepts a login with these files. It blocks, and the caller logs the outcome.
 pub fn try_login(config: &Config, credentials: &Arc<Credentials>, files: &CredentialFiles) -> Result<(), Diagnosis> {
     attempt(config, credentials, files, true).map(drop)
 }
@@ -44,7 +45,8 @@ fn attempt(
     files: &CredentialFiles,
     is_trial: bool,
 ) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
-    let (mailbox, advice) = (Arc::<Mailbox>::default(), LoginAdvice::new(config));
+    let mailbox = Arc::<Mailbox>::default();
+    let advice = LoginAdvice::new(config);
     let context = ReportingContext::new(config, credentials, mailbox.clone(), 0);
     context.quiet.store(is_trial, Relaxed);
     // A trial is repeated anyway.
@@ -52,8 +54,10 @@ fn attempt(
     let create = |settings: &rdkafka::ClientConfig| settings.create_with_context::<_, ThreadedProducer<_>>(context);
     let producer = credentials.open_with(files, properties::contact(config), create).map_err(not_created)?;
     let first_request_ends = Instant::now() + REQUEST_TIMEOUT;
-    let (mut until, (sender, responses)) = (first_request_ends + RETRY_TIMEOUT, mpsc::channel());
-    // On its own thread, because neither a request nor the closing of a client that waits for a token can be interrupted.
+    let mut until = first_request_ends + RETRY_TIMEOUT;
+    let (sender, responses) = mpsc::channel();
+    // The request has its own thread, because neither it nor the closing of a client that waits for a token can be
+    // interrupted.
     let request = move || {
         // librdkafka may drop the bootstrap connection, with its request, once it knows the advertised addresses.
         let fetch = || {
@@ -69,7 +73,10 @@ fn attempt(
         }
     };
     worker::spawn("kafka-contact", request).map_err(not_created)?;
-    let (mut inbox, mut error, mut disconnect, mut failure) = (Inbox::default(), None::<Diagnosis>, None, None);
+    let mut inbox = Inbox::default();
+    let mut error = None::<Diagnosis>;
+    let mut disconnect = None;
+    let mut failure = None;
     while Instant::now() < until {
         match responses.recv_timeout(POLL_EVERY) {
             Ok(Ok(response)) => return Ok(response),

@@ -1,4 +1,4 @@
-//! librdkafka's callbacks: log lines, connection errors, throttling and delivery reports.
+//! Implements librdkafka's callbacks for log lines, connection errors, throttling and delivery reports.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering::Relaxed};
@@ -24,20 +24,21 @@ use crate::kafka::refusal::code_of;
 use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
 
-/// For producers: logs warnings, and puts errors and reports into the mailbox.
+/// The callbacks of a producer. They log warnings, and put errors and reports into the mailbox.
 pub struct ReportingContext {
     mailbox: Arc<Mailbox>,
     generation: u32,
     advice: LoginAdvice,
     credentials: Arc<Credentials>,
     is_event_hubs: bool,
-    /// For a trial of new credentials: logs at debug level, but still reports errors.
+    /// While new credentials are tried, this lowers the log level to debug. Errors are still reported.
     pub quiet: AtomicBool,
-    /// Silences the errors that a purge causes.
+    /// This silences the errors that a purge causes.
     pub purging: AtomicBool,
-    /// Shared by returned records: after an outage that is the whole window.
+    /// Returned records share their names, because the whole window is returned after an outage.
     names: Mutex<InternedNames>,
-    /// Partition and reported offset of the next record in a batch without offsets; the offset is -1 outside of one.
+    /// The partition and the reported offset of the next record in a batch without offsets. Outside such a batch, the
+    /// offset is -1.
     next_without_offset: (AtomicI32, AtomicI64),
 }
 
@@ -58,8 +59,8 @@ impl ReportingContext {
 
     /// Makes the producer report throttling. Call it before the first record is produced.
     ///
-    /// The crate offers no way to set this callback before it creates the client. The alternative, statistics, costs a JSON
-    /// document with every partition in each interval.
+    /// The crate offers no way to set this callback before it creates the client. The alternative, statistics, costs a
+    /// JSON document with every partition in each interval.
     pub fn report_throttling(producer: &BaseProducer<ReportingContext>) {
         unsafe extern "C" fn throttled(
             _: *mut native::rd_kafka_t,
@@ -71,18 +72,22 @@ impl ReportingContext {
             // SAFETY: the crate makes the context the client's opaque pointer, and drops it after the client.
             let context = unsafe { &*opaque.cast::<ReportingContext>() };
             if let Ok(ms @ 1..) = u64::try_from(ms) {
-                context.mailbox.put(|inbox| inbox.throttle = inbox.throttle.max(Some(Duration::from_millis(ms))));
+                let delay = Duration::from_millis(ms);
+                context.mailbox.put(|inbox| {
+                    inbox.throttle = inbox.throttle.max(Some(delay));
+                    inbox.throttle_sum += delay;
+                });
             }
         }
-        // SAFETY: the configuration belongs to the client. Its threads read this field only when they handle the response to
-        // a Produce, Fetch or admin request, and none has been sent.
+        // SAFETY: the configuration belongs to the client. Its threads read this field only when they handle the
+        // response to a Produce, Fetch or admin request, and none has been sent.
         unsafe {
             let settings = native::rd_kafka_conf(producer.client().native_ptr()).cast_mut();
             native::rd_kafka_conf_set_throttle_cb(settings, Some(throttled));
         }
     }
 
-    /// The record as it was produced, except for its partition hash and timestamp, which the sink keeps.
+    /// Returns the record as it was produced, except for its partition hash and timestamp, which the sink keeps.
     fn record_of(&self, message: &BorrowedMessage<'_>) -> Record {
         // A panic cannot leave the names inconsistent.
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
@@ -101,8 +106,9 @@ impl ReportingContext {
         }
     }
 
-    /// -1 for all records of a batch that was acknowledged without an offset. librdkafka counts up from the negative number,
-    /// so that later records seem to be at 0, 1 and so on. The reports of a batch come in sequence, on one thread.
+    /// Returns -1 for all records of a batch that was acknowledged without an offset. librdkafka counts up from the
+    /// negative number, so that later records seem to be at 0, 1 and so on. The reports of a batch arrive in sequence,
+    /// on one thread.
     fn real_offset(&self, partition: i32, reported: i64) -> i64 {
         let (next_partition, next) = &self.next_without_offset;
         let missing = reported < 0 || (partition, reported) == (next_partition.load(Relaxed), next.load(Relaxed));
@@ -115,7 +121,8 @@ impl ReportingContext {
 impl ClientContext for ReportingContext {
     fn log(&self, level: Level, facility: &str, text: &str) {
         let text = without_secrets(text);
-        // The gapless guarantee is used knowingly, and a cluster that has just started needs several requests for an id.
+        // The gapless guarantee is used knowingly, and a cluster that has just started needs several requests for an
+        // id.
         let expected = text.contains("enable.gapless.guarantee is experimental") || facility == "GETPID";
         // librdkafka reports a connection that the broker closed only here, and not at all if it was idle.
         let is_disconnect =
@@ -131,7 +138,7 @@ impl ClientContext for ReportingContext {
         match if is_silenced { Level::Info } else { level } {
             Level::Debug => tracing::trace!(target: "librdkafka", facility, "{text}"),
             Level::Notice | Level::Info => tracing::debug!(target: "librdkafka", facility, "{text}"),
-            // Never an error: the relay's state shows whether the user must act.
+            // This is never logged as an error, because the relay's state shows whether the user must act.
             _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
         }
     }
@@ -140,8 +147,10 @@ impl ClientContext for ReportingContext {
         if self.purging.load(Relaxed) {
             return;
         }
-        let (code, all_down) = (code_of(&error), code_of(&error) == Code::AllBrokersDown);
-        // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the cause.
+        let code = code_of(&error);
+        let all_down = code_of(&error) == Code::AllBrokersDown;
+        // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the
+        // cause.
         let token_failure = (code == Code::Authentication).then(|| self.credentials.token_failure()).flatten();
         let diagnosis = token_failure.unwrap_or_else(|| self.advice.of_error(code, sanitized(reason)));
         if !diagnosis.remedy.is_empty() && !self.quiet.load(Relaxed) {
@@ -164,7 +173,9 @@ impl ProducerContext for ReportingContext {
         match result {
             Ok(message) => {
                 let offset = self.real_offset(message.partition(), message.offset());
-                self.mailbox.acknowledged(self.generation, ticket, offset, || self.record_of(message));
+                // SAFETY: the message is alive for the whole call.
+                let broker = Some(unsafe { native::rd_kafka_message_broker_id(message.ptr()) }).filter(|id| *id >= 0);
+                self.mailbox.acknowledged(self.generation, ticket, offset, broker, || self.record_of(message));
             }
             Err((error, message)) => {
                 let mut report = FailedReport::new(self.generation, ticket, code_of(error), self.record_of(message));
@@ -185,13 +196,13 @@ impl ProducerContext for ReportingContext {
     }
 }
 
-/// For all other clients: keeps the latest connection error, and logs at debug level, because the producer already warns
-/// about the same brokers.
+/// The callbacks of all other clients. They keep the latest connection error, and log at debug level, because the
+/// producer already warns about the same brokers.
 #[derive(Default)]
 pub struct QuietContext(Mutex<Option<String>>);
 
 impl QuietContext {
-    /// A client with this context.
+    /// Creates a client with this context.
     pub fn create<T: FromClientConfigAndContext<QuietContext>>(settings: &ClientConfig) -> KafkaResult<T> {
         settings.create_with_context(QuietContext::default())
     }
@@ -208,7 +219,7 @@ impl ClientContext for QuietContext {
 
     fn error(&self, error: KafkaError, reason: &str) {
         match code_of(&error) {
-            // Not an error, or less precise than the one before it.
+            // The first is no error, and the second is less precise than the error before it.
             Code::PartitionEOF | Code::AllBrokersDown => {}
             // No consumer here joins a group.
             Code::GroupAuthorizationFailed | Code::NotCoordinator => {}

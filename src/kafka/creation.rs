@@ -1,4 +1,4 @@
-//! CreateTopics with the broker's explanation of a refusal, which the crate discards.
+//! Sends CreateTopics requests, and keeps the broker's explanation of a rejection, which the `rdkafka` crate discards.
 
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_char};
@@ -16,7 +16,7 @@ use crate::kafka::refusal::TopicProblem;
 /// A topic's name, and whether it was created.
 type Outcome = (String, Result<(), TopicProblem>);
 
-/// Blocks.
+/// Creates the topics, and blocks until the broker has responded.
 pub(super) fn create_topics(
     client: &Client<impl ClientContext>,
     names: &[Arc<str>],
@@ -26,7 +26,8 @@ pub(super) fn create_topics(
     timeout: Duration,
 ) -> Result<Vec<Outcome>, TopicProblem> {
     let (client, mut error) = (client.native_ptr(), [0 as c_char; 256]);
-    // SAFETY: the client outlives everything created here, the request copies the topics, and the results belong to the event.
+    // SAFETY: the client outlives everything created here, the request copies the topics, and the results belong to the
+    // event.
     unsafe {
         let mut topics = Vec::new();
         for name in names {
@@ -56,8 +57,8 @@ pub(super) fn create_topics(
             Code::NoError => {}
             code => return Err(explained(code, ffi::string(native::rd_kafka_event_error_string(event.ptr())))),
         }
-        let (result, mut count) =
-            (native::rd_kafka_event_CreateTopics_result(event.ptr()).as_ref().ok_or(Code::Fail)?, 0);
+        let result = native::rd_kafka_event_CreateTopics_result(event.ptr()).as_ref().ok_or(Code::Fail)?;
+        let mut count = 0;
         let results = native::rd_kafka_CreateTopics_result_topics(result, &raw mut count);
         let outcome = |index| {
             let topic = *results.add(index);

@@ -1,8 +1,9 @@
-//! The credentials that all Kafka clients of the process log in with, and their renewal. Every client is created here.
+//! Holds and renews the credentials with which all Kafka clients of the process log in. Every client is created here.
 //!
-//! A renewed token is handed to the running clients. A renewed password or certificate needs new clients, because librdkafka
-//! reads these only once: a client then reports that it is outdated, and its owner replaces it. Renewed files take effect
-//! only after a broker has accepted a login with them, so a half-written or premature file never replaces a working one.
+//! A renewed token is handed to the running clients. A renewed password or certificate needs new clients, because
+//! librdkafka reads these only once: a client then reports that it is outdated, and its owner replaces it. Renewed
+//! files take effect only after a broker has accepted a login with them, so a half-written or premature file never
+//! replaces a working one.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -22,23 +23,24 @@ mod rotation;
 use bearer::{BearerTokens, Subscription};
 pub(super) use files::CredentialFiles;
 
+/// The current passwords, certificates and tokens for one set of Kafka settings.
 pub struct Credentials {
-    /// What they were made for.
+    /// The settings that these credentials belong to.
     settings: config::Kafka,
     /// The contents of the files that new clients use.
     files: Mutex<Arc<CredentialFiles>>,
-    /// Counts the changes of `files`.
+    /// The number of times that `files` has changed.
     version: AtomicU64,
-    /// A broker has refused a login since the watcher of the files last looked.
+    /// Whether a broker has rejected a login since the files were last checked.
     was_refused: AtomicBool,
     tokens: Option<Arc<BearerTokens>>,
-    /// The client certificate of `files`, as PEM. Empty without one.
+    /// The client certificate of `files` in PEM format, or an empty string.
     certificate: Arc<Mutex<String>>,
 }
 
 /// A client that receives renewed tokens.
 pub struct LoggedIn<T> {
-    /// Declared first, so that it ends before the client does.
+    /// This is declared first, so that it is dropped before the client.
     _subscription: Option<Subscription>,
     client: T,
     credentials: Arc<Credentials>,
@@ -61,7 +63,7 @@ impl<T> Deref for LoggedIn<T> {
 }
 
 impl Credentials {
-    /// Shared by all clients with these settings. They are renewed for as long as one of them exists.
+    /// Returns the credentials that all clients with these settings share. They are renewed while one of them exists.
     pub fn of(config: &Config) -> KafkaResult<Arc<Credentials>> {
         static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -84,18 +86,18 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Calls `create` with the settings and the current credentials. Does not wait for a token.
+    /// Calls `create` with the settings and the current credentials. This does not wait for a token.
     pub(super) fn open<T: NativeClient>(
         self: &Arc<Self>,
         settings: ClientConfig,
         create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
     ) -> KafkaResult<LoggedIn<T>> {
-        // Read before the files: if they change in between, the client is replaced once more than necessary.
+        // The version is read before the files. If they change in between, the client is only replaced once too often.
         let version = self.version.load(Relaxed);
         Ok(LoggedIn { version, ..self.open_with(&self.files(), settings, create)? })
     }
 
-    /// The same with files that are not in use yet.
+    /// Like [`Credentials::open`], but with files that are not in use yet.
     pub(super) fn open_with<T: NativeClient>(
         self: &Arc<Self>,
         files: &CredentialFiles,
@@ -109,7 +111,7 @@ impl Credentials {
         Ok(LoggedIn { _subscription: subscription, client, credentials: self.clone(), version: u64::MAX })
     }
 
-    /// Changed files that are waiting for their next trial get it at once.
+    /// Notes a rejected login, after which changed files are tried again immediately.
     pub(super) fn on_refusal(&self) {
         self.was_refused.store(true, Relaxed);
     }
@@ -139,7 +141,7 @@ impl Credentials {
         *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 
-    /// Why there is no valid token, if the login needs one.
+    /// Returns why there is no valid token, if the login needs one.
     pub(super) fn token_failure(&self) -> Option<Diagnosis> {
         self.tokens.as_ref()?.failure()
     }

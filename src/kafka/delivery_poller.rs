@@ -1,5 +1,5 @@
-//! The thread that passes a producer's events to its context. It sleeps until there is one; the crate's `ThreadedProducer`
-//! polls ten times a second, and spins through the last millisecond of each poll.
+//! The thread that passes a producer's events to its context. It sleeps until there is one; the crate's
+//! `ThreadedProducer` polls ten times a second, and spins through the last millisecond of each poll.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -14,14 +14,16 @@ use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfi
 use crate::kafka::ffi::{NativeClient, OwnedPointer};
 use crate::kafka::worker;
 
-/// Bounds the delay if a wake-up is ever lost.
+/// This bounds the delay if a wake-up is ever lost.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// With this many records in flight, reports gather for a moment: each would wake this thread and then the loop.
+/// With this many records in flight, the thread lets reports accumulate briefly, because each one would otherwise wake
+/// both the thread and the relay's loop.
 const BACKLOG_RECORDS: i32 = 1_000;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 /// How long purged records may take to return.
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A producer, and the thread that serves its callbacks.
 pub struct DeliveryPoller<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
     stop_by: Arc<OnceLock<Instant>>,
@@ -30,8 +32,10 @@ pub struct DeliveryPoller<C: ProducerContext + 'static> {
 
 impl<C: ProducerContext + 'static> DeliveryPoller<C> {
     pub fn start(producer: BaseProducer<C>) -> KafkaResult<DeliveryPoller<C>> {
-        let (producer, stop_by) = (Arc::new(producer), Arc::new(OnceLock::new()));
-        let (polled, deadline) = (producer.clone(), stop_by.clone());
+        let producer = Arc::new(producer);
+        let stop_by = Arc::new(OnceLock::new());
+        let polled = producer.clone();
+        let deadline = stop_by.clone();
         let thread = worker::spawn("kafka-reports", move || poll(&polled, &deadline))?;
         Ok(DeliveryPoller { producer, stop_by, thread: Some(thread) })
     }
@@ -48,7 +52,8 @@ impl<C: ProducerContext + 'static> NativeClient for DeliveryPoller<C> {
 }
 
 impl<C: ProducerContext + 'static> Drop for DeliveryPoller<C> {
-    /// Purges and reports all remaining records. The crate reports any rest when the producer is dropped, in steps of 100 ms.
+    /// Purges and reports all remaining records. The crate reports any rest when the producer is dropped, in steps of
+    /// 100 ms.
     fn drop(&mut self) {
         self.producer.purge(PurgeConfig::default().queue().inflight());
         self.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);
@@ -82,7 +87,7 @@ fn poll<C: ProducerContext>(producer: &BaseProducer<C>, stop_by: &OnceLock<Insta
     }
 }
 
-/// Called by librdkafka's threads when the queue gets its first event.
+/// librdkafka's threads call this when the empty queue gets an event.
 unsafe extern "C" fn wake(_client: *mut native::rd_kafka_t, thread: *mut c_void) {
     // SAFETY: the pointer is the one from `poll`, and outlives the calls.
     unsafe { &*thread.cast::<Thread>() }.unpark();
@@ -107,7 +112,7 @@ mod tests {
     use super::*;
     use crate::kafka::mock_broker::MockBroker;
 
-    /// Tells of each record whether it was delivered.
+    /// Reports for each record whether it was delivered.
     struct Reports(Sender<(usize, bool)>);
 
     impl ClientContext for Reports {}
@@ -136,7 +141,7 @@ mod tests {
     fn a_report_wakes_the_thread() {
         let broker = MockBroker::start().expect("a mock cluster");
         let (poller, reported) = poller(&broker.brokers());
-        // One after the other, so that the thread sleeps before each; were it not woken, each would take POLL_EVERY.
+        // The thread sleeps before each record. If nothing woke it, each record would take `POLL_EVERY`.
         let begun = Instant::now();
         for ticket in 0..30 {
             send(&poller, ticket);
@@ -146,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_still_out_at_the_end_comes_back() {
+    fn records_in_flight_are_reported_as_failed_when_the_producer_closes() {
         let broker = MockBroker::unreachable();
         let (poller, reported) = poller(&broker.brokers());
         for ticket in 0..1_000 {

@@ -10,9 +10,9 @@ use rdkafka::client::ClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::producer::{Producer as _, ProducerContext, ThreadedProducer};
 
-/// Owns a librdkafka client.
+/// A type that owns a librdkafka client.
 pub trait NativeClient {
-    /// Valid until `self` is dropped, even if it is moved.
+    /// Returns a pointer that is valid until `self` is dropped, even if it is moved.
     fn native(&self) -> *mut native::rd_kafka_t;
 }
 
@@ -41,7 +41,7 @@ pub struct OwnedPointer<T> {
 }
 
 impl<T> OwnedPointer<T> {
-    /// None for a null pointer.
+    /// Returns `None` for a null pointer.
     ///
     /// # Safety
     ///
@@ -87,7 +87,7 @@ pub unsafe fn string(text: *const c_char) -> Option<String> {
 /// A header's name and value.
 pub type RawHeader<'m> = (&'m [u8], Option<&'m [u8]>);
 
-/// The crate's own iterator panics on a name that is not UTF-8, which other producers may write.
+/// Iterates over the headers. The crate's iterator panics on a name that is not UTF-8, which other producers may write.
 ///
 /// # Safety
 ///
@@ -98,7 +98,9 @@ pub unsafe fn headers<'m>(message: *const native::rd_kafka_message_t) -> impl It
     let _ = unsafe { native::rd_kafka_message_headers(message, &mut list) };
     // SAFETY: past the end nothing is set. A name is null-terminated, and a value that is not null has `size` bytes.
     (0..).map_while(move |index| unsafe {
-        let (mut name, mut value, mut size) = (ptr::null(), ptr::null(), 0);
+        let mut name = ptr::null();
+        let mut value = ptr::null();
+        let mut size = 0;
         native::rd_kafka_header_get_all(ptr::NonNull::new(list)?.as_ptr(), index, &mut name, &mut value, &mut size);
         let value = (!value.is_null()).then(|| std::slice::from_raw_parts(value.cast::<u8>(), size));
         (!name.is_null()).then(|| (CStr::from_ptr(name).to_bytes(), value))

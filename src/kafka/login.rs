@@ -1,4 +1,4 @@
-//! Names the credential or the setting behind a connection error. Pure.
+//! Names the credential or the setting that is responsible for a connection error. This module does no I/O.
 //!
 //! librdkafka has one code for all failed logins and one for all TLS errors, so the rest is classified by its text.
 
@@ -19,6 +19,7 @@ const CERTIFICATE_ALERTS: [&str; 7] = [
     "alert unknown ca",
 ];
 
+/// Turns connection errors into diagnoses, using the Kafka settings.
 #[derive(Clone, Debug)]
 pub struct LoginAdvice(config::Kafka);
 
@@ -33,8 +34,8 @@ impl LoginAdvice {
             _ if CERTIFICATE_ALERTS.iter().any(|alert| error.contains(alert)) => self.client_certificate(),
             _ if error.contains("certificate verify failed") || error.contains("verify broker certificate") => (
                 "the broker's certificate cannot be verified".to_owned(),
-                "set ssl.ca.location to the CA certificate that signed it, and check that it has not expired and names the \
-                 broker's host"
+                "set ssl.ca.location to the CA certificate that signed it, and check that it has not expired and names \
+                 the broker's host"
                     .to_owned(),
             ),
             Code::Authentication if error.contains("Failed to acquire") => self.token_request(),
@@ -44,7 +45,8 @@ impl LoginAdvice {
             }
             Code::Authentication if error.contains("mechanism handshake failed") => (
                 format!("the broker does not accept sasl.mechanism {}", self.get("sasl.mechanism").unwrap_or_default()),
-                "set sasl.mechanism to one that the broker offers, and check that kafka.brokers has the port of a SASL listener"
+                "set sasl.mechanism to one that the broker offers, and check that kafka.brokers has the port of a SASL \
+                 listener"
                     .to_owned(),
             ),
             Code::Authentication => self.sasl_credential(),
@@ -58,7 +60,8 @@ impl LoginAdvice {
         kafka::unused_login(&self.0.properties).is_some()
     }
 
-    /// A broker closed the connection before it had answered any request. That is its response to the wrong protocol.
+    /// Explains a connection that a broker closed before it had answered any request. That is its response to the wrong
+    /// protocol.
     pub fn of_early_disconnect(&self, error: &str) -> Diagnosis {
         let reason = format!("the broker closed the connection without answering ({error})");
         let protocol = self.get(kafka::PROTOCOL).unwrap_or("plaintext");
@@ -67,8 +70,8 @@ impl LoginAdvice {
         Diagnosis::new(reason, kafka::unused_login(&self.0.properties).unwrap_or_else(check))
     }
 
-    /// No broker answers, and there is no error. librdkafka does not connect without a token, and retries its endpoint for
-    /// more than half a minute before it reports anything.
+    /// Explains why no broker answers although there is no error. librdkafka does not connect without a token, and
+    /// retries its endpoint for more than half a minute before it reports anything.
     pub fn of_silence(&self) -> Option<Diagnosis> {
         let source = match self.0.token.method() {
             Some(method) => format!("kafka.{}", method.key()),
@@ -103,7 +106,8 @@ impl LoginAdvice {
             None => (
                 format!("{} provides no token", self.token_endpoint()),
                 format!(
-                    "check that endpoint ({TOKEN_ENDPOINT}), sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret"
+                    "check that endpoint ({TOKEN_ENDPOINT}), sasl.oauthbearer.client.id and \
+                     sasl.oauthbearer.client.secret"
                 ),
             ),
         }

@@ -1,4 +1,5 @@
-//! The only state that Kafka's threads share with the relay's loop: they add results and wake it, and it takes them all.
+//! The only state that Kafka's threads share with the relay's loop. The threads add results and wake the loop, which
+//! takes all of them at once.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,24 +11,25 @@ use tokio::time::Instant;
 
 use crate::diagnosis::Diagnosis;
 use crate::kafka::metadata::MetadataResponse;
-use crate::kafka::tail::TailResponse;
+use crate::kafka::read_back::TailResponse;
 use crate::message::router::Record;
 
-/// Reports this close together get one time, so that the metrics can count them at once.
+/// Reports that arrive within this time get the same timestamp, so that the metrics can count them together.
 const SAME_TIME: Duration = Duration::from_micros(100);
 
+/// Carries delivery reports, metadata and errors from Kafka's threads to the sink.
 #[derive(Default)]
 pub struct Mailbox {
     inbox: Mutex<Inbox>,
     woken: Notify,
 }
 
-/// What has arrived since the last [`Mailbox::take`].
+/// Everything that has arrived since the last [`Mailbox::take`].
 #[derive(Default)]
 pub struct Inbox {
     pub delivered: Vec<DeliveredReport>,
     pub failed: Vec<FailedReport>,
-    /// Generations whose producer has closed, after all its reports.
+    /// The generations whose producers have closed, after all their reports.
     pub dropped: Vec<u32>,
     pub metadata: Vec<MetadataResponse>,
     pub tails: Vec<TailResponse>,
@@ -35,8 +37,11 @@ pub struct Inbox {
     pub error: Option<Diagnosis>,
     /// The latest connection that a broker has closed although it was in use.
     pub disconnect: Option<String>,
-    /// The longest delay that a broker has imposed because of a quota. Zero if it refused records instead.
+    /// The longest delay that a broker has imposed because of a quota. It is zero if the broker rejected records
+    /// instead.
     pub throttle: Option<Duration>,
+    /// The sum of all such delays.
+    pub throttle_sum: Duration,
     pub all_brokers_down: bool,
     notified: bool,
 }
@@ -50,7 +55,7 @@ impl Mailbox {
     /// Adds to the inbox and wakes the loop.
     pub fn put(&self, add: impl FnOnce(&mut Inbox)) {
         let mut inbox = self.lock();
-        // Reports come in hundreds; one wake-up is enough.
+        // Reports arrive in hundreds, and one wake-up is enough for all of them.
         let first = !mem::replace(&mut inbox.notified, true);
         add(&mut inbox);
         drop(inbox);
@@ -61,15 +66,22 @@ impl Mailbox {
 
     /// Adds a successful report, or a failed one if it has no offset (a negative one).
     ///
-    /// librdkafka treats "out of sequence" as "already stored" if a later batch of the partition was acknowledged first. A
-    /// broker that has just created the partition accepts that later batch, so the record may be missing. A duplicate does
-    /// less harm.
-    pub fn acknowledged(&self, generation: u32, ticket: usize, offset: i64, record: impl FnOnce() -> Record) {
+    /// librdkafka treats "out of sequence" as "already stored" if a later batch of the partition was acknowledged
+    /// first. A broker that has just created the partition accepts that later batch, so the record may be missing. A
+    /// duplicate does less harm.
+    pub fn acknowledged(
+        &self,
+        generation: u32,
+        ticket: usize,
+        offset: i64,
+        broker: Option<i32>,
+        record: impl FnOnce() -> Record,
+    ) {
         if offset >= 0 || injected_bug!(TrustsNoOffset) {
             let now = Instant::now();
             return self.put(|inbox| {
                 let at = inbox.delivered.last().map(|last| last.at).filter(|at| now - *at < SAME_TIME).unwrap_or(now);
-                inbox.delivered.push(DeliveredReport { generation, ticket, offset, at });
+                inbox.delivered.push(DeliveredReport { generation, ticket, offset, broker, at });
             });
         }
         let report = FailedReport {
@@ -88,23 +100,26 @@ impl Mailbox {
         mem::swap(&mut *self.lock(), into);
     }
 
-    /// Resolves when something was added since the last wake-up. Cancel-safe.
+    /// Resolves when something has been added since the last wake-up. This is cancel-safe.
     pub async fn woken(&self) {
         self.woken.notified().await;
     }
 }
 
+/// A producer's report that a broker has acknowledged a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveredReport {
-    /// Of the record's producer.
+    /// The generation of the record's producer.
     pub generation: u32,
     pub ticket: usize,
     pub offset: i64,
-    /// The loop may take it later, which must not count as latency.
+    /// The broker that acknowledged the record.
+    pub broker: Option<i32>,
+    /// When the report arrived. The time until the loop takes it does not count as latency.
     pub at: Instant,
 }
 
-/// Returns the whole record, so that the sink needs no copy of it.
+/// A producer's report that a record has failed. It contains the whole record, so that the sink needs no copy.
 pub struct FailedReport {
     pub generation: u32,
     pub ticket: usize,
@@ -141,10 +156,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_put_after_a_look_wakes_again_and_nothing_between_is_left_behind() {
-        let (mailbox, mut inbox) = (Mailbox::default(), Inbox::default());
+    async fn each_report_after_a_take_wakes_the_loop_again() {
+        let mailbox = Mailbox::default();
+        let mut inbox = Inbox::default();
         let at = Instant::now();
-        let report = move |ticket| DeliveredReport { generation: 1, ticket, offset: 0, at };
+        let report = move |ticket| DeliveredReport { generation: 1, ticket, offset: 0, broker: None, at };
         for ticket in [1, 2, 3] {
             for more in [0, 10] {
                 mailbox.put(|inbox| inbox.delivered.push(report(ticket + more)));

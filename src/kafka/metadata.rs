@@ -10,15 +10,17 @@ use rdkafka::metadata::{Metadata, MetadataTopic};
 
 use crate::kafka::refusal::TopicProblem;
 
+/// A request to the metadata worker.
 #[derive(Debug)]
 pub enum MetadataRequest {
     Cluster,
-    /// May create the topic, according to `topics.create`.
+    /// Describes a topic, and may create it according to `topics.create`.
     Topic(Arc<str>),
-    /// Checks these topics with a *new* client: existing ones can hang while the broker is healthy.
+    /// Checks these topics with a *new* client, because existing clients can hang while the broker is healthy.
     Probe(Vec<Arc<str>>),
 }
 
+/// The metadata worker's response to a [`MetadataRequest`].
 #[derive(Debug)]
 pub enum MetadataResponse {
     Cluster(Result<ClusterIdentity, String>),
@@ -26,9 +28,10 @@ pub enum MetadataResponse {
     Probe(ProbeResult),
 }
 
+/// The id and the size of a Kafka cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterIdentity {
-    /// Empty for compatible brokers that have none.
+    /// This is empty for compatible brokers that have no id.
     pub id: String,
     pub brokers: usize,
 }
@@ -43,12 +46,14 @@ impl ClusterIdentity {
     }
 }
 
+/// The partitions, the replication and the limits of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
     pub partitions: u32,
-    /// The lowest of all partitions. Zero if the broker does not list replicas, like Event Hubs.
+    /// The lowest replication factor of all partitions. It is zero if the broker does not list replicas, like Event
+    /// Hubs.
     pub replication: usize,
-    /// None if the topic's settings cannot be read.
+    /// This is `None` if the topic's settings cannot be read.
     pub max_message_bytes: Option<usize>,
     pub min_insync_replicas: Option<usize>,
 }
@@ -71,17 +76,17 @@ impl TopicInfo {
     }
 }
 
-/// The default means that no broker responded.
+/// What a new client has found out about the topics with records in flight. The default means that no broker responded.
 #[derive(Debug, Default)]
 pub struct ProbeResult {
-    /// All topics exist and have leaders.
+    /// Whether all topics exist and have leaders.
     pub healthy: bool,
     pub missing: Option<Arc<str>>,
     pub under_min_isr: Option<UnderMinIsr>,
 }
 
-/// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them with
-/// everything behind them on the connection, and the producer retries silently.
+/// A partition with fewer in-sync replicas than `min.insync.replicas`. The broker rejects its records, or delays them
+/// with everything behind them on the connection, and the producer retries silently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnderMinIsr {
     pub topic: Arc<str>,
@@ -92,11 +97,12 @@ pub struct UnderMinIsr {
 }
 
 impl UnderMinIsr {
-    /// The first such partition, preferring a certain one.
+    /// Returns the first such partition, and prefers one that certainly rejects records.
     pub(super) fn find(topic: &MetadataTopic, wanted: usize) -> Option<Self> {
         let listed = topic.partitions().iter().filter(|partition| !partition.replicas().is_empty());
         let found = listed.filter(|partition| partition.isr().len() < wanted).map(|partition| {
-            let (in_sync, replicas) = (partition.isr().len(), partition.replicas().len());
+            let in_sync = partition.isr().len();
+            let replicas = partition.replicas().len();
             Self { topic: topic.name().into(), partition: partition.id(), in_sync, wanted, replicas }
         });
         found.min_by_key(|partition| !partition.is_certain())

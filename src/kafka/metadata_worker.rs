@@ -14,9 +14,9 @@ use crate::kafka::refusal::{TopicProblem, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, Worker};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// Few enough that a busy broker creates them all before the first one counts as missing.
+/// This is small enough that a busy broker creates all of them before the first one counts as missing.
 const CREATED_AT_ONCE: usize = 20;
-/// Of the missing topics in one batch, this many are asked for one by one, which tells the exact reason.
+/// This many missing topics of a batch are requested individually, which reveals the exact reason.
 const EXPLAINED_MAX: usize = 50;
 
 struct MetadataWorker {

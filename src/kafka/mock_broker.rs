@@ -1,11 +1,11 @@
-//! librdkafka's mock cluster, for when no Kafka is available. **It is not Apache Kafka**: it keeps records in memory, and has
-//! no replicas and no limits. No guarantee of walpost rests on tests against it.
+//! librdkafka's mock cluster, for when no Kafka is available. **It is not Apache Kafka**: it keeps records in memory,
+//! and has no replicas and no limits. No guarantee of walpost rests on tests against it.
 
 use rdkafka::error::KafkaError;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
-/// One broker in this process, on a port of the loopback. Ends when it is dropped, and its records with it.
+/// One broker in this process, on a loopback port. Its records are lost when it is dropped.
 pub struct MockBroker {
     cluster: MockCluster<'static, DefaultProducerContext>,
 }
@@ -20,7 +20,7 @@ impl MockBroker {
         Ok(MockBroker { cluster: MockCluster::new(1)? })
     }
 
-    /// The bootstrap address.
+    /// Returns the bootstrap address.
     pub fn brokers(&self) -> String {
         self.cluster.bootstrap_servers()
     }

@@ -1,5 +1,5 @@
-//! One librdkafka producer. It can be created in the background, because librdkafka may resolve the brokers' names first
-//! (`client.dns.lookup`), and the relay's loop must not wait for the resolver.
+//! One librdkafka producer. It can be created in the background, because librdkafka may resolve the brokers' names
+//! first (`client.dns.lookup`), and the relay's loop must not wait for the resolver.
 
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
@@ -21,16 +21,17 @@ use crate::kafka::topic_handles::TopicHandles;
 use crate::kafka::worker;
 use crate::message::router::Record;
 
+/// A librdkafka producer, which may still be starting on another thread.
 pub struct Producer {
     generation: u32,
     mailbox: Arc<Mailbox>,
-    /// Disconnects without a value if creation fails.
+    /// The channel disconnects without a value if creation fails.
     starting: Receiver<RunningProducer>,
     running: OnceCell<RunningProducer>,
 }
 
 struct RunningProducer {
-    /// Declared first, so that they are dropped before their client.
+    /// The handles are declared first, so that they are dropped before their client.
     topics: RefCell<TopicHandles>,
     poller: LoggedIn<DeliveryPoller<ReportingContext>>,
 }
@@ -43,7 +44,8 @@ impl Producer {
         mailbox: &Arc<Mailbox>,
         background: bool,
     ) -> KafkaResult<Producer> {
-        let (settings, credentials) = (properties::producer(config, kind), Credentials::of(config)?);
+        let settings = properties::producer(config, kind);
+        let credentials = Credentials::of(config)?;
         let context = ReportingContext::new(config, &credentials, mailbox.clone(), generation);
         let (started, starting) = mpsc::channel();
         let create = move || -> KafkaResult<()> {
@@ -85,10 +87,14 @@ impl Produce for Producer {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         match self.running() {
             Ok(running) => running.topics.borrow_mut().produce(ticket, record, partition.cast_signed()),
-            // Makes the sink offer the record again.
+            // This error makes the sink offer the record again.
             Err(TryRecvError::Empty) => Err(Code::QueueFull),
             Err(TryRecvError::Disconnected) => Err(Code::Fail),
         }
+    }
+
+    fn has_started(&self) -> bool {
+        self.running().is_ok()
     }
 
     fn fatal_error(&self) -> Option<Code> {
@@ -113,7 +119,8 @@ impl Produce for Producer {
         if let Ok(RunningProducer { poller, .. }) = self.running() {
             poller.producer().context().purging.store(true, Ordering::Relaxed);
         }
-        let (generation, mailbox) = (self.generation, self.mailbox.clone());
+        let generation = self.generation;
+        let mailbox = self.mailbox.clone();
         worker::close_in_background(move || {
             drop(self);
             mailbox.put(|inbox| inbox.dropped.push(generation));

@@ -1,5 +1,5 @@
-//! librdkafka's settings. Those that a guarantee depends on are set explicitly, each with its reason; `config` has checked
-//! that the user's properties do not contradict them.
+//! librdkafka's settings. Those that a guarantee depends on are set explicitly, each with its reason; `config` has
+//! checked that the user's properties do not contradict them.
 
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
@@ -10,18 +10,20 @@ use crate::config::kafka::{self, PROTOCOL};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::context::QuietContext;
 
-/// Unless a topic's limit is lower. A larger record is alone in its batch, so that a rejection identifies it.
+/// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
+/// it.
 const BATCH_SIZE: usize = 256_000;
 /// Event Hubs closes the connection on a larger request, without an error code, so the record would be retried forever.
 const EVENT_HUBS_BYTES_MAX: &str = "1000000";
-/// Never its alias `max.in.flight`: if both are set, either may win.
+/// The alias `max.in.flight` is never used, because either may take effect if both are set.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
+/// The two configurations of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerKind {
-    /// The normal one: a failed batch stops everything behind it, so that a retry never reorders.
+    /// The normal producer. A failed batch stops everything behind it, so that a retry never reorders records.
     Gapless { batch_size: usize },
-    /// For one record at a time, to identify a rejected one. Survives a rejection.
+    /// A producer for one record at a time, which identifies a rejected record and stays usable afterwards.
     Isolating,
 }
 
@@ -29,7 +31,7 @@ pub enum ProducerKind {
 #[derive(Debug, thiserror::Error)]
 #[error("could not create the Kafka client: {why}; see kafka.properties")]
 pub struct SettingsRefused {
-    /// None if it concerns several properties, or the content of a file.
+    /// This is `None` if the error concerns several properties, or the content of a file.
     pub property: Option<String>,
     pub why: String,
 }
@@ -69,13 +71,14 @@ fn common(config: &Config, mut client: ClientConfig) -> ClientConfig {
         .set("client.id", "walpost")
         .set("socket.keepalive.enable", "true")
         .set("reconnect.backoff.max.ms", "5000")
-        // Load balancers drop idle connections silently, Azure's after four minutes. The next request would wait for a timeout.
+        // Load balancers drop idle connections silently, Azure's after four minutes. The next request would wait for a
+        // timeout.
         .set("connections.max.idle.ms", "180000")
         .set("enable.metrics.push", "false");
     let properties = &config.kafka.properties;
     if !properties.contains_key("https.ca.pem") {
-        // For OIDC token endpoints: OpenSSL's default directory may not exist.
-        // "probe" searches the usual locations, but ignores OpenSSL's variables.
+        // This applies to OIDC token endpoints, for which OpenSSL's default directory may not exist. "probe" searches
+        // the usual locations, but ignores OpenSSL's variables.
         let variable = |name| std::env::var(name).ok().filter(|path| !path.is_empty());
         let location = variable("SSL_CERT_FILE").or_else(|| variable("SSL_CERT_DIR"));
         client.set("https.ca.location", location.as_deref().unwrap_or("probe"));
@@ -96,7 +99,7 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
     let mut defaults = ClientConfig::new();
     defaults
         .set("linger.ms", "1")
-        // The maximum with idempotence; the user may lower it.
+        // Five is the maximum with idempotence, and the user may lower it.
         .set(IN_FLIGHT, config.kafka.properties.get(IN_FLIGHT).map_or("5", |value| value.expose()))
         .set("batch.num.messages", "10000")
         // librdkafka requires a limit, but the topic's should decide.
@@ -105,11 +108,12 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
     let mut client = common(config, defaults);
     client
-        // Nothing is lost: confirmed means stored by all in-sync replicas.
+        // An acknowledgement must mean that all in-sync replicas have stored the record.
         .set("acks", "all")
         // librdkafka's own retries neither duplicate nor reorder.
         .set("enable.idempotence", "true")
-        // A timeout would fail a record that may have been stored, and let the next one overtake it. The sink detects stalls.
+        // A timeout would fail a record that may have been stored, and let the next one overtake it. The sink detects
+        // stalls.
         .set("message.timeout.ms", "0")
         // Otherwise a producer recreates a deleted topic, with the broker's defaults.
         .set("allow.auto.create.topics", "false");
@@ -135,42 +139,42 @@ pub(super) fn admin(config: &Config) -> ClientConfig {
     client
 }
 
-/// For a client that only requests the cluster's metadata.
+/// Returns the settings of a client that only requests the cluster's metadata.
 pub(super) fn contact(config: &Config) -> ClientConfig {
     common(config, ClientConfig::new())
 }
 
-/// For consumers that join no group and leave no trace in the cluster.
+/// Returns the settings of a consumer that joins no group and leaves no trace in the cluster.
 pub(super) fn consumer(config: &Config) -> ClientConfig {
     let mut client = common(config, ClientConfig::new());
     // The nearest replica may lag behind the leader, which would look like the end of the partition.
     client.remove("client.rack").remove("statistics.interval.ms");
     client
-        // librdkafka requires a name. It looks up the group's coordinator, but needs no right to do so.
+        // librdkafka requires a name. It looks up the group's coordinator, but works without any ACL on the group.
         .set("group.id", "walpost-tail")
         .set("enable.auto.commit", "false")
         .set("enable.auto.offset.store", "false")
         .set("allow.auto.create.topics", "false")
         // walpost uses no transactions, and an open one of another producer must not hide later records.
         .set("isolation.level", "read_uncommitted")
-        // In case the start of the log has moved past the requested offset.
+        // The start of the partition may have moved past the requested offset.
         .set("auto.offset.reset", "earliest")
         .set("fetch.error.backoff.ms", "50");
     client
 }
 
-/// For the consumer that reads the ends of partitions, with little memory.
+/// Returns the settings of the consumer that reads the ends of partitions with little memory.
 pub(super) fn tail(config: &Config) -> ClientConfig {
     let mut client = consumer(config);
     client
         // The last offsets may hold no record: transaction markers, or compacted records.
         .set("enable.partition.eof", "true")
-        // The queue for all partitions, and what one response adds to it.
+        // These four limit the queue for all partitions, and what one response adds to it.
         .set("queued.min.messages", "1000")
         .set("queued.max.messages.kbytes", "1024")
         .set("fetch.message.max.bytes", "262144")
         .set("fetch.max.bytes", "2097152")
-        // Must not exceed fetch.max.bytes. A larger record is still fetched, alone.
+        // This must not exceed fetch.max.bytes. A larger record is still fetched, alone.
         .set("message.max.bytes", "1000000")
         .set("receive.message.max.bytes", "2147483647")
         // A full queue is emptied within milliseconds; the default would wait a second each time.
@@ -219,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_producer_of_records_gets_what_its_promises_rest_on() {
+    fn only_the_producer_gets_the_fixed_properties() {
         let config = config(&[("enable.gapless.guarantee", "true"), ("enable.idempotence", "true"), ("acks", "all")]);
         check(&config).unwrap();
         for client in [admin(&config), tail(&config)] {
@@ -228,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_librdkafka_does_not_take_is_found_without_a_broker() {
+    fn invalid_properties_are_found_without_a_broker() {
         for wrong in [("linger.ms", "99999999"), ("ssl.cipher.suites", "no-such-cipher"), ("debug", "no-such-context")]
         {
             assert!(check(&config(&[("security.protocol", "ssl"), wrong])).is_err(), "{wrong:?}");

@@ -42,7 +42,7 @@ pub struct ConsumedRecord {
     pub headers: Vec<(String, Option<Vec<u8>>)>,
     /// Milliseconds since 1970.
     pub timestamp: Option<i64>,
-    /// When it was consumed.
+    /// When the record was consumed.
     pub at: Instant,
 }
 
@@ -64,14 +64,15 @@ impl ConsumedRecord {
         }
     }
 
-    /// The first header with this name, as text.
+    /// Returns the first header with this name, if its value is text.
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = self.headers.iter().find(|(header, _)| header == name)?;
         std::str::from_utf8(value.as_deref()?).ok()
     }
 }
 
-/// Follows topics from their beginning, on its own thread. Dropping it waits for the thread: two seconds if no broker responds.
+/// Follows topics from their beginning, on its own thread. Dropping it waits for the thread, which takes two seconds if
+/// no broker responds.
 pub struct TopicReader {
     records: mpsc::Receiver<KafkaResult<ConsumedRecord>>,
     thread: Option<JoinHandle<()>>,
@@ -80,7 +81,8 @@ pub struct TopicReader {
 impl TopicReader {
     /// Neither the brokers nor the topics need to exist yet.
     pub fn start(brokers: &str, topics: &[&str]) -> Result<TopicReader, ReadError> {
-        let (consumer, (sender, records)) = (consumer(brokers)?, mpsc::channel(QUEUE_RECORDS));
+        let consumer = consumer(brokers)?;
+        let (sender, records) = mpsc::channel(QUEUE_RECORDS);
         let mut missing = Vec::from_iter(topics.iter().map(|topic| (*topic).to_owned()));
         let thread = worker::spawn("kafka-reader", move || {
             let mut retry_at = Instant::now();
@@ -99,7 +101,7 @@ impl TopicReader {
         Ok(TopicReader { records, thread: Some(thread) })
     }
 
-    /// Cancel-safe.
+    /// Returns the next record. This is cancel-safe.
     pub async fn next(&mut self) -> Result<ConsumedRecord, ReadError> {
         Ok(self.records.recv().await.ok_or(ReadError::Ended)??)
     }
@@ -113,9 +115,10 @@ impl Drop for TopicReader {
     }
 }
 
-/// All records of all topics, by topic, partition and offset. Blocks.
+/// Reads all records of all topics, ordered by topic, partition and offset. This blocks.
 pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
-    let (consumer, mut records) = (consumer(brokers)?, Vec::new());
+    let consumer = consumer(brokers)?;
+    let mut records = Vec::new();
     for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
         for partition in topic.partitions() {
             let (mut next, end) = consumer.fetch_watermarks(topic.name(), partition.id(), REQUEST_TIMEOUT)?;
@@ -135,7 +138,7 @@ pub fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
     Ok(records)
 }
 
-/// Whether a cluster responds at `brokers`. Blocks for a few seconds if none does.
+/// Returns whether a cluster responds at `brokers`. This blocks for a few seconds if none does.
 pub fn answers(brokers: &str) -> bool {
     let metadata = consumer(brokers).and_then(|consumer| consumer.fetch_metadata(None, REQUEST_TIMEOUT));
     metadata.is_ok_and(|metadata| !metadata.brokers().is_empty())
@@ -147,7 +150,7 @@ pub(super) fn positions<'a>(all: impl IntoIterator<Item = (&'a str, i32, Offset)
     Ok(list)
 }
 
-/// With short waits, to notice a new broker or topic quickly.
+/// Creates a consumer with short waits, which notices a new broker or topic quickly.
 fn consumer(brokers: &str) -> KafkaResult<Consumer> {
     properties::consumer(&Config::default())
         .set("bootstrap.servers", brokers)
@@ -164,7 +167,7 @@ fn assign_if_available(consumer: &Consumer, topic: &str) -> Option<()> {
     consumer.incremental_assign(&positions((0..count).map(|number| (topic, number, Offset::Beginning))).ok()?).ok()
 }
 
-/// Skips the errors that librdkafka retries. None after the timeout.
+/// Skips the errors that librdkafka retries, and returns `None` after the timeout.
 fn poll(consumer: &Consumer, timeout: Duration) -> Option<KafkaResult<ConsumedRecord>> {
     let until = Instant::now() + timeout;
     loop {

@@ -1,28 +1,29 @@
-//! What a Kafka error means: the record's fault (*poison*), the topic's (*route*), or neither, which is always retried. An
-//! error for a whole batch proves a record poison only if it was alone in the batch, or if the broker's message singles it out.
+//! Classifies Kafka's errors. An error is the fault of the record (*poison*), of the topic (*route*), or of neither,
+//! and the last kind is always retried. An error for a whole batch proves that a record is poison only if it was alone
+//! in the batch, or if the broker's message identifies it.
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use crate::kafka::admin_commands::AdminCommands;
 
 pub const TOO_LARGE: &str = "too_large";
-/// In the broker's message for the valid records of a rejected batch.
+/// The broker's message for the valid records of a rejected batch contains this text.
 const PART_OF_A_BATCH: &str = "part of a batch which had";
 
 /// Why a delivery failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The record can never be stored as it is. With the metric label.
+    /// The record can never be stored as it is. The value is the metric label.
     Poison(&'static str),
-    /// An unknown record of the batch is poison: they must be sent one by one.
+    /// One record of the batch is poison, and sending them one by one will show which.
     PoisonInBatch,
     /// The topic does not accept records now.
     Route,
-    /// Its timestamp is too far from the broker's time. A retry has a new one.
+    /// The record's timestamp is too far from the broker's time. A retry has a new one.
     Clock,
-    /// Purged, or in a batch with a rejected record.
+    /// The record was purged, or was in a batch with a rejected record.
     NotAtFault,
-    /// A problem of the producer, the connection or the broker.
+    /// The producer, the connection or the broker has a problem.
     Transient,
 }
 
@@ -38,7 +39,7 @@ impl Refusal {
     }
 }
 
-/// `alone`: no other record was in the batch. `detail`: the broker's message about this record.
+/// `alone` means that no other record was in the batch. `detail` is the broker's message about this record.
 pub fn classify(code: Code, alone: bool, detail: Option<&str>) -> Refusal {
     let proven = |reason| if alone { Refusal::Poison(reason) } else { Refusal::PoisonInBatch };
     match code {
@@ -53,7 +54,7 @@ pub fn classify(code: Code, alone: bool, detail: Option<&str>) -> Refusal {
         _ if code == Code::InvalidTopic || is_missing(code) || is_denied(code) || is_unsupported(code) => {
             Refusal::Route
         }
-        // Includes codes that librdkafka adds later: a retry is always safe.
+        // This includes codes that librdkafka adds later, because a retry is always safe.
         _ => Refusal::Transient,
     }
 }
@@ -90,7 +91,7 @@ pub struct TopicProblem {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CreationObstacle {
     NotAuthorized,
-    /// With this topic: Kafka treats `.` and `_` as equal.
+    /// The name collides with this topic, because Kafka treats `.` and `_` as equal.
     NameCollision(String),
 }
 
@@ -111,36 +112,40 @@ impl TopicProblem {
         TopicProblem { code, obstacle: None, text: text.to_string() }
     }
 
-    /// What the user must change so that the topic accepts records.
+    /// Returns what the user must change so that the topic accepts records.
     pub fn fix(&self, topic: &str, commands: &AdminCommands) -> String {
-        let (grant, create) = (|operation| commands.grant(&[operation], topic, false), commands.create(topic));
+        let grant = |operation| commands.grant(&[operation], topic, false);
+        let create = commands.create(topic);
         match (&self.obstacle, self.code) {
             (Some(CreationObstacle::NameCollision(other)), _) => format!(
-                "send these rows to a topic with another name: change route.topic, or what the application writes, and restart walpost; \
-                 on_route_error = \"park\" parks them meanwhile. Or delete the topic {other:?}"
+                "send these rows to a topic with another name: change route.topic, or what the application writes, and \
+                 restart walpost; on_route_error = \"park\" parks them meanwhile. Or delete the topic {other:?}"
             ),
             (Some(CreationObstacle::NotAuthorized), _) => {
                 format!("let walpost's principal create it: {}; or create it: {create}", grant("Create"))
             }
             (_, code) if is_missing(code) => format!(
-                "create the topic {topic:?} ({create}), or let walpost do it with topics.create = {{ partitions = 6, replication = 3 }}"
+                "create the topic {topic:?} ({create}), or let walpost do it with topics.create = {{ partitions = 6, \
+                 replication = 3 }}"
             ),
             (_, Code::TopicAuthorizationFailed) => {
                 format!("grant walpost's principal Write on the topic: {}", grant("Write"))
             }
             // A broker denies a producer id to a principal that may write to no topic at all.
             (_, Code::ClusterAuthorizationFailed) => format!(
-                "grant walpost's principal Write on the topic: {}; brokers before 2.8 also require IdempotentWrite on the cluster",
+                "grant walpost's principal Write on the topic: {}; brokers before 2.8 also require IdempotentWrite on \
+                 the cluster",
                 grant("Write")
             ),
             (_, Code::InvalidTimestamp) => format!(
-                "correct the clock of walpost's host: records are timestamped when sent, and the topic {topic:?} rejects timestamps further \
-                 from its broker's time than message.timestamp.after.max.ms and message.timestamp.before.max.ms allow"
+                "correct the clock of walpost's host: records are timestamped when sent, and the topic {topic:?} \
+                 rejects timestamps further from its broker's time than message.timestamp.after.max.ms and \
+                 message.timestamp.before.max.ms allow"
             ),
             (_, Code::PolicyViolation) => format!("change the broker's policy for {topic:?}, or the record"),
             (_, Code::UnsupportedForMessageFormat) => format!(
-                "raise message.format.version of the topic {topic:?} to 0.11.0 or later, which idempotence and headers require, \
-                 or to 2.1.0 or later for compression.type zstd"
+                "raise message.format.version of the topic {topic:?} to 0.11.0 or later, which idempotence and headers \
+                 require, or to 2.1.0 or later for compression.type zstd"
             ),
             (_, code) if is_unsupported(code) => {
                 format!("set compression.type to one that the broker of {topic:?} supports, and restart walpost")
@@ -160,14 +165,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_batch_names_no_culprit_by_itself() {
+    fn a_rejected_batch_does_not_identify_the_poison_record() {
         assert_eq!(classify(Code::MessageSizeTooLarge, true, None), Refusal::Poison("too_large"));
         assert_eq!(classify(Code::MessageSizeTooLarge, false, None), Refusal::PoisonInBatch);
         assert_eq!(classify(Code::InvalidRecord, false, None), Refusal::PoisonInBatch);
     }
 
     #[test]
-    fn the_brokers_sentence_tells_the_culprit_from_its_neighbours() {
+    fn the_brokers_message_identifies_the_poison_record() {
         let culprit = "Compacted topic cannot accept message without key in topic partition a-0.";
         let innocent = "Failed to append record because it was part of a batch which had one more more invalid records";
         assert_eq!(classify(Code::InvalidRecord, false, Some(culprit)), Refusal::Poison("invalid_record"));
@@ -182,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_pass_is_never_poison() {
+    fn a_temporary_error_is_never_poison() {
         assert_eq!(classify(Code::InvalidTimestamp, true, Some("Timestamp is out of range")), Refusal::Clock);
         for code in [
             Code::NetworkException,

@@ -1,4 +1,5 @@
-//! The operations that walpost's principal may perform on a topic, from DescribeTopics, which the crate does not wrap.
+//! Reads the operations that walpost's principal may perform on a topic. It uses DescribeTopics, which the `rdkafka`
+//! crate does not wrap.
 
 use std::ffi::CString;
 use std::ptr;
@@ -10,17 +11,19 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::kafka::ffi::{OwnedPointer, millis};
 
+/// Whether a topic exists, and what walpost's principal may do with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicAccess {
     Exists(Rights),
     /// The principal could see it if it existed.
     Missing,
-    /// The principal has no right to it, whether it exists or not.
+    /// The principal has no ACL for the topic, whether it exists or not.
     Hidden,
-    /// No response, or the broker does not report rights.
+    /// The broker did not respond, or does not report the authorized operations.
     Unknown,
 }
 
+/// The operations on a topic that the ACLs allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub write: bool,
@@ -28,9 +31,10 @@ pub struct Rights {
     pub describe_configs: bool,
 }
 
-/// Does not create the topic.
+/// Describes the topic without creating it.
 pub(super) fn describe(client: &Client<impl ClientContext>, topic: &str, timeout: Duration) -> Option<TopicAccess> {
-    let (client, name) = (client.native_ptr(), CString::new(topic).ok()?);
+    let client = client.native_ptr();
+    let name = CString::new(topic).ok()?;
     // SAFETY: the client outlives everything created here, and the result belongs to the event.
     unsafe {
         let topics = native::rd_kafka_TopicCollection_of_topic_names(&mut name.as_ptr(), 1);
@@ -44,7 +48,8 @@ pub(super) fn describe(client: &Client<impl ClientContext>, topic: &str, timeout
         native::rd_kafka_DescribeTopics(client, topics.ptr(), options.ptr(), queue.ptr());
         // The request's own timeout also arrives as an event.
         let event = queue.poll(timeout + Duration::from_secs(1))?;
-        let (result, mut count) = (native::rd_kafka_event_DescribeTopics_result(event.ptr()).as_ref()?, 0);
+        let result = native::rd_kafka_event_DescribeTopics_result(event.ptr()).as_ref()?;
+        let mut count = 0;
         let described = native::rd_kafka_DescribeTopics_result_topics(result, &raw mut count);
         let topic = (!described.is_null() && count > 0).then(|| *described)?;
         // The code of a null error is "no error".
@@ -54,7 +59,7 @@ pub(super) fn describe(client: &Client<impl ClientContext>, topic: &str, timeout
             Code::TopicAuthorizationFailed => return Some(TopicAccess::Hidden),
             _ => return None,
         }
-        // Read as numbers, because a newer broker may know more operations.
+        // The operations are read as numbers, because a newer broker may know more of them.
         let granted = native::rd_kafka_TopicDescription_authorized_operations(topic, &raw mut count).cast::<u32>();
         let granted = (!granted.is_null() && count > 0).then(|| std::slice::from_raw_parts(granted, count))?;
         let may = |operation: Operation| granted.contains(&(operation as u32));

@@ -29,7 +29,7 @@ pub struct SampleSize {
 }
 
 impl SampleSize {
-    /// Enough to recognise how another producer writes keys and chooses partitions.
+    /// This is enough to recognize how another producer writes keys and chooses partitions.
     pub const SMALL: SampleSize = SampleSize {
         partitions: 32,
         records_per_partition: 20,
@@ -42,7 +42,7 @@ impl SampleSize {
 /// The last records of a topic.
 #[derive(Debug, Default)]
 pub struct TopicSample {
-    /// Zero if the topic does not exist.
+    /// This is zero if the topic does not exist.
     pub partitions: u32,
     /// The records of each partition are in order.
     pub records: Vec<ConsumedRecord>,
@@ -64,14 +64,14 @@ impl From<KafkaError> for SampleError {
     }
 }
 
-/// A consumer without a group, which makes a broker neither create its topic for offsets nor check a group's privileges.
+/// Creates a consumer without a group, so that the broker neither creates its offsets topic nor checks a group's ACLs.
 fn metadata_client(config: &Config) -> KafkaResult<LoggedIn<Consumer>> {
     let mut settings = properties::tail(config);
     settings.remove("group.id");
     Credentials::of(config)?.open(settings, QuietContext::create)
 }
 
-/// The number of partitions of each topic that the principal can see.
+/// Returns the number of partitions of each topic that the principal can see.
 pub fn partition_counts(config: &Config, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
     let metadata = metadata_client(config)?.fetch_metadata(None, timeout)?;
     let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
@@ -93,9 +93,10 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
         None => {}
     }
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
-    let (mut sample, until) = (TopicSample { partitions, records: Vec::new() }, Instant::now() + size.time);
+    let mut sample = TopicSample { partitions, records: Vec::new() };
+    let until = Instant::now() + size.time;
     let mut open: HashSet<i32> = (0..partitions.min(size.partitions).cast_signed()).collect();
-    // A partition whose leader does not answer is passed over.
+    // A partition whose leader does not answer is skipped.
     let has_records = |partition: &i32| {
         let timeout = until.saturating_duration_since(Instant::now()).min(Duration::from_secs(1));
         client.fetch_watermarks(topic, *partition, timeout).is_ok_and(|(first, end)| first < end)
@@ -106,7 +107,8 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
     let consumer = Credentials::of(config)?.open(properties::tail(config), QuietContext::create::<Consumer>)?;
     let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
     consumer.assign(&positions(tails)?)?;
-    let (mut bytes, until) = (0, Instant::now() + size.time);
+    let mut bytes = 0;
+    let until = Instant::now() + size.time;
     while !open.is_empty() && bytes < size.total_bytes && Instant::now() < until {
         match consumer.poll(POLL_EVERY) {
             None => {}

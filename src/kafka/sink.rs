@@ -6,9 +6,9 @@
 //!                          purge the queue every 20 ms      new producer
 //! ```
 //!
-//! Any failure, fatal or not, stops production. Returned records are *held* and produced again in ticket order, so that a
-//! later record of a key never overtakes an earlier one. A poison record stays held until the relay decides on it. Only
-//! [`KafkaSink::release`] waits, with a timeout.
+//! Any failure, fatal or not, stops production. Returned records are *held* and produced again in ticket order, so that
+//! a later record of a key never overtakes an earlier one. A poison record stays held until the relay decides on it.
+//! Only [`KafkaSink::release`] waits, with a timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,26 +33,29 @@ mod failures;
 mod held;
 mod partitions;
 mod pending;
+mod pool;
+mod pool_sizer;
 mod producers;
 mod producing;
 mod topics;
 #[cfg(test)]
-mod owner_tests;
+mod component_tests;
 #[cfg(test)]
 mod scripted_tests;
 
 use batching::BacklogBatching;
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
+use held::Queue;
 use pending::PendingRecords;
 use producers::Producers;
 use topics::Topics;
 
-/// The relay's Kafka end: takes records, and returns a [`Delivery`] for each.
+/// The relay's connection to Kafka. It accepts records in WAL order, and returns a [`Delivery`] for each.
 pub struct KafkaSink {
     client: Box<dyn Client>,
     mailbox: Arc<Mailbox>,
-    /// Kept for its allocations.
+    /// The previous inbox, which is kept so that its allocations can be reused.
     inbox: Inbox,
     mode: SinkMode,
     pending: PendingRecords,
@@ -62,17 +65,19 @@ pub struct KafkaSink {
     brokers: BrokerWatch,
     advice: LoginAdvice,
     batching: BacklogBatching,
-    /// Retries since the last delivery.
+    /// The number of retries since the last delivery.
     attempts: u32,
     rebuilds: Vec<&'static str>,
+    /// The sum of the delays that brokers have imposed since [`KafkaSink::take_throttled`].
+    throttled: Duration,
 }
 
 enum SinkMode {
     /// `not_before` is the end of a back-off.
     Producing { not_before: Option<Instant> },
-    /// Waiting for every report of the current producer.
+    /// The sink waits until every record in flight has been reported.
     Draining { text: String, since: Instant, purge_at: Option<Instant> },
-    /// Like draining, but nothing is retried.
+    /// The sink drains because the session has ended, and retries nothing.
     Released,
     /// See [`KafkaSink::fault`].
     Broken(String),
@@ -83,17 +88,18 @@ enum SinkMode {
 pub struct SinkBusy(pub Record);
 
 impl KafkaSink {
-    /// Does not wait for a broker.
+    /// Creates a sink. This does not wait for a broker.
     pub fn start(config: Arc<Config>) -> Result<KafkaSink, SettingsRefused> {
         let mailbox = Arc::new(Mailbox::default());
         let client = Librdkafka::start(&config, &mailbox)?;
         KafkaSink::over(Box::new(client), &config, mailbox)
     }
 
-    /// A sink over any client that responds through `mailbox`.
+    /// Creates a sink for any client that responds through `mailbox`.
     pub fn over(client: Box<dyn Client>, config: &Config, mailbox: Arc<Mailbox>) -> Result<KafkaSink, SettingsRefused> {
-        let (topics, mut producers) = (Topics::new(config), Producers::default());
-        // Created early: a producer needs half a second to get its id.
+        let topics = Topics::new(config);
+        let mut producers = Producers::new(config.kafka.max_producers, Instant::now());
+        // The first producer is created now, because it needs half a second to get its id.
         producers.restart(topics.batch_size, &*client)?;
         client.request(MetadataRequest::Cluster);
         Ok(KafkaSink {
@@ -110,15 +116,16 @@ impl KafkaSink {
             batching: BacklogBatching::new(config, Instant::now()),
             attempts: 0,
             rebuilds: Vec::new(),
+            throttled: Duration::ZERO,
         })
     }
 
-    /// Resolves when [`KafkaSink::turn`] has work. Cancel-safe.
+    /// Resolves when [`KafkaSink::turn`] has work to do. This is cancel-safe.
     pub async fn woken(&self) {
         self.mailbox.woken().await;
     }
 
-    /// None until the cluster responds. After an error, retry with [`KafkaSink::request_cluster`].
+    /// Returns `None` until the cluster has responded. After an error, call [`KafkaSink::request_cluster`].
     pub fn cluster(&self) -> Option<&Result<ClusterIdentity, String>> {
         self.brokers.cluster.as_ref()
     }
@@ -132,7 +139,8 @@ impl KafkaSink {
         self.topics.name(topic)
     }
 
-    /// Whether the brokers are reachable, and the latest connection error. That has a remedy only if its cause is known.
+    /// Returns whether the brokers are reachable, and the latest connection error. The error has a remedy only if its
+    /// cause is known.
     pub fn connection(&self) -> (bool, Option<Diagnosis>) {
         (self.brokers.is_connected(self.pending.is_idle(), Instant::now()), self.brokers.problem(&self.advice))
     }
@@ -142,7 +150,17 @@ impl KafkaSink {
         self.brokers.is_throttled(Instant::now())
     }
 
-    /// What production waits for, other than the brokers.
+    /// Returns the sum of the delays that brokers have imposed since the last call.
+    pub fn take_throttled(&mut self) -> Duration {
+        std::mem::take(&mut self.throttled)
+    }
+
+    /// Returns the number of producers in use.
+    pub fn producer_count(&self) -> usize {
+        self.producers.pool_size()
+    }
+
+    /// Returns why the sink is waiting, unless it only waits for the brokers.
     pub fn waiting(&self) -> Option<WaitReason> {
         match &self.mode {
             SinkMode::Draining { text, since, .. } => Some(WaitReason::Rebuild { reason: text.clone(), since: *since }),
@@ -150,7 +168,8 @@ impl KafkaSink {
         }
     }
 
-    /// A retry is not enough: the session must restart from the watermark, and publish everything after it again.
+    /// Returns a failure that no retry can repair. The session must then restart from the watermark, and publish
+    /// everything after it again.
     pub fn fault(&self) -> Option<&str> {
         match &self.mode {
             SinkMode::Broken(reason) => Some(reason),
@@ -158,7 +177,7 @@ impl KafkaSink {
         }
     }
 
-    /// The reasons of producer restarts since the last call, as metric labels.
+    /// Returns the reasons for the producer restarts since the last call, as metric labels.
     pub fn take_rebuilds(&mut self) -> Vec<&'static str> {
         std::mem::take(&mut self.rebuilds)
     }
@@ -172,39 +191,44 @@ impl KafkaSink {
         })
     }
 
-    /// A partition that was below `min.insync.replicas` at the last probe.
+    /// Returns a partition that was below `min.insync.replicas` at the last probe.
     pub fn short(&self) -> Option<&UnderMinIsr> {
         self.brokers.under_min_isr.as_ref()
     }
 
-    /// Starts a session at this position.
+    /// Starts a session at the confirmed position.
     pub fn begin(&mut self, confirmed: Lsn) {
         self.deduplication.begin(confirmed);
     }
 
-    /// The server sent the latest row this long after its commit.
+    /// Notes that the server sent the latest row this long after its commit.
     pub fn on_lag(&mut self, lag: Duration) {
         self.batching.on_lag(lag);
     }
 
-    /// A row has taken this many bytes of the window.
+    /// Notes that a row occupies this many bytes of the window.
     pub fn on_row(&mut self, bytes: usize, now: Instant) {
         self.batching.on_row(bytes, now);
     }
 
-    /// Batches a backlog however few topics it has.
+    /// Batches every backlog, regardless of the number of topics.
     #[cfg(feature = "simulation")]
     pub fn batch_every_backlog(&mut self) {
         self.batching.topics_min = 0;
     }
 
-    /// No record is in flight.
+    /// Lets `size` decide the size of the pool, because a simulated history is too short for measurements.
+    #[cfg(feature = "simulation")]
+    pub fn script_pool_size(&mut self, size: impl FnMut(Instant) -> usize + Send + 'static) {
+        self.producers.scripted_size = Some(Box::new(size));
+    }
+
     pub fn nothing_in_flight(&self) -> bool {
         self.pending.is_idle()
     }
 
-    /// Handles everything in the mailbox, which the window bounds, then purges, restarts and produces held records as needed.
-    /// Call it when woken, and at least every 20 ms while [`KafkaSink::needs_turns`].
+    /// Handles everything in the mailbox, whose size the window bounds. Then it purges and restarts producers, and
+    /// produces held records. Call it when woken, and at least every 20 ms while [`KafkaSink::needs_turns`] is true.
     pub fn turn(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
         let mut inbox = std::mem::take(&mut self.inbox);
         self.mailbox.take(&mut inbox);
@@ -215,10 +239,12 @@ impl KafkaSink {
         if let Some(connection) = inbox.disconnect.take() {
             self.brokers.on_disconnect(connection, self.pending.is_idle());
         }
+        self.throttled += inbox.throttle_sum;
         if let Some(delay) = inbox.throttle.take()
             && self.brokers.on_throttle(delay, now)
         {
-            let (throttle_ms, delay) = (delay.as_millis() as u64, human_estimate(delay.as_secs_f64()));
+            let throttle_ms = delay.as_millis() as u64;
+            let delay = human_estimate(delay.as_secs_f64());
             tracing::warn!(
                 throttle_ms,
                 "Kafka throttles walpost by {delay}, because it exceeds a quota of the cluster"
@@ -227,7 +253,8 @@ impl KafkaSink {
         for report in inbox.failed.drain(..) {
             if injected_bug!(CountsThePossiblyStored) && report.possibly_persisted {
                 let FailedReport { generation, ticket, .. } = report;
-                self.on_delivered(DeliveredReport { generation, ticket, offset: i64::MAX, at: now }, now, deliveries);
+                let report = DeliveredReport { generation, ticket, offset: i64::MAX, broker: None, at: now };
+                self.on_delivered(report, now, deliveries);
                 continue;
             }
             self.on_failed(report, now, deliveries);
@@ -239,14 +266,14 @@ impl KafkaSink {
                 MetadataResponse::Topic { name, info } => {
                     let topic = self.topics.id(&name);
                     self.topics.on_response(topic, info, self.pending.is_idle(), now);
-                    self.pending.held.wake(topic);
+                    self.pending.held.wake(Queue::Topic(topic));
                 }
             }
         }
         for response in inbox.tails.drain(..) {
             let topic = self.topics.id(&response.topic);
             self.deduplication.on_response(topic, response);
-            self.pending.held.wake(topic);
+            self.pending.held.wake(Queue::Topic(topic));
         }
         self.replace_outdated_producer(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
@@ -255,8 +282,10 @@ impl KafkaSink {
         if self.pending.is_idle() && self.pending.held.is_empty() && self.brokers.start_heartbeat(now) {
             self.client.request(MetadataRequest::Cluster);
         }
-        self.produce_main_queue(now);
-        self.produce_topic_queues(now);
+        if matches!(self.mode, SinkMode::Producing { .. }) {
+            self.producers.resize_pool(self.brokers.is_throttled(now), &*self.client, now);
+        }
+        self.produce_held(now);
         deliveries.extend(self.pending.duplicates.drain(..).map(|ticket| Delivery::AlreadyDelivered { ticket }));
     }
 
@@ -269,17 +298,13 @@ impl KafkaSink {
     }
 
     fn on_delivered(&mut self, report: DeliveredReport, now: Instant, deliveries: &mut Vec<Delivery>) {
-        let DeliveredReport { generation, ticket, offset, at } = report;
-        let Some(entry) = self.pending.on_report(ticket, generation) else { return };
-        self.pending.settle(ticket);
-        if !self.producers.on_oversize_report(ticket, generation) {
-            let (topic, partition) = (entry.topic, entry.partition);
-            if let Some(before) = self.producers.partitions.delivered(topic, partition, ticket, offset, now) {
-                self.topics.warn_of_lost_records(topic, partition, before, offset);
-            }
-            self.pending.held.wake(topic);
+        let Some(entry) = self.pending.on_report(report.ticket, report.generation) else { return };
+        self.pending.settle(report.ticket);
+        if let Some(before) = self.producers.on_delivery(&entry, &report, now) {
+            self.topics.warn_of_lost_records(entry.topic, entry.partition, before, report.offset);
         }
-        deliveries.push(entry.delivery(ticket, at));
+        self.pending.held.wake(Queue::Partition(entry.topic, entry.partition));
+        deliveries.push(entry.delivery(report.ticket, report.at));
         self.attempts = 0;
         self.brokers.on_delivery(now);
         self.topics.on_delivery(entry.topic);
@@ -289,7 +314,7 @@ impl KafkaSink {
     }
 }
 
-/// Exponential, between the two bounds.
+/// Returns a delay that doubles with each attempt, from the first bound up to the second.
 fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
     min.saturating_mul(1 << attempts.min(16)).min(max)
 }

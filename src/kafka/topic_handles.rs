@@ -1,5 +1,5 @@
-//! Passes records to librdkafka with one copy, through cached topic handles. The crate's own `send` looks up the topic by
-//! name, under a lock, for each record.
+//! Passes records to librdkafka with one copy, through cached topic handles. The crate's own `send` looks up the topic
+//! by name, under a lock, for each record.
 
 use std::collections::HashMap;
 use std::ffi::{CString, c_void};
@@ -13,7 +13,7 @@ use rdkafka::types::RDKafka;
 use crate::kafka::ffi::OwnedPointer;
 use crate::message::router::{Header, Record};
 
-/// Must be dropped before the client. Queued records keep their topics alive.
+/// The topic handles of one producer. They must be dropped before the client. Queued records keep their topics alive.
 pub struct TopicHandles {
     client: *mut RDKafka,
     /// Most records have the same topic as the previous one.
@@ -36,7 +36,8 @@ impl TopicHandles {
     pub fn produce(&mut self, ticket: usize, record: &Record, partition: i32) -> Result<(), Code> {
         let topic = self.topic(&record.topic)?;
         let headers = headers_of(&record.headers);
-        let (value, key) = (memory(record.value.as_deref()), memory(record.key.as_deref()));
+        let value = memory(record.value.as_deref());
+        let key = memory(record.key.as_deref());
         let opaque = ProduceArgument { ptr: ptr::without_provenance_mut::<c_void>(ticket) };
         use native::rd_kafka_vtype_t as Type;
         let arguments = [
@@ -50,10 +51,10 @@ impl TopicHandles {
             argument(Type::RD_KAFKA_VTYPE_TIMESTAMP, ProduceArgument { i64_: record.timestamp.map_or(0, i64::from) }),
             argument(Type::RD_KAFKA_VTYPE_HEADERS, ProduceArgument { headers }),
         ];
-        // Without headers the last argument is left out: librdkafka takes no null there.
+        // Without headers, the last argument is omitted, because librdkafka does not accept a null pointer there.
         let count = if headers.is_null() { arguments.len() - 1 } else { arguments.len() };
-        // SAFETY: the client is alive, by the contract of `of`; every argument has the member of the union that its type
-        // asks for; key and value are copied before the call returns, as the flag asks.
+        // SAFETY: the client is alive, by the contract of `of`; every argument has the member of the union that its
+        // type asks for; key and value are copied before the call returns, as the flag asks.
         let error = unsafe { native::rd_kafka_produceva(self.client, arguments.as_ptr(), count) };
         // SAFETY: we own the error, and after a failure the headers too.
         unsafe {
@@ -92,7 +93,7 @@ fn argument(vtype: native::rd_kafka_vtype_t, u: ProduceArgument) -> native::rd_k
     native::rd_kafka_vu_t { vtype, u }
 }
 
-/// None is null, which is not the same as empty.
+/// `None` becomes null, which Kafka distinguishes from an empty value.
 fn memory(bytes: Option<&[u8]>) -> RawBytes {
     match bytes {
         Some(bytes) => RawBytes { ptr: bytes.as_ptr().cast_mut().cast(), size: bytes.len() },
@@ -100,7 +101,7 @@ fn memory(bytes: Option<&[u8]>) -> RawBytes {
     }
 }
 
-/// Null if there are none.
+/// Returns a null pointer if there are no headers.
 fn headers_of(headers: &[Header]) -> *mut native::rd_kafka_headers_t {
     if headers.is_empty() {
         return ptr::null_mut();
@@ -110,8 +111,9 @@ fn headers_of(headers: &[Header]) -> *mut native::rd_kafka_headers_t {
         let list = native::rd_kafka_headers_new(headers.len());
         for header in headers {
             let value = memory(header.value.as_deref());
-            let (name, length) = (header.name.as_ptr().cast(), header.name.len().cast_signed());
-            // Fails only for a read-only list.
+            let name = header.name.as_ptr().cast();
+            let length = header.name.len().cast_signed();
+            // This fails only for a read-only list.
             native::rd_kafka_header_add(list, name, length, value.ptr, value.size.cast_signed());
         }
         list

@@ -10,23 +10,24 @@ use rdkafka::error::{KafkaError, KafkaResult};
 /// A session requests all its topics at once. The limit keeps the first responses from waiting for the last.
 const BATCH_MAX: usize = 1_000;
 
-/// The sending end. Dropping it stops the thread.
+/// A handle that sends requests to a worker thread. Dropping it stops the thread.
 pub struct Worker<R> {
     sender: mpsc::Sender<R>,
     _alive: Arc<()>,
 }
 
-/// The thread's end.
+/// The worker thread's side of the channel.
 pub struct RequestReceiver<R> {
     receiver: mpsc::Receiver<R>,
-    /// Did not fit into the previous batch.
+    /// A request that did not fit into the previous batch.
     next: Option<R>,
     worker: Weak<()>,
 }
 
 impl<R: Send + 'static> Worker<R> {
     pub(super) fn spawn(name: &str, serve: impl FnOnce(RequestReceiver<R>) + Send + 'static) -> KafkaResult<Worker<R>> {
-        let ((sender, receiver), alive) = (mpsc::channel(), Arc::new(()));
+        let (sender, receiver) = mpsc::channel();
+        let alive = Arc::new(());
         let requests = RequestReceiver { receiver, next: None, worker: Arc::downgrade(&alive) };
         spawn(name, move || serve(requests))?;
         Ok(Worker { sender, _alive: alive })
@@ -39,8 +40,8 @@ impl<R: Send + 'static> Worker<R> {
 }
 
 impl<R> RequestReceiver<R> {
-    /// The next request, and those queued behind it as long as each `fits` the batch. Empty after a timeout, None once the
-    /// worker is dropped.
+    /// Returns the next request, and those queued behind it as long as each `fits` the batch. The batch is empty after
+    /// a timeout, and `None` means that the worker has been dropped.
     pub fn next_batch(&mut self, timeout: Duration, fits: impl Fn(&[R], &R) -> bool) -> Option<Vec<R>> {
         let mut batch = match self.next.take().map_or_else(|| self.receiver.recv_timeout(timeout), Ok) {
             Ok(first) if !self.is_cancelled() => vec![first],

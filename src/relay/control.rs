@@ -47,6 +47,8 @@ pub enum ControlRequest {
     CheckPublication,
     /// Check for parked messages to retry or discard.
     FindResolved,
+    /// Count the parked messages. The response is [`ControlEvent::ParkedSize`].
+    CountParked,
     /// Write down what has become of parked messages.
     Settle(RetryOutcome),
     /// Nothing is in flight any more; then the task ends.

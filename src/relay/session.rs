@@ -429,6 +429,8 @@ impl<'a, S: Transport> Session<'a, S> {
     fn report_state(&mut self, now: Instant) {
         self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.receipts.take_dropped());
         self.reporter.unreadable.take_if(|_| self.checkpointer.has_progressed());
+        let sink = &mut *self.publisher.sink;
+        self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
         self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
         if self.publisher.tracker.is_idle() {
             self.publisher.last_delivery = now;

@@ -1,6 +1,7 @@
 //! Formats a status as readable text for the status page and for `walpost status`. This module does no I/O.
 
 use super::health::{ConnectionStatus, ShardStatus, SlotStatus, Status, WalStatus};
+use super::metrics::LATENCY_BUCKETS;
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// The amount of WAL that a healthy slot may retain beyond its lag. Postgres retains whole segments, and advances
@@ -25,6 +26,7 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         ("published", status.published.map(|count| format!("{} since startup", counted(count, "message")))),
         ("Postgres", connection(&status.postgres)),
         ("Kafka", connection(&status.kafka)),
+        ("producers", producers(status)),
         ("version", status.version.clone()),
     ];
     let shards = status.shards.iter().enumerate().map(|(index, shard)| {
@@ -36,6 +38,28 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
 
 pub fn or_unknown(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "unknown".to_owned(), |value| value.to_string())
+}
+
+/// Formats the upper bound of a latency bucket.
+pub(super) fn latency_bound(seconds: f64) -> String {
+    match seconds {
+        ..1.0 => format!("< {} ms", seconds * 1000.0),
+        _ if LATENCY_BUCKETS.last() == Some(&seconds) => "minutes".to_owned(),
+        _ => format!("< {seconds} s"),
+    }
+}
+
+fn producers(status: &Status) -> Option<String> {
+    let mut text = status.producers.count.filter(|_| status.reads_rows())?.to_string();
+    if let Some(recent) = &status.recent
+        && let Some((median, p99)) = recent.acknowledgement_p50_seconds.zip(recent.acknowledgement_p99_seconds)
+    {
+        text += &format!("; Kafka acknowledges in {} (p99 {})", latency_bound(median), latency_bound(p99));
+    }
+    if status.producers.throttled == Some(true) {
+        text += "; throttled by a quota";
+    }
+    Some(text)
 }
 
 fn slot(slot: &SlotStatus) -> Option<String> {

@@ -107,6 +107,8 @@ pub struct Status {
     pub kafka: ConnectionStatus,
     #[serde(default)]
     pub postgres: ConnectionStatus,
+    #[serde(default)]
+    pub producers: ProducerStatus,
     /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
@@ -254,6 +256,15 @@ pub struct InFlightStatus {
     pub bytes: Option<u64>,
 }
 
+/// The pool of Kafka producers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProducerStatus {
+    pub count: Option<u64>,
+    /// Whether a broker has recently delayed records because of a quota.
+    pub throttled: Option<bool>,
+}
+
 /// The messages in `walpost.parked_messages`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -336,6 +347,7 @@ mod tests {
             "published": null,
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
+            "producers": { "count": null, "throttled": null },
             "cleanup_error": null,
             "leader": null, "database": null, "table": null,
             "version": null,

@@ -103,6 +103,8 @@ pub struct Metrics {
     loop_seconds: [Counter; Activity::ALL.len()],
     pub(super) in_flight_messages: IntGauge,
     pub(super) in_flight_bytes: IntGauge,
+    pub(super) kafka_producers: IntGauge,
+    pub(super) kafka_throttled_seconds: Counter,
     pub(super) oldest_unconfirmed_age: Gauge,
     pub(super) confirmed_flush_age: Gauge,
     parked_messages: IntGauge,
@@ -251,6 +253,14 @@ impl Metrics {
                 let seconds = add(&registry, CounterVec::new(opts, &["doing"]));
                 Activity::ALL.map(|activity| seconds.with_label_values(&[activity.as_str()]))
             },
+            kafka_producers: gauge("walpost_kafka_producers", "The number of Kafka producers in use."),
+            kafka_throttled_seconds: add(
+                &registry,
+                Counter::new(
+                    "walpost_kafka_throttled_seconds_total",
+                    "The sum of the delays that brokers have imposed because of a quota.",
+                ),
+            ),
             in_flight_messages: gauge("walpost_in_flight_messages", "Rows read and not yet acknowledged."),
             in_flight_bytes: gauge("walpost_in_flight_bytes", "Bytes of the rows read and not yet acknowledged."),
             oldest_unconfirmed_age: unknown(
@@ -339,6 +349,11 @@ impl Metrics {
     /// Returns each topic's histogram of the latency from commit to acknowledgement.
     pub(super) fn end_to_end_latencies(&self) -> Vec<prometheus::proto::MetricFamily> {
         self.end_to_end_latency.collect()
+    }
+
+    /// Returns the histogram of the latency from the producer to the acknowledgement.
+    pub(super) fn publish_latencies(&self) -> Vec<prometheus::proto::MetricFamily> {
+        self.publish_latency.collect()
     }
 
     /// Records the latency from the producer to the acknowledgement for `messages` records.

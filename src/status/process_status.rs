@@ -10,11 +10,13 @@ use tokio::time::Instant;
 
 use super::certificates::Certificates;
 use super::events::Events;
-use super::health::{ConnectionStatus, InFlightStatus, ParkedStatus, ShardStatus, SlotStatus, State, Status};
+use super::health::{
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status,
+};
 use super::metrics::add;
 use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
-use super::{CleanupMetrics, Telemetry};
+use super::{CleanupMetrics, Metrics, Telemetry};
 
 /// The status of the whole process, which the admin server and systemd report.
 pub struct ProcessStatus {
@@ -29,8 +31,15 @@ pub struct ProcessStatus {
     /// Holds `walpost_relay_info`, whose labels identify the outbox.
     info: Registry,
     samples: Mutex<Samples>,
-    latencies: Mutex<RecentLatencies>,
+    latencies: Mutex<LatencySamples>,
     events: Events,
+}
+
+/// The samples of the two latencies that the status reports.
+#[derive(Default)]
+struct LatencySamples {
+    end_to_end: RecentLatencies,
+    acknowledgement: RecentLatencies,
 }
 
 impl ProcessStatus {
@@ -84,8 +93,12 @@ impl ProcessStatus {
     pub fn status(&self) -> Status {
         let mut recent = self.samples().recent(self.topics(), &self.events.failed());
         recent.events = self.events.newest();
-        let latencies = self.latencies().of_last_minute(self.latency_counts());
+        let latencies = self.latencies().end_to_end.of_last_minute(self.latency_counts(Metrics::end_to_end_latencies));
         (recent.latency_p50_seconds, recent.latency_p99_seconds) = (latencies.quantile(0.5), latencies.quantile(0.99));
+        let latencies =
+            self.latencies().acknowledgement.of_last_minute(self.latency_counts(Metrics::publish_latencies));
+        recent.acknowledgement_p50_seconds = latencies.quantile(0.5);
+        recent.acknowledgement_p99_seconds = latencies.quantile(0.99);
         Status { recent: Some(recent), database: self.database.clone(), ..self.now() }
     }
 
@@ -94,15 +107,16 @@ impl ProcessStatus {
         let now = self.now();
         let topics = self.topics();
         self.samples().add(Instant::now(), &now, topics);
-        self.latencies().add(self.latency_counts());
+        self.latencies().end_to_end.add(self.latency_counts(Metrics::end_to_end_latencies));
+        self.latencies().acknowledgement.add(self.latency_counts(Metrics::publish_latencies));
     }
 
-    fn latencies(&self) -> MutexGuard<'_, RecentLatencies> {
+    fn latencies(&self) -> MutexGuard<'_, LatencySamples> {
         self.latencies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn latency_counts(&self) -> LatencyCounts {
-        LatencyCounts::of(self.relays().iter().flat_map(|relay| relay.metrics.end_to_end_latencies()))
+    fn latency_counts(&self, histograms: fn(&Metrics) -> Vec<MetricFamily>) -> LatencyCounts {
+        LatencyCounts::of(self.relays().iter().flat_map(|relay| histograms(&relay.metrics)))
     }
 
     fn samples(&self) -> MutexGuard<'_, Samples> {
@@ -216,6 +230,10 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
         published: sum(|status| status.published),
         kafka: end(|status| &status.kafka),
         postgres: end(|status| &status.postgres),
+        producers: ProducerStatus {
+            count: shards.iter().filter_map(|status| status.producers.count).reduce(u64::saturating_add),
+            throttled: shards.iter().filter_map(|status| status.producers.throttled).max(),
+        },
         version: worst.version.clone(),
         recent: None,
         shards: shards.into_iter().map(ShardStatus::of).collect(),

@@ -45,6 +45,9 @@ pub struct RecentActivity {
     /// upper bound of a bucket of the metric, and at most 300. Null if nothing was published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p99_seconds: Option<f64>,
+    /// The same for the time from the producer to the broker's acknowledgement.
+    pub acknowledgement_p50_seconds: Option<f64>,
+    pub acknowledgement_p99_seconds: Option<f64>,
     pub history: History,
     /// The number of topics that the relay has published to.
     pub topic_count: usize,
@@ -151,6 +154,8 @@ impl Samples {
                 .map(|(growth, left)| (left as f64 / growth).round()),
             latency_p50_seconds: None,
             latency_p99_seconds: None,
+            acknowledgement_p50_seconds: None,
+            acknowledgement_p99_seconds: None,
             history: self.history(),
             topic_count: topics.len(),
             topics: self.topics(topics, failed),

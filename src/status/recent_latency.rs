@@ -1,5 +1,4 @@
-//! The latency of the last minute, from the buckets of `walpost_end_to_end_latency_seconds`. It adds no work for each
-//! row.
+//! The latency of the last minute, computed from the buckets of a histogram. It adds no work for each row.
 
 use std::collections::VecDeque;
 

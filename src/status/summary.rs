@@ -1,8 +1,7 @@
 //! Summarizes a status in a few key figures for the status page and `walpost top`. This module does no I/O.
 
-use super::describe::or_unknown;
+use super::describe::{latency_bound, or_unknown};
 use super::health::{State, Status, WalStatus};
-use super::metrics::LATENCY_BUCKETS;
 use crate::units::{counted, human_bytes, human_count, human_estimate, human_rate, human_seconds};
 
 /// The WAL headroom is highlighted if the slot will be invalidated within this time.
@@ -91,12 +90,7 @@ fn latency(status: &Status) -> Summary {
     let Some((median, p99)) = recent.latency_p50_seconds.zip(recent.latency_p99_seconds) else {
         return normal(LABEL, "unknown".to_owned(), "no rows in the last minute".to_owned());
     };
-    let bound = |seconds: f64| match seconds {
-        ..1.0 => format!("< {} ms", seconds * 1000.0),
-        _ if LATENCY_BUCKETS.last() == Some(&seconds) => "minutes".to_owned(),
-        _ => format!("< {seconds} s"),
-    };
-    normal(LABEL, bound(median), format!("median; p99 {}", bound(p99)))
+    normal(LABEL, latency_bound(median), format!("median; p99 {}", latency_bound(p99)))
 }
 
 fn published(status: &Status) -> Summary {

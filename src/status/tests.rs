@@ -169,6 +169,8 @@ fn every_promised_metric_is_there_from_the_start() {
         ("walpost_retries_total", "counter"),
         ("walpost_in_flight_messages", "gauge"),
         ("walpost_in_flight_bytes", "gauge"),
+        ("walpost_kafka_producers", "gauge"),
+        ("walpost_kafka_throttled_seconds_total", "counter"),
         ("walpost_slot_lag_bytes", "gauge"),
         ("walpost_slot_retained_wal_bytes", "gauge"),
         ("walpost_slot_safe_wal_bytes", "gauge"),

@@ -5,6 +5,7 @@ mod cluster_move;
 mod hosted;
 mod many_topics;
 mod outage;
+mod producer_pool;
 mod refusals;
 mod repeated_faults;
 mod stuck_partition;

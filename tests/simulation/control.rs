@@ -164,6 +164,10 @@ impl Worker {
             ControlRequest::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
             ControlRequest::CheckPublication => Task::CheckPublication,
             ControlRequest::FindResolved => Task::FindResolved,
+            ControlRequest::CountParked => {
+                self.uncertain = true;
+                return;
+            }
             ControlRequest::Settle(outcome) => Task::Settle(Arc::new(outcome)),
             ControlRequest::SignOff => Task::SignOff,
         });

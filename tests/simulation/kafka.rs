@@ -1,5 +1,5 @@
-//! Kafka, scripted: brokers with partitions, and librdkafka as the relay's client of them. One agenda says what happens
-//! when; one task works it off.
+//! Simulates Kafka: brokers with partitions, and librdkafka as the relay's client. An agenda lists the future events,
+//! and one task processes them in order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,43 +17,43 @@ pub mod tails;
 
 use broker::{Broker, Topic};
 use client::MetadataWorker;
-use producer::{Producer, Request};
-use tails::Tails;
+use producer::{ProduceRequest, Producer};
+use tails::ReadBackWorker;
 
-/// See the module.
+/// The state of the simulated cluster and of all its clients.
 pub struct Kafka {
-    /// By time, then in the order of being put there.
-    agenda: BTreeMap<(Instant, u64), Event>,
+    /// The events, ordered by time and then by the order in which they were scheduled.
+    agenda: BTreeMap<(Instant, u64), KafkaEvent>,
     put: u64,
     pub topics: Vec<Topic>,
     pub brokers: Vec<Broker>,
-    /// By their number in the whole run.
+    /// Every producer of the run, in the order of creation.
     pub producers: Vec<Producer>,
-    /// Under way, by number.
-    pub requests: BTreeMap<u64, Request>,
+    /// The requests in flight, by their number.
+    pub requests: BTreeMap<u64, ProduceRequest>,
     pub requests_made: u64,
-    /// By process.
+    /// The workers of each relay process.
     pub metadata_workers: Vec<MetadataWorker>,
-    pub tails: Vec<Tails>,
+    pub tails: Vec<ReadBackWorker>,
 }
 
-/// What happens at a moment.
+/// Something that happens in the cluster or in a client at a scheduled time.
 #[derive(Debug)]
-pub enum Event {
-    /// The producer looks whether it has something to send.
+pub enum KafkaEvent {
+    /// The producer checks whether it has something to send.
     Serve(usize),
-    /// It has got its id, or a new epoch of it.
+    /// The producer receives its id, or a new epoch.
     Identified(usize),
     LinkUp(usize, usize),
-    /// A request has come to its broker.
+    /// A request arrives at its broker.
     Arrives(u64),
-    /// The answer has come to its producer.
+    /// The response arrives at its producer.
     Answered(u64),
-    /// A producer that was ended is gone.
+    /// A producer has finished closing.
     Gone(usize),
-    /// A metadata worker has its answer.
+    /// A metadata worker receives its response.
     Asked(usize),
-    /// A metadata worker looks at partition counts by itself.
+    /// A metadata worker refreshes the partition counts.
     Refreshed(usize),
     TailsRead(usize),
     BrokerUp(usize),
@@ -75,22 +75,22 @@ impl Kafka {
         }
     }
 
-    pub fn at(&mut self, when: Instant, event: Event) {
+    pub fn at(&mut self, when: Instant, event: KafkaEvent) {
         self.put += 1;
         self.agenda.insert((when, self.put), event);
     }
 
-    pub fn after(&mut self, time: Duration, event: Event) {
+    pub fn after(&mut self, time: Duration, event: KafkaEvent) {
         self.at(Instant::now() + time, event);
     }
 
-    fn due(&mut self, now: Instant) -> Option<Event> {
+    fn due(&mut self, now: Instant) -> Option<KafkaEvent> {
         let first = self.agenda.first_entry().filter(|first| first.key().0 <= now)?;
         Some(first.remove())
     }
 }
 
-/// Works the agenda off, for ever.
+/// Processes the events of the agenda forever.
 pub async fn run(world: Shared) {
     loop {
         let next = world.lock().kafka.agenda.first_key_value().map(|((when, _), _)| *when);
@@ -109,46 +109,48 @@ pub async fn run(world: Shared) {
 }
 
 impl State {
-    fn happen(&mut self, event: Event, now: Instant) {
+    fn happen(&mut self, event: KafkaEvent, now: Instant) {
         let of = match &event {
-            Event::Serve(producer) | Event::LinkUp(producer, _) | Event::Gone(producer) => Some(*producer),
-            Event::Answered(request) => self.kafka.requests.get(request).map(|request| request.producer),
+            KafkaEvent::Serve(producer) | KafkaEvent::LinkUp(producer, _) | KafkaEvent::Gone(producer) => {
+                Some(*producer)
+            }
+            KafkaEvent::Answered(request) => self.kafka.requests.get(request).map(|request| request.producer),
             _ => None,
         };
-        // A process that is frozen is so with all its threads.
+        // All threads of a frozen process are frozen.
         let process = of.map(|producer| self.kafka.producers[producer].process);
         if let Some(thaws_at) = process.and_then(|process| self.relays[process as usize].kill_switch.frozen_until()) {
             return self.kafka.at(thaws_at, event);
         }
         match event {
-            Event::Serve(producer) => self.serve(producer, now),
-            Event::Identified(producer) => self.identified(producer, now),
-            Event::LinkUp(producer, broker) => self.link_up(producer, broker),
-            Event::Arrives(request) => self.arrives(request, now),
-            Event::Answered(request) => self.answered(request, now),
-            Event::Gone(producer) => self.gone(producer),
-            Event::Asked(process) => self.answer_question(process, now),
-            Event::Refreshed(process) => self.refresh_counts(process),
-            Event::TailsRead(process) => self.answer_tails(process, now),
-            Event::BrokerUp(broker) => {
+            KafkaEvent::Serve(producer) => self.serve(producer, now),
+            KafkaEvent::Identified(producer) => self.identified(producer, now),
+            KafkaEvent::LinkUp(producer, broker) => self.link_up(producer, broker),
+            KafkaEvent::Arrives(request) => self.arrives(request, now),
+            KafkaEvent::Answered(request) => self.answered(request, now),
+            KafkaEvent::Gone(producer) => self.gone(producer),
+            KafkaEvent::Asked(process) => self.answer_question(process, now),
+            KafkaEvent::Refreshed(process) => self.refresh_counts(process),
+            KafkaEvent::TailsRead(process) => self.answer_tails(process, now),
+            KafkaEvent::BrokerUp(broker) => {
                 self.note(|| format!("broker {broker} is back"));
                 self.kafka.brokers[broker].up = true;
             }
-            Event::Authorised(topic) => {
+            KafkaEvent::Authorised(topic) => {
                 self.note(|| format!("topic {topic} may be written to"));
                 self.kafka.topics[topic].authorised = true;
             }
         }
     }
 
-    /// How long a request, or an answer, is under way.
+    /// Returns the network delay of a request or a response.
     fn kafka_delay(&mut self) -> Duration {
         let range = if self.calm { 0..=5 } else { self.plan.kafka_delay.clone() };
         self.rng.delay(range)
     }
 }
 
-/// The newest few, the oldest first.
+/// Appends an item, and drops the oldest ones beyond `most`.
 pub fn keep_newest<T>(queue: &mut VecDeque<T>, item: T, most: usize) {
     queue.push_back(item);
     while queue.len() > most {

@@ -109,6 +109,10 @@ pub struct Plan {
     pub limit_bytes: usize,
     /// Milliseconds of a request to a broker and of its answer.
     pub kafka_delay: RangeInclusive<u64>,
+    /// How long a broker waits for its replicas. It serves no other request of the connection meanwhile.
+    pub replication_wait: Duration,
+    /// The sizes that the pool of producers takes in turn. If this is empty, the relay decides.
+    pub pool_sizes: Vec<usize>,
     /// Milliseconds of an SQL statement.
     pub sql_delay: RangeInclusive<u64>,
     /// Of the pipe between walsender and relay.
@@ -190,6 +194,8 @@ impl Plan {
             batch_bytes,
             limit_bytes: 1_600,
             kafka_delay,
+            replication_wait: rng.millis(0..=20),
+            pool_sizes: if rng.percent(50) { (0..5).map(|_| rng.within(1..=4) as usize).collect() } else { Vec::new() },
             sql_delay,
             pipe_bytes: *rng.pick(&[64, 300, 4_096, 1 << 16]),
             standby: rng.percent(25),

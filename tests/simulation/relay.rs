@@ -143,6 +143,11 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
     let sink = KafkaSink::over(Box::new(ScriptedKafka::new(&world, number, &mailbox)), &config, mailbox);
     let mut sink = sink.expect("a sink over a script");
     sink.batch_every_backlog();
+    let sizes = world.lock().plan.pool_sizes.clone();
+    if !sizes.is_empty() {
+        let started = Instant::now();
+        sink.script_pool_size(move |now| sizes[now.duration_since(started).as_secs() as usize / 2 % sizes.len()]);
+    }
     let process = Process {
         sink,
         router: Router::new(&config).expect("the template is valid"),

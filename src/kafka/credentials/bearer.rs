@@ -18,15 +18,16 @@ use crate::token::{Audience, RENEWAL_MIN, Token, TokenSource};
 /// librdkafka requires an expiry, but keeps using a token after it.
 const ASSUMED_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
+/// The latest OAUTHBEARER token, and the clients that receive each renewal.
 pub struct BearerTokens {
-    /// Names and values of `sasl.oauthbearer.extensions`, alternating.
+    /// The names and values of `sasl.oauthbearer.extensions`, in alternation.
     extensions: Vec<CString>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// None until the first request has ended.
+    /// This is `None` until the first request has ended.
     latest: Option<Result<Token, Diagnosis>>,
     clients: Vec<ClientPointer>,
 }
@@ -51,7 +52,8 @@ impl Drop for Subscription {
 }
 
 impl BearerTokens {
-    /// Starts a thread that renews the token until the result is dropped. None if the settings name no token source.
+    /// Starts a thread that renews the token until the result is dropped. Returns `None` if the settings name no token
+    /// source.
     pub fn start(settings: &config::Kafka) -> KafkaResult<Option<Arc<BearerTokens>>> {
         let Some(method) = settings.token.method() else { return Ok(None) };
         let source =
@@ -76,7 +78,8 @@ impl BearerTokens {
     ///
     /// The subscription must be dropped before the client.
     pub unsafe fn subscribe(self: &Arc<Self>, client: *mut native::rd_kafka_t) -> Subscription {
-        let (mut state, client) = (self.lock(), ClientPointer(client));
+        let mut state = self.lock();
+        let client = ClientPointer(client);
         state.clients.push(client);
         if let Some(latest) = &state.latest {
             // SAFETY: the caller holds the client.

@@ -1,6 +1,7 @@
-//! The contents of all files that a Kafka login depends on, read together.
+//! Reads all files that a Kafka login depends on, at one moment.
 //!
-//! Clients receive the certificate and its key as text, so that they can still be created while the files are being replaced.
+//! Clients receive the certificate and its key as text, so that they can still be created while the files are being
+//! replaced.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,14 +21,14 @@ const KEY_STORE: &str = "ssl.keystore.location";
 /// The paths that librdkafka reads once for each client.
 const PATHS: [&str; 5] = ["ssl.ca.location", "ssl.crl.location", CERTIFICATE, KEY, KEY_STORE];
 
-/// By property. It has no `Debug`, because it holds secrets.
+/// The contents of the files, by property. The type does not implement `Debug`, because it holds secrets.
 #[derive(Default, PartialEq, Eq)]
 pub struct CredentialFiles {
     secrets: BTreeMap<String, config::Secret>,
     tls: BTreeMap<String, Vec<u8>>,
 }
 
-/// The properties that name a file, each with its path.
+/// Returns the properties that name a file, each with its path.
 pub fn paths(settings: &config::Kafka) -> impl Iterator<Item = (&str, &Path)> {
     let secrets = settings.secret_files.iter().map(|(name, path)| (name.as_str(), path.as_path()));
     let tls = PATHS.into_iter().filter_map(|name| Some((name, settings.properties.get(name)?.expose())));
@@ -55,14 +56,15 @@ impl CredentialFiles {
         Ok(files)
     }
 
-    /// The properties whose files differ from those of `earlier`.
+    /// Returns the properties whose files differ from those of `earlier`.
     pub fn changed_since(&self, earlier: &CredentialFiles) -> Vec<&str> {
         let secrets = self.secrets.iter().filter(|(name, secret)| earlier.secrets.get(*name) != Some(secret));
         let tls = self.tls.iter().filter(|(name, bytes)| earlier.tls.get(*name) != Some(bytes));
         secrets.map(|(name, _)| name.as_str()).chain(tls.map(|(name, _)| name.as_str())).collect()
     }
 
-    /// A file that cannot be decoded here keeps its path, so that librdkafka either decodes it or names the right property.
+    /// A file that cannot be decoded here keeps its path, so that librdkafka either decodes it or names the right
+    /// property.
     pub fn apply(&self, settings: &mut ClientConfig) {
         for (name, secret) in &self.secrets {
             settings.set(name, secret.expose());

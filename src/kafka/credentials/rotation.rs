@@ -17,25 +17,25 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The brokers may learn a new password, or trust a new CA, after the files have changed.
 const RETRY_EVERY: Duration = Duration::from_secs(3);
 
-/// Inode, length and time of the last change of each file. Symbolic links are followed, as Kubernetes requires.
+/// The inode, the length and the change time of each file. Symbolic links are followed, as Kubernetes requires.
 type Stamps = Vec<Option<(u64, u64, i64, i64)>>;
 
-struct Watcher {
+struct FileWatcher {
     config: Config,
     stamps: Stamps,
-    /// When the files are read next. None if they have not changed.
+    /// When the files are read next, or `None` if they have not changed.
     read_at: Option<Instant>,
     warned: bool,
 }
 
-/// Does nothing if the settings name no file.
+/// Starts watching, unless the settings name no file.
 pub fn start(config: &Config, credentials: &Arc<Credentials>) -> KafkaResult<()> {
     if paths(&config.kafka).next().is_none() {
         return Ok(());
     }
     // A file may have changed since it was read.
     let watcher =
-        Watcher { config: config.clone(), stamps: stamps(config), read_at: Some(Instant::now()), warned: false };
+        FileWatcher { config: config.clone(), stamps: stamps(config), read_at: Some(Instant::now()), warned: false };
     let credentials = Arc::downgrade(credentials);
     worker::spawn("kafka-files", move || watcher.watch(&credentials)).map(drop)
 }
@@ -45,7 +45,7 @@ fn stamps(config: &Config) -> Stamps {
     metadata.map(|file| file.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()))).collect()
 }
 
-impl Watcher {
+impl FileWatcher {
     fn watch(mut self, credentials: &Weak<Credentials>) {
         loop {
             thread::sleep(CHECK_EVERY);
@@ -53,7 +53,7 @@ impl Watcher {
             let stamps = stamps(&self.config);
             let is_urgent = credentials.was_refused.swap(false, Relaxed);
             if stamps != self.stamps {
-                // They are read at the next check, if they are still the same then: several files are not replaced at once.
+                // Several files are not replaced atomically, so they are read only if the next check finds no change.
                 (self.stamps, self.read_at, self.warned) = (stamps, Some(Instant::now()), false);
             } else if self.read_at.take_if(|at| is_urgent || Instant::now() >= *at).is_some()
                 && let Err(why) = self.adopt(&credentials)
@@ -61,8 +61,8 @@ impl Watcher {
                 self.read_at = Some(Instant::now() + RETRY_EVERY);
                 if !std::mem::replace(&mut self.warned, true) {
                     tracing::warn!(
-                        "the files of the Kafka credentials have changed, but cannot be used yet: {why}; walpost keeps the \
-                         previous credentials, and retries automatically"
+                        "the files of the Kafka credentials have changed, but cannot be used yet: {why}; walpost keeps \
+                         the previous credentials, and retries automatically"
                     );
                 }
             }

@@ -1,8 +1,8 @@
-//! Which topics hold their records back during a backlog, so that batches fill. Pure.
+//! Decides which topics hold their records back during a backlog, so that batches fill. This module does no I/O.
 //!
 //! librdkafka sends one request for each partition, so a backlog over many topics makes many small requests. Its own
-//! `linger.ms` cannot change while it runs, and makes all partitions due at once. Here each *round* releases the topics one
-//! after the other: Kafka gets an even load, and only half of a round's records are held at any time.
+//! `linger.ms` cannot change while it runs, and makes all partitions due at once. Here each *round* releases the topics
+//! one after the other: Kafka gets an even load, and only half of a round's records are held at any time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,30 +14,32 @@ use crate::kafka::TopicId;
 
 /// With fewer topics in use, batches fill well enough by themselves.
 const TOPICS_MIN: usize = 250;
-/// The lag at which a backlog begins.
+/// A lag of this length counts as a backlog.
 const BEHIND: Duration = Duration::from_secs(2);
 /// A round ends after this time, or when this share of the window has been read.
 const ROUND_TIME: Duration = Duration::from_secs(1);
 const ROUND_SHARE: f64 = 0.75;
-/// Longer than a pause between reads: the backlog is over, or reading has stopped.
+/// This is longer than a pause between reads, so the backlog is over or reading has stopped.
 const QUIET: Duration = Duration::from_millis(50);
 /// A topic is released early with this many bytes for each partition, or with this part of `window.bytes`.
 const FULL_BATCH: usize = 16 * 1024;
 const WINDOW_PARTS: usize = 32;
-/// This part of the topics is released at a time while the window is full.
+/// While the window is full, one in this many topics is released at a time.
 const EARLY_PARTS: usize = 8;
 
+/// Holds back the records of each topic during a backlog, and releases the topics in turn.
 pub struct BacklogBatching {
     pub topics_min: usize,
     window_messages: usize,
     window_bytes: usize,
     behind: bool,
     last_row: Instant,
-    /// The bytes that each topic may still add.
+    /// The topics that hold records, with the number of bytes that each may still add.
     holding: BTreeMap<TopicId, usize>,
     round: Round,
 }
 
+/// One pass over all topics, and the rows that were read during it.
 struct Round {
     started: Instant,
     rows: usize,
@@ -71,7 +73,7 @@ impl BacklogBatching {
         self.behind = lag >= BEHIND;
     }
 
-    /// A row has taken this many bytes of the window.
+    /// Notes that a row occupies this many bytes of the window.
     pub fn on_row(&mut self, bytes: usize, now: Instant) {
         self.round.rows += 1;
         self.round.bytes += bytes;
@@ -93,7 +95,7 @@ impl BacklogBatching {
         self.holding.insert(topic, (partitions as usize * FULL_BATCH).min(self.window_bytes / WINDOW_PARTS));
     }
 
-    /// Counts a record. True if it fills the topic's batches.
+    /// Counts a record, and returns whether it fills the topic's batches.
     pub fn add(&mut self, topic: TopicId, bytes: usize) -> bool {
         let Some(room) = self.holding.get_mut(&topic) else { return false };
         *room = room.saturating_sub(bytes);
@@ -109,8 +111,8 @@ impl BacklogBatching {
         self.behind = false;
     }
 
-    /// Releases the next topics ahead of their turn if Kafka has few of the records that fill the window. That happens when
-    /// the busy topics are close together in the round.
+    /// Releases the next topics ahead of their turn if Kafka has few of the records that fill the window. That happens
+    /// when the busy topics are close together in the round.
     pub fn on_window_full(&mut self, held: usize, in_flight: usize) -> Vec<TopicId> {
         let count = if in_flight * EARLY_PARTS < held { self.holding.len().div_ceil(EARLY_PARTS) } else { 0 };
         let in_order = self.holding.range(self.round.next..).chain(self.holding.range(..self.round.next));
@@ -119,7 +121,8 @@ impl BacklogBatching {
         early
     }
 
-    /// Releases the topics whose turn has come, of `topics` in all. `idle`: no record is in flight.
+    /// Releases the topics whose turn has come. `topics` is the number of all topics, and `idle` means that no record
+    /// is in flight.
     pub fn take_due(&mut self, topics: usize, idle: bool, now: Instant) -> Vec<TopicId> {
         self.behind &= !idle || now - self.last_row < QUIET;
         if !self.behind {

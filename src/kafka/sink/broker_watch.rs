@@ -1,4 +1,5 @@
-//! Whether the brokers respond, and when missing delivery reports mean that the producer hangs. Pure.
+//! Tracks whether the brokers respond, and decides when missing delivery reports mean that a producer hangs. This
+//! module does no I/O.
 
 use std::time::Duration;
 
@@ -8,20 +9,23 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::login::LoginAdvice;
 use crate::kafka::metadata::{ClusterIdentity, UnderMinIsr};
 
-/// A connection error counts once records have waited this long: it may concern only one of several brokers.
+/// A connection error may concern only one broker, so it is reported only after records have waited this long.
 const FAILING_AFTER: Duration = Duration::from_secs(2);
-/// The producer is suspected after this long without a report. Doubles up to the maximum while nothing is delivered.
+/// A producer is suspected of hanging after this long without a report. The time doubles up to the maximum while
+/// nothing is delivered.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// A record that is in flight this long triggers a probe: its topic may have been deleted.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
-/// Each probe creates a client.
+/// Probes are at least this far apart, because each one creates a client.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
-/// An idle producer does not reconnect, so it never notices that the brokers are gone. They are asked this often instead.
+/// An idle producer does not reconnect, so it never notices that the brokers are gone. They are asked this often
+/// instead.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(10);
 /// Throttling is logged at most this often.
 const THROTTLE_WARNING_EVERY: Duration = Duration::from_secs(60);
 
+/// What the sink knows about the health of the brokers, and the schedule of its probes and heartbeats.
 pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
@@ -32,13 +36,13 @@ pub struct BrokerWatch {
     throttled_until: Option<Instant>,
     throttle_warned_at: Option<Instant>,
     pub under_min_isr: Option<UnderMinIsr>,
-    /// The last report, or the first record after an idle period.
+    /// The time of the last report, or of the first record after an idle period.
     pub silent_since: Instant,
     connected: bool,
     stall_timeout: Duration,
-    /// None while a probe runs.
+    /// This is `None` while a probe is running.
     next_probe: Option<Instant>,
-    /// None while a heartbeat is unanswered.
+    /// This is `None` while a heartbeat is unanswered.
     next_heartbeat: Option<Instant>,
 }
 
@@ -61,15 +65,15 @@ impl BrokerWatch {
 
     pub fn is_connected(&self, idle: bool, now: Instant) -> bool {
         let timeout = if self.error.is_some() { FAILING_AFTER } else { STALL_TIMEOUT };
-        self.connected && (idle || now <= self.silence_began() + timeout)
+        self.connected && (idle || now <= self.after_throttling(self.silent_since) + timeout)
     }
 
     /// A broker does not read from a connection that it throttles, so that time does not count.
-    fn silence_began(&self) -> Instant {
-        self.throttled_until.map_or(self.silent_since, |until| until.max(self.silent_since))
+    fn after_throttling(&self, since: Instant) -> Instant {
+        self.throttled_until.map_or(since, |until| until.max(since))
     }
 
-    /// Returns whether to log it.
+    /// Notes a delay that a broker has imposed, and returns whether it should be logged.
     pub fn on_throttle(&mut self, delay: Duration, now: Instant) -> bool {
         self.throttled_until = self.throttled_until.max(Some(now + delay));
         let is_due = !delay.is_zero() && self.throttle_warned_at.is_none_or(|at| now >= at + THROTTLE_WARNING_EVERY);
@@ -94,14 +98,15 @@ impl BrokerWatch {
         matches!(self.cluster, Some(Ok(_)))
     }
 
-    /// The latest connection error, or else what can be concluded without one. It has a remedy only if its cause is known.
+    /// Returns the latest connection error, or else what can be concluded without one. The result has a remedy only if
+    /// the cause is known.
     pub fn problem(&self, advice: &LoginAdvice) -> Option<Diagnosis> {
         match (&self.error, &self.disconnect) {
             (Some(error), _) => Some(error.clone()),
             (None, Some(connection)) if self.has_answered() => Some(Diagnosis::new(
                 format!("the broker closed the connection while records were in flight ({connection})"),
-                "see the broker's log; if it closes the connection on large requests, as Event Hubs and some proxies do, set \
-                 message.max.bytes below its limit, so that on_poison applies to a larger record",
+                "see the broker's log; if it closes the connection on large requests, as Event Hubs and some proxies \
+                 do, set message.max.bytes below its limit, so that on_poison applies to a larger record",
             )),
             (None, Some(connection)) => Some(advice.of_early_disconnect(connection)),
             (None, None) if matches!(self.cluster, Some(Err(_))) => advice.of_silence(),
@@ -128,7 +133,7 @@ impl BrokerWatch {
         }
     }
 
-    /// Whether to ask the brokers now if they are still there. This is for a sink with nothing in flight.
+    /// Returns whether an idle sink should now check that the brokers are still reachable.
     pub fn start_heartbeat(&mut self, now: Instant) -> bool {
         self.has_answered() && self.next_heartbeat.take_if(|at| now >= *at).is_some()
     }
@@ -139,7 +144,8 @@ impl BrokerWatch {
         self.next_heartbeat = self.next_heartbeat.map(|_| now + HEARTBEAT_EVERY);
     }
 
-    /// Whether to probe now. Goes by the oldest record in flight, because one partition may be stuck while others deliver.
+    /// Returns whether to probe now. This depends on the oldest record in flight, because one partition may be stuck
+    /// while others deliver.
     pub fn start_probe(&mut self, oldest_sent_at: Instant, now: Instant) -> bool {
         now > oldest_sent_at + PROBE_AFTER && self.next_probe.take_if(|at| now >= *at).is_some()
     }
@@ -148,12 +154,16 @@ impl BrokerWatch {
         (self.under_min_isr, self.next_probe) = (under_min_isr, Some(now + PROBE_EVERY));
     }
 
-    /// How long the producer has been silent, if it should be restarted for that.
-    pub fn take_stall(&mut self, now: Instant) -> Option<Duration> {
-        // Such a partition rejects a new producer too, and what only its leader has stored would be duplicated.
+    /// Returns how long a producer has been silent, if that justifies a restart. `pool_silent_since` belongs to the
+    /// pool's most silent producer, which the reports of the others must not hide.
+    pub fn take_stall(&mut self, pool_silent_since: Option<Instant>, now: Instant) -> Option<Duration> {
+        // A partition below `min.insync.replicas` also rejects a new producer, and the records that only its leader has
+        // stored would be duplicated.
         let explained = self.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);
         let timeout = if explained { STALL_TIMEOUT_MAX } else { self.stall_timeout };
-        let silence = Some(now.saturating_duration_since(self.silence_began())).filter(|silence| *silence > timeout)?;
+        let since = pool_silent_since.map_or(self.silent_since, |since| since.min(self.silent_since));
+        let silence =
+            Some(now.saturating_duration_since(self.after_throttling(since))).filter(|silence| *silence > timeout)?;
         // A broker that is only slow must not cause a restart every ten seconds.
         self.stall_timeout = (self.stall_timeout * 2).min(STALL_TIMEOUT_MAX);
         Some(silence)

@@ -1,4 +1,4 @@
-//! What the relay can do with held records: take them back, replace them, or stop at one.
+//! The relay's decisions about held records: it can take them back, replace them, or stop at one of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::SinkMode;
+use super::held::Queue;
 use super::pending::{PendingRecord, wire_size};
 use crate::kafka::{BlockedTopic, KafkaSink, Ticket, TopicId};
 use crate::message::router::Record;
@@ -22,18 +23,18 @@ impl KafkaSink {
         self.pending.undecided.remove(&ticket.0);
         self.pending.settle(ticket.0);
         let (topic, record) = self.pending.held.remove(ticket.0)?;
-        if !self.pending.held.has_topic_queue(topic) {
+        if !self.pending.held.has(Queue::Topic(topic)) {
             self.topics.on_unused(topic);
         }
         Some(record)
     }
 
-    /// The topics for which records wait, and which the cluster has refused for at least `patience`.
+    /// Returns the topics for which records wait, and which the cluster has rejected for at least `patience`.
     pub fn refusing_topics(&self, patience: Duration) -> Vec<BlockedTopic> {
         if matches!(self.mode, SinkMode::Draining { .. }) { Vec::new() } else { self.topics.refusing(patience) }
     }
 
-    /// A poison record, or one that waits to be produced.
+    /// Returns a poison record, or a record that waits to be produced.
     pub fn held(&self, ticket: Ticket) -> Option<&Record> {
         self.pending.held.get(ticket.0)
     }
@@ -48,13 +49,6 @@ impl KafkaSink {
         self.pending.unsettled_before(ticket.0).any(|entry| (entry.topic, entry.partition_hash) == key)
     }
 
-    /// [`KafkaSink::take`] for all held records that match, in ticket order.
-    pub fn take_held(&mut self, wanted: impl Fn(Ticket, &Record) -> bool) -> Vec<(Ticket, Record)> {
-        let tickets: Vec<Ticket> =
-            self.all_held().filter(|(ticket, record)| wanted(*ticket, record)).map(|(ticket, _)| ticket).collect();
-        tickets.into_iter().filter_map(|ticket| Some((ticket, self.take(ticket)?))).collect()
-    }
-
     /// Publishes another record instead of a rejected one.
     pub fn replace(&mut self, ticket: Ticket, record: Record) {
         self.pending.undecided.remove(&ticket.0);
@@ -63,7 +57,7 @@ impl KafkaSink {
             (entry.topic, entry.bytes, entry.partition_hash) = (topic, wire_size(&record), record.partition_hash);
             entry.timestamp = record.timestamp;
         }
-        self.pending.held.push_main(ticket.0, topic, record);
+        self.pending.held.push(Queue::Main, ticket.0, topic, record);
     }
 
     /// Stops at a poison record: only earlier records are still delivered.
@@ -77,7 +71,7 @@ impl KafkaSink {
         self.pending.freeze(0);
     }
 
-    /// The sink is frozen, and everything before the frozen record is delivered.
+    /// Whether the sink is frozen, and everything before the frozen record has been delivered.
     pub fn only_frozen_left(&self) -> bool {
         let reached = |frozen| self.pending.unsettled_before(frozen).next().is_none();
         self.pending.is_idle() && self.pending.frozen_at().is_some_and(reached)

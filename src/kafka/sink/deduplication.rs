@@ -1,10 +1,10 @@
 //! Skips rows that their topics already contain. With the first record for a topic in each session, the tails of its
 //! partitions are read back to the confirmed position.
 //!
-//! A row is a duplicate only if a record with **its own message id and commit LSN** was read, and **the first row that is not
-//! found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A higher LSN proves nothing:
-//! LSNs repeat after a failover or a restore, and keys move when partitions are added. So the worst case is a duplicate, never
-//! a lost row.
+//! A row is a duplicate only if a record with **its own message id and commit LSN** was read, and **the first row that
+//! is not found ends skipping for its partition**: rows come in WAL order, so no later one can be there. A higher LSN
+//! proves nothing: LSNs repeat after a failover or a restore, and keys move when partitions are added. So the worst
+//! case is a duplicate, never a lost row.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use std::sync::Arc;
 use crate::config::Config;
 use crate::kafka::TopicId;
 use crate::kafka::client::Client;
-use crate::kafka::tail::{IdentityHeaders, PartitionTail, TailRequest, TailResponse};
+use crate::kafka::read_back::{IdentityHeaders, PartitionTail, TailRequest, TailResponse, TailTruncation};
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
 
+/// The records that the read-back has found at the end of each partition.
 pub struct Deduplication {
-    /// None if read-back is off, or a header that it needs.
+    /// This is `None` if the read-back, or a header that it needs, is disabled.
     headers: Option<IdentityHeaders>,
     confirmed: Lsn,
     last_request: u64,
@@ -27,11 +28,12 @@ pub struct Deduplication {
 }
 
 enum TailState {
-    /// With the request's id, because a response may belong to an earlier session.
+    /// The request's id is kept, because a response may belong to an earlier session.
     Requested(u64),
     Loaded(PartitionTail),
 }
 
+/// Whether a record's partition already contains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DuplicateLookup {
     New,
@@ -52,7 +54,7 @@ impl Deduplication {
         self.topics.clear();
     }
 
-    /// `count` is the topic's number of partitions.
+    /// Looks the record up, and starts the read-back if necessary. `count` is the topic's number of partitions.
     pub fn lookup(
         &mut self,
         topic: TopicId,
@@ -82,7 +84,7 @@ impl Deduplication {
         DuplicateLookup::New
     }
 
-    /// Also needed after records failed that may have been stored anyway.
+    /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
     pub fn request_tails(&mut self, topic: TopicId, name: &Arc<str>, partitions: Vec<u32>, client: &dyn Client) {
         if self.headers.is_some() {
             self.last_request += 1;
@@ -102,8 +104,16 @@ impl Deduplication {
             tracing::warn!(
                 topic,
                 %error,
-                "topics cannot be read back, so rows that were published but not confirmed before a crash are published \
-                 again: allow READ on the topics, or set read_back = false"
+                "topics cannot be read back, so rows that were published but not confirmed before a crash are \
+                 published again: allow READ on the topics, or set read_back = false"
+            );
+        }
+        let mut tails = response.tails.iter().flatten();
+        if tails.any(|(_, tail)| tail.truncation() == Some(TailTruncation::Time)) {
+            tracing::warn!(
+                topic,
+                "the brokers stopped responding while the topic {topic:?} was read back, so rows that it already \
+                 contains may be published again"
             );
         }
         let awaited = |state: &TailState| matches!(state, TailState::Requested(id) if *id == response.id);

@@ -1,5 +1,5 @@
-//! Recovery from failed and missing delivery reports: drain the producer, classify the failures, restart it. The status page
-//! shows this module's info lines, which it selects by the module path.
+//! Recovers from failed and missing delivery reports: it drains the producers, classifies the failures, and restarts
+//! with one producer. The status page shows this module's info lines, which it selects by the module path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
+use super::held::Queue;
 use super::pending::PendingRecords;
 use super::{KafkaSink, SinkMode, backoff};
 use crate::diagnosis::Diagnosis;
@@ -16,11 +17,11 @@ use crate::kafka::refusal::{Refusal, TOO_LARGE, TopicProblem, classify};
 use crate::kafka::{Delivery, Ticket};
 use crate::units::counted;
 
-/// A batch that fails while others are in flight returns to the queue after an earlier purge.
+/// Purges are repeated, because a batch that fails while others are in flight returns to the queue afterwards.
 const PURGE_EVERY: Duration = Duration::from_millis(20);
-/// Longer than librdkafka's socket timeout, so that requests to a live broker are never cut off.
+/// This is longer than librdkafka's socket timeout, so that requests to a live broker are never cut off.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
-/// For records that are in flight when the Postgres session is lost.
+/// How long the sink waits for the records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a producer with outdated credentials may take to deliver its queue. The broker may no longer accept them.
 const OUTDATED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,14 +42,15 @@ impl KafkaSink {
             // Nothing else is in flight, and its producer survives: no drain is needed.
             self.brokers.silent_since = now;
             deliveries.push(self.mark_poison(&report, reason));
-            return self.pending.held.push_main(report.ticket, entry.topic, report.record);
+            return self.pending.held.push(Queue::Main, report.ticket, entry.topic, report.record);
         }
         self.queue_failure(report, now);
     }
 
     /// Stops production until the relay has decided on the record.
     fn mark_poison(&mut self, report: &FailedReport, reason: &'static str) -> Delivery {
-        let (mut sentence, topic) = (report.text(), self.topics.id(&report.record.topic));
+        let mut sentence = report.text();
+        let topic = self.topics.id(&report.record.topic);
         if let (TOO_LARGE, Some(limit)) = (reason, self.topics.max_message_bytes(topic)) {
             sentence = format!("{sentence}; max.message.bytes of the topic is {limit}");
         }
@@ -64,7 +66,7 @@ impl KafkaSink {
                 let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
                 self.drain(classify(report.code, true, None).label(), text, true, now);
             }
-            // A failure during a planned restart: without a purge, the records behind it may never return.
+            // A record has failed during a planned restart. Without a purge, the records behind it may never return.
             SinkMode::Draining { purge_at, .. } => {
                 *purge_at = Some(purge_at.map_or(now, |at| at.min(now + PURGE_EVERY)))
             }
@@ -99,11 +101,11 @@ impl KafkaSink {
         }
     }
 
-    /// `dropped`: the generations whose producers have just closed.
+    /// Advances a drain or a back-off. `dropped` lists the generations whose producers have just closed.
     pub(super) fn advance_mode(&mut self, now: Instant, dropped: &[u32], deliveries: &mut Vec<Delivery>) {
         match &mut self.mode {
             SinkMode::Draining { .. } if self.pending.is_idle() => self.finish_drain(now, deliveries),
-            SinkMode::Draining { .. } if dropped.contains(&self.producers.generation) => {
+            SinkMode::Draining { .. } if dropped.iter().any(|closed| self.pending.is_in_flight_with(*closed)) => {
                 let count = counted(self.pending.in_flight().count() as u64, "record");
                 self.mode = SinkMode::Broken(format!("a producer closed without a delivery report for {count}"));
             }
@@ -126,14 +128,14 @@ impl KafkaSink {
         }
     }
 
-    /// All reports have arrived: holds the failed records, reports the poison among them, and restarts the producer.
+    /// Runs when all reports have arrived. It holds the failed records, reports the poison among them, and restarts the
+    /// producer.
     fn finish_drain(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
-        // A partition whose first record was rejected must not wait for it any longer.
-        self.producers.partitions.close_all();
+        self.producers.on_drained();
         let mut failed = std::mem::take(&mut self.pending.failed);
         failed.sort_by_key(|report| report.ticket);
         if let Some(report) = failed.iter().find(|it| it.without_offset && self.pending.was_overtaken(it.ticket)) {
-            // A retry would make it the newest record of its key. Publishing all of them again leaves the right one last.
+            // A retry would make this record the newest of its key. Publishing all of them again restores the order.
             self.mode = SinkMode::Broken(format!(
                 "later records of its partition were stored, and a record for the topic {:?} was not",
                 report.record.topic
@@ -151,7 +153,9 @@ impl KafkaSink {
         }
         // A producer that gets no id purges its own queue, and its reports mention only the purge.
         let fatal = self.producers.fatal_error().filter(|code| classify(*code, false, None) == Refusal::Route);
-        let (mut problems, mut transient, mut poison) = (BTreeMap::new(), false, false);
+        let mut problems = BTreeMap::new();
+        let mut transient = false;
+        let mut poison = false;
         for mut report in failed {
             if let (Code::PurgeQueue | Code::Fatal, Some(fatal)) = (report.code, fatal) {
                 report.code = fatal;
@@ -174,7 +178,7 @@ impl KafkaSink {
                 Refusal::Transient => transient = true,
                 Refusal::NotAtFault => {}
             }
-            self.pending.held.push_main(report.ticket, topic, report.record);
+            self.pending.held.push(Queue::Main, report.ticket, topic, report.record);
         }
         for (name, problem) in problems {
             self.topics.block(&name, problem, now);
@@ -184,7 +188,7 @@ impl KafkaSink {
         if transient {
             self.back_off(now);
         }
-        // No producer is kept after anything but poison, least of all after a stall.
+        // A producer is kept only after poison, and never after a stall.
         if !poison || transient || !self.producers.survives_poison() {
             self.restart_producer(now);
         }
@@ -207,8 +211,9 @@ impl KafkaSink {
         self.attempts = self.attempts.saturating_add(1);
     }
 
-    /// Gives up all records, because another relay may take the slot. Queued ones are purged; sent ones get two seconds to
-    /// be confirmed, and are added to `deliveries`. Afterwards the sink is empty, has a new producer, and tickets start over.
+    /// Gives up all records, because another relay may take the slot. Queued ones are purged; sent ones get two seconds
+    /// to be confirmed, and are added to `deliveries`. Afterwards the sink is empty, has a new producer, and tickets
+    /// start over.
     pub async fn release(&mut self, deliveries: &mut Vec<Delivery>) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         self.mode = SinkMode::Released;
@@ -234,7 +239,7 @@ impl KafkaSink {
             && let Some((_, oldest)) = self.pending.in_flight().next()
             && self.brokers.start_probe(oldest.sent_at, now)
         {
-            // Only topics with records in flight: an unused one may have been deleted on purpose.
+            // Only topics with records in flight are probed, because an unused one may have been deleted on purpose.
             let topics = BTreeSet::from_iter(self.pending.in_flight().map(|(_, entry)| self.topics.name(entry.topic)));
             self.client.request(MetadataRequest::Probe(topics.into_iter().collect()));
         }
@@ -246,14 +251,15 @@ impl KafkaSink {
             return;
         }
         if let Some(topic) = result.missing {
-            // librdkafka retries for half a minute before it reports this. If the topic is recreated meanwhile, the broker
-            // does not know this producer there: see `partitions`.
+            // librdkafka retries for half a minute before it reports this. If the topic is recreated meanwhile, the
+            // broker does not know this producer there: see `partitions`.
             self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it is gone (deleted)"), now);
             self.drain("route", format!("the topic {topic:?} is gone"), true, now);
         }
         if result.healthy
-            && let Some(seconds) = self.brokers.take_stall(now).map(|silence| silence.as_secs())
+            && let Some(silence) = self.brokers.take_stall(self.producers.silent_since(), now)
         {
+            let seconds = silence.as_secs();
             let text = format!("it has had no answer for {seconds} s, although the brokers answer a new client");
             self.drain("stalled", text, true, now);
         }

@@ -1,10 +1,10 @@
-//! Records that wait to be produced, in ticket order. Pure.
+//! The records that wait to be produced, each in one queue and in ticket order. This module does no I/O.
 //!
-//! A record in the *main queue* has failed: all later records wait for it. A record in a *topic queue* waits for metadata, a
-//! topic that has failed, a tail, a larger batch or the first delivery to its partition: only later records of that topic wait,
-//! which keeps the order of each key while other topics continue.
+//! The [`Queue`] of a record determines which later records wait for it. A narrow queue preserves the order of each key
+//! while other partitions and topics continue.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -13,19 +13,37 @@ use tokio::time::Instant;
 use crate::kafka::TopicId;
 use crate::message::router::Record;
 
-/// For topic queues that nothing has woken.
+/// A queue that no event has woken is retried at this interval.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
-/// A larger record keeps little else alive, and its copy would cost more.
+/// A larger record keeps little other memory alive, and copying it would cost more than that saves.
 const DETACHED_BYTES_MAX: usize = 128 * 1024;
+
+/// The variants are in the order in which the sink serves them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Queue {
+    /// The record has failed, or the producer cannot accept it. All later records wait.
+    Main,
+    /// The record waits until its partition is opened or has moved to another producer.
+    Partition(TopicId, u32),
+    /// The record waits for its topic: for metadata, for a retry, for the read-back or for a larger batch.
+    Topic(TopicId),
+}
 
 #[derive(Default)]
 pub struct HeldRecords {
-    /// Boxed: after an outage the whole window is here, and the nodes of a tree are half empty.
-    records: BTreeMap<usize, (TopicId, Box<Record>)>,
-    main: BTreeSet<usize>,
-    by_topic: HashMap<TopicId, BTreeSet<usize>>,
-    woken: BTreeSet<TopicId>,
+    records: BTreeMap<usize, HeldRecord>,
+    queues: BTreeSet<(Queue, usize)>,
+    /// The number of partitions that each topic had when its records were put into partition queues.
+    partition_counts: BTreeMap<TopicId, u32>,
+    woken: BTreeSet<Queue>,
     retry_at: Option<Instant>,
+}
+
+struct HeldRecord {
+    topic: TopicId,
+    queue: Queue,
+    /// The record is boxed because the whole window is held after an outage, and the nodes of a tree are half empty.
+    record: Box<Record>,
 }
 
 impl HeldRecords {
@@ -38,73 +56,91 @@ impl HeldRecords {
     }
 
     pub fn get(&self, ticket: usize) -> Option<&Record> {
-        self.records.get(&ticket).map(|(_, record)| &**record)
+        self.records.get(&ticket).map(|held| &*held.record)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (usize, &Record)> {
-        self.records.iter().map(|(ticket, (_, record))| (*ticket, &**record))
+        self.records.iter().map(|(ticket, held)| (*ticket, &*held.record))
     }
 
-    pub fn push_main(&mut self, ticket: usize, topic: TopicId, record: Record) {
+    pub fn push(&mut self, queue: Queue, ticket: usize, topic: TopicId, record: Record) {
         self.remove(ticket);
-        self.main.insert(ticket);
-        self.records.insert(ticket, (topic, Box::new(record)));
-    }
-
-    pub fn push_for_topic(&mut self, ticket: usize, topic: TopicId, record: Record) {
-        self.remove(ticket);
-        self.by_topic.entry(topic).or_default().insert(ticket);
-        self.records.insert(ticket, (topic, Box::new(record)));
+        self.queues.insert((queue, ticket));
+        self.records.insert(ticket, HeldRecord { topic, queue, record: Box::new(record) });
     }
 
     pub fn remove(&mut self, ticket: usize) -> Option<(TopicId, Record)> {
-        let (topic, record) = self.records.remove(&ticket)?;
-        self.main.remove(&ticket);
-        if self.by_topic.get_mut(&topic).is_some_and(|queue| queue.remove(&ticket) && queue.is_empty()) {
-            self.by_topic.remove(&topic);
-        }
-        Some((topic, *record))
+        let held = self.records.remove(&ticket)?;
+        self.queues.remove(&(held.queue, ticket));
+        Some((held.topic, *held.record))
     }
 
-    pub fn first_in_main(&self) -> Option<usize> {
-        self.main.first().copied()
+    /// Returns the oldest ticket in the queue.
+    pub fn first(&self, queue: Queue) -> Option<usize> {
+        let (found, ticket) = self.queues.range((queue, 0)..).next()?;
+        (*found == queue).then_some(*ticket)
     }
 
-    pub fn has_topic_queue(&self, topic: TopicId) -> bool {
-        self.by_topic.contains_key(&topic)
+    pub fn has(&self, queue: Queue) -> bool {
+        self.first(queue).is_some()
     }
 
-    pub fn first_for_topic(&self, topic: TopicId) -> Option<usize> {
-        self.by_topic.get(&topic)?.first().copied()
-    }
-
-    /// The topic may have become ready.
-    pub fn wake(&mut self, topic: TopicId) {
-        if self.has_topic_queue(topic) {
-            self.woken.insert(topic);
+    /// Notes that the queue's first record may have become ready.
+    pub fn wake(&mut self, queue: Queue) {
+        if self.has(queue) {
+            self.woken.insert(queue);
         }
     }
 
-    /// The topics whose queues should be retried.
-    pub fn take_woken(&mut self, now: Instant) -> BTreeSet<TopicId> {
-        if !self.by_topic.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
+    /// Returns the partition queues and topic queues that should be retried now.
+    pub fn take_woken(&mut self, now: Instant) -> BTreeSet<Queue> {
+        if !self.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
             self.retry_at = Some(now + RETRY_EVERY);
-            self.woken.extend(self.by_topic.keys());
+            let mut queue = Queue::Main;
+            while let Some((next, _)) =
+                self.queues.range((Bound::Excluded((queue, usize::MAX)), Bound::Unbounded)).next()
+            {
+                queue = *next;
+                self.woken.insert(queue);
+            }
         }
         std::mem::take(&mut self.woken)
     }
 
+    /// Notes the topic's current number of partitions. If it has changed, keys have moved, so the records in the
+    /// topic's partition queues return to its topic queue. Returns whether any record did.
+    pub fn update_partition_count(&mut self, topic: TopicId, count: u32) -> bool {
+        let has_changed = self.partition_counts.insert(topic, count).is_some_and(|before| before != count);
+        has_changed && self.move_partitions(topic, Queue::Topic(topic)) > 0
+    }
+
+    /// Moves all records of the topic's partition queues, and returns their number.
+    pub fn move_partitions(&mut self, topic: TopicId, to: Queue) -> usize {
+        self.move_queues(Queue::Partition(topic, 0), Queue::Partition(topic, u32::MAX), to)
+    }
+
     pub fn move_to_main(&mut self, topic: TopicId) {
-        self.main.extend(self.by_topic.remove(&topic).unwrap_or_default());
+        self.move_partitions(topic, Queue::Main);
+        self.move_queues(Queue::Topic(topic), Queue::Topic(topic), Queue::Main);
     }
 
     pub fn move_all_to_main(&mut self) {
-        self.main.extend(self.by_topic.drain().flat_map(|(_, queue)| queue));
+        self.move_queues(Queue::Partition(TopicId(0), 0), Queue::Topic(TopicId(u32::MAX)), Queue::Main);
         self.woken.clear();
+    }
+
+    fn move_queues(&mut self, first: Queue, last: Queue, to: Queue) -> usize {
+        let moved: Vec<(Queue, usize)> = self.queues.range((first, 0)..=(last, usize::MAX)).copied().collect();
+        for &(from, ticket) in &moved {
+            self.queues.remove(&(from, ticket));
+            self.queues.insert((to, ticket));
+            self.records.entry(ticket).and_modify(|held| held.queue = to);
+        }
+        moved.len()
     }
 }
 
-/// Moves a record into one buffer of its own. It points into the stream's buffer, and would keep all of that alive.
+/// Copies a record into one buffer of its own. Otherwise it would keep the whole buffer of the stream alive.
 pub fn detached(mut record: Record) -> Record {
     let headers = record.headers.iter().map(|header| &header.value);
     let size = [&record.key, &record.value].into_iter().chain(headers).flatten().map(Bytes::len).sum();
@@ -124,6 +160,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    const A: TopicId = TopicId(1);
+    const B: TopicId = TopicId(2);
+
     fn record(number: usize) -> Record {
         let text = |text: String| Some(Bytes::from(text.into_bytes()));
         Record {
@@ -134,6 +173,10 @@ mod tests {
             value: text(number.to_string()),
             headers: Vec::new(),
         }
+    }
+
+    fn take_all(held: &mut HeldRecords, queue: Queue) -> Vec<usize> {
+        std::iter::from_fn(|| held.first(queue).inspect(|first| drop(held.remove(*first)))).collect()
     }
 
     #[test]
@@ -149,58 +192,67 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_queue_is_retried_when_woken_and_periodically() {
-        let (mut held, mut now) = (HeldRecords::default(), Instant::now());
-        held.push_for_topic(1, TopicId(1), record(1));
-        held.push_for_topic(2, TopicId(2), record(2));
-        assert_eq!(held.take_woken(now), BTreeSet::from([TopicId(1), TopicId(2)]));
+    fn a_queue_is_retried_when_woken_and_periodically() {
+        let mut held = HeldRecords::default();
+        let now = Instant::now();
+        held.push(Queue::Main, 0, A, record(0));
+        held.push(Queue::Topic(A), 1, A, record(1));
+        held.push(Queue::Partition(B, 3), 2, B, record(2));
+        assert_eq!(Vec::from_iter(held.take_woken(now)), [Queue::Partition(B, 3), Queue::Topic(A)]);
         assert_eq!(held.take_woken(now), BTreeSet::new());
-        held.wake(TopicId(2));
-        held.wake(TopicId(3));
-        assert_eq!(held.take_woken(now), BTreeSet::from([TopicId(2)]));
-        now += RETRY_EVERY;
-        assert_eq!(held.take_woken(now).len(), 2);
+        held.wake(Queue::Partition(B, 3));
+        held.wake(Queue::Topic(B));
+        assert_eq!(held.take_woken(now), BTreeSet::from([Queue::Partition(B, 3)]));
+        assert_eq!(held.take_woken(now + RETRY_EVERY).len(), 2);
     }
 
     #[test]
     fn records_moved_to_the_main_queue_keep_their_order() {
         let mut held = HeldRecords::default();
-        for ticket in [4, 6, 9] {
-            held.push_for_topic(ticket, TopicId(1), record(ticket));
-        }
-        held.push_main(5, TopicId(2), record(5));
-        assert!(held.has_topic_queue(TopicId(1)) && !held.has_topic_queue(TopicId(2)));
-        held.move_to_main(TopicId(1));
-        assert!(!held.has_topic_queue(TopicId(1)));
-        let order: Vec<usize> =
-            std::iter::from_fn(|| held.first_in_main().and_then(|first| held.remove(first).map(|_| first))).collect();
-        assert_eq!(order, [4, 5, 6, 9]);
-        assert!(held.is_empty());
+        held.push(Queue::Partition(A, 1), 4, A, record(4));
+        held.push(Queue::Main, 5, B, record(5));
+        held.push(Queue::Partition(A, 0), 6, A, record(6));
+        held.push(Queue::Topic(B), 7, B, record(7));
+        held.push(Queue::Topic(A), 9, A, record(9));
+        held.move_to_main(A);
+        assert_eq!(take_all(&mut held, Queue::Main), [4, 5, 6, 9]);
+        assert_eq!(take_all(&mut held, Queue::Topic(B)), [7]);
+    }
+
+    #[test]
+    fn a_new_partition_count_returns_the_records_to_the_topic_queue() {
+        let mut held = HeldRecords::default();
+        assert!(!held.update_partition_count(A, 2));
+        held.push(Queue::Partition(A, 1), 1, A, record(1));
+        held.push(Queue::Partition(A, 0), 2, A, record(2));
+        assert!(!held.update_partition_count(A, 2));
+        assert!(held.update_partition_count(A, 3));
+        assert_eq!(take_all(&mut held, Queue::Topic(A)), [1, 2]);
     }
 
     proptest! {
-        /// Whatever is put, moved and taken: each record is in one place, and comes out once.
         #[test]
         fn every_record_is_in_exactly_one_queue(
-            steps in proptest::collection::vec((0..6u8, 0..12usize, 0..3u32), 0..80)
+            steps in proptest::collection::vec((0..7u8, 0..12usize, 0..3u32), 0..80)
         ) {
-            let (mut held, mut expected) = (HeldRecords::default(), BTreeSet::new());
-            for (step, ticket, topic) in steps {
-                // A ticket has one topic.
-                let of = TopicId(ticket as u32 % 3);
+            let mut held = HeldRecords::default();
+            let mut expected = BTreeSet::new();
+            for (step, ticket, number) in steps {
+                let topic = TopicId(ticket as u32 % 3);
                 match step {
-                    0 => { held.push_main(ticket, of, record(ticket)); expected.insert(ticket); }
-                    1 | 2 => { held.push_for_topic(ticket, of, record(ticket)); expected.insert(ticket); }
+                    0..3 => {
+                        let queues = [Queue::Main, Queue::Topic(topic), Queue::Partition(topic, number)];
+                        held.push(queues[usize::from(step)], ticket, topic, record(ticket));
+                        expected.insert(ticket);
+                    }
                     3 => prop_assert_eq!(held.remove(ticket).is_some(), expected.remove(&ticket)),
-                    4 => held.move_to_main(TopicId(topic)),
+                    4 => held.move_to_main(topic),
+                    5 => _ = held.update_partition_count(topic, number),
                     _ => held.move_all_to_main(),
                 }
-                prop_assert_eq!(held.iter().map(|(ticket, _)| ticket).collect::<Vec<_>>(), Vec::from_iter(expected.iter().copied()));
-                let mut placed: Vec<usize> = held.main.iter().copied().collect();
-                placed.extend(held.by_topic.values().flatten());
-                placed.sort_unstable();
-                prop_assert_eq!(placed, Vec::from_iter(expected.iter().copied()));
-                prop_assert!(held.by_topic.values().all(|queue| !queue.is_empty()));
+                prop_assert!(held.iter().map(|(ticket, _)| ticket).eq(expected.iter().copied()));
+                let places = held.records.iter().map(|(ticket, record)| (record.queue, *ticket));
+                prop_assert_eq!(&places.collect::<BTreeSet<_>>(), &held.queues);
             }
         }
     }

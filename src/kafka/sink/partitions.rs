@@ -1,71 +1,97 @@
-//! Which partitions the current producer has *opened*. The first record for a partition is sent alone until it is
-//! acknowledged.
+//! The state of each partition: which producer *owns* it, and which producers have *opened* it. This module does no
+//! I/O.
 //!
-//! A broker that does not know a producer in a partition accepts *any* first sequence number. A new partition may reject one
-//! batch (`NOT_LEADER_OR_FOLLOWER`: metadata names the leader just before it leads) and accept the next, which is already in
-//! flight. librdkafka then reports the rejected batch as stored without resending it, because it applies an acknowledgement
-//! to all earlier batches. On Apache Kafka 4.3 this lost a few rows in ten thousand of topics created under load. After the
-//! first acknowledgement the broker knows the sequence and rejects a gap.
+//! All records of a partition that are in flight belong to its owner. Each producer has its own sequence numbers, so a
+//! broker could not detect that one producer has overtaken another.
+//!
+//! A producer opens a partition by sending one record alone until it is acknowledged. The reason is that a broker
+//! accepts *any* first sequence number from a producer that it does not know in that partition. A new partition may
+//! reject one batch with `NOT_LEADER_OR_FOLLOWER`, because the metadata names the leader just before it leads, and then
+//! accept the next batch, which is already in flight. librdkafka reports the rejected batch as stored without resending
+//! it, because it applies an acknowledgement to all earlier batches. On Apache Kafka 4.3, this loses a few rows in ten
+//! thousand if topics are created under load. After the first acknowledgement, the broker rejects a gap.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::kafka::TopicId;
 
-/// Well before a broker forgets an idle producer (`producer.id.expiration.ms`, a day by default).
+/// This is well before a broker forgets an idle producer (`producer.id.expiration.ms`, a day by default).
 const REOPEN_AFTER: Duration = Duration::from_secs(600);
 
+/// The state of all partitions, indexed by topic and by partition number.
 #[derive(Default)]
-pub struct PartitionStates(HashMap<(TopicId, u32), Partition>);
+pub struct PartitionStates(Vec<Vec<PartitionState>>);
 
-struct Partition {
-    state: PartitionState,
-    /// Of the last acknowledged record, or -1.
-    offset: i64,
+#[derive(Default)]
+pub struct PartitionState {
+    /// The broker that acknowledged the latest record. If that is out of date, only the latency suffers.
+    pub leader: Option<i32>,
+    /// This is `None` while no record of the partition is in flight.
+    pub owner: Option<Ownership>,
+    /// The generation of each producer that has opened the partition, with the time of its latest acknowledgement.
+    opened_by: Vec<(u32, Instant)>,
+    last_offset: Option<i64>,
 }
 
-enum PartitionState {
-    Closed,
-    /// Until the record with this ticket is acknowledged.
-    Opening(usize),
-    /// With the time of the last acknowledgement.
-    Open(Instant),
+/// The producer that has records of a partition in flight.
+#[derive(Clone, Copy)]
+pub struct Ownership {
+    pub generation: u32,
+    /// The broker whose connection the partition is counted on.
+    pub broker: Option<i32>,
+    /// How often the pool had changed its size when the partition was assigned.
+    pub resizes: u32,
+    pub in_flight: usize,
+    /// Whether the record in flight is the producer's first in this partition.
+    pub is_opening: bool,
 }
 
 impl PartitionStates {
-    pub fn accepts(&self, topic: TopicId, partition: u32) -> bool {
-        !matches!(self.0.get(&(topic, partition)), Some(Partition { state: PartitionState::Opening(_), .. }))
+    pub fn get_mut(&mut self, topic: TopicId, partition: u32) -> &mut PartitionState {
+        grown_to(grown_to(&mut self.0, topic.0 as usize), partition as usize)
     }
 
-    /// For a new producer, which no partition knows.
+    /// Forgets all owners and openings. No record may be in flight.
     pub fn close_all(&mut self) {
-        self.0.values_mut().for_each(|partition| partition.state = PartitionState::Closed);
-    }
-
-    pub fn produced(&mut self, topic: TopicId, partition: u32, ticket: usize, now: Instant) {
-        let partition =
-            self.0.entry((topic, partition)).or_insert(Partition { state: PartitionState::Closed, offset: -1 });
-        match partition.state {
-            PartitionState::Opening(_) => {}
-            PartitionState::Open(last) if now - last <= REOPEN_AFTER => {}
-            PartitionState::Open(_) | PartitionState::Closed => partition.state = PartitionState::Opening(ticket),
+        for partition in self.0.iter_mut().flatten() {
+            partition.owner = None;
+            partition.opened_by.clear();
         }
     }
 
-    /// Returns the previous offset if it was not lower. Acknowledgements come in offset order, so the partition has then lost
-    /// records.
-    pub fn delivered(&mut self, topic: TopicId, number: u32, ticket: usize, offset: i64, now: Instant) -> Option<i64> {
-        let partition = self.0.get_mut(&(topic, number))?;
-        match partition.state {
-            PartitionState::Opening(opener) if opener != ticket => {}
-            PartitionState::Opening(_) | PartitionState::Open(_) => partition.state = PartitionState::Open(now),
-            PartitionState::Closed => {}
+    /// Forgets the openings of a producer that has been closed.
+    pub fn forget_producer(&mut self, generation: u32) {
+        for partition in self.0.iter_mut().flatten() {
+            partition.opened_by.retain(|(opener, _)| *opener != generation);
         }
-        let before = std::mem::replace(&mut partition.offset, offset);
-        (offset <= before).then_some(before)
     }
+}
+
+impl PartitionState {
+    pub fn is_open_for(&self, generation: u32, now: Instant) -> bool {
+        self.opened_by.iter().any(|&(opener, at)| {
+            (opener == generation || injected_bug!(TrustsAnotherProducersOpening)) && now - at <= REOPEN_AFTER
+        })
+    }
+
+    /// Notes an acknowledgement, and returns the previous offset if that was not lower. Acknowledgements arrive in
+    /// offset order, so the partition has then lost records.
+    pub fn on_acknowledgement(&mut self, generation: u32, offset: i64, now: Instant) -> Option<i64> {
+        match self.opened_by.iter_mut().find(|(opener, _)| *opener == generation) {
+            Some((_, at)) => *at = now,
+            None => self.opened_by.push((generation, now)),
+        }
+        self.last_offset.replace(offset).filter(|before| offset <= *before)
+    }
+}
+
+fn grown_to<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
+    if list.len() <= index {
+        list.resize_with(index + 1, T::default);
+    }
+    &mut list[index]
 }
 
 #[cfg(test)]
@@ -73,40 +99,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_record_of_a_partition_travels_alone_until_it_is_acknowledged() {
-        let (mut states, now, topic) = (PartitionStates::default(), Instant::now(), TopicId(0));
-        assert!(states.accepts(topic, 3));
-        states.produced(topic, 3, 7, now);
-        assert!(!states.accepts(topic, 3));
-        assert!(states.accepts(topic, 4) && states.accepts(TopicId(1), 3), "others go on");
-        states.delivered(topic, 3, 6, 0, now);
-        assert!(!states.accepts(topic, 3), "another record's acknowledgement opens nothing");
-        states.delivered(topic, 3, 7, 1, now);
-        states.produced(topic, 3, 8, now);
-        assert!(states.accepts(topic, 3));
+    fn an_offset_that_does_not_ascend_reveals_lost_records_across_producers() {
+        let mut partition = PartitionState::default();
+        let reports = [(1, 0), (1, 1), (2, 17), (3, 3), (3, 4), (3, 0)];
+        let lost = reports.map(|(generation, offset)| partition.on_acknowledgement(generation, offset, Instant::now()));
+        assert_eq!(lost, [None, None, None, Some(17), None, Some(4)]);
     }
 
     #[test]
-    fn a_partition_that_goes_on_below_its_end_has_lost_records_also_with_another_producer() {
-        let (mut states, now, topic) = (PartitionStates::default(), Instant::now(), TopicId(0));
-        let mut delivered = |ticket, offset| {
-            states.close_all();
-            states.produced(topic, 0, ticket, now);
-            states.delivered(topic, 0, ticket, offset, now)
-        };
-        assert_eq!((delivered(1, 0), delivered(2, 1), delivered(3, 17)), (None, None, None));
-        assert_eq!((delivered(4, 3), delivered(5, 4)), (Some(17), None), "told once");
-        assert_eq!(delivered(6, 0), Some(4));
-    }
-
-    #[test]
-    fn a_partition_that_was_silent_for_long_is_reopened() {
-        let (mut states, topic) = (PartitionStates::default(), TopicId(0));
+    fn a_partition_is_open_only_for_its_opener_and_for_a_limited_time() {
+        let mut partition = PartitionState::default();
         let now = Instant::now();
-        states.produced(topic, 0, 1, now);
-        states.delivered(topic, 0, 1, 0, now);
-        let later = now + REOPEN_AFTER + Duration::from_secs(1);
-        states.produced(topic, 0, 2, later);
-        assert!(!states.accepts(topic, 0));
+        partition.on_acknowledgement(1, 0, now);
+        assert!(partition.is_open_for(1, now + REOPEN_AFTER));
+        assert!(!partition.is_open_for(2, now));
+        assert!(!partition.is_open_for(1, now + REOPEN_AFTER + Duration::from_secs(1)));
     }
 }

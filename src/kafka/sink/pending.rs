@@ -1,4 +1,4 @@
-//! The records that the sink has accepted and not yet settled, by ticket. Pure.
+//! Tracks the records that the sink has accepted and not yet settled. This module does no I/O.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroI64;
@@ -10,22 +10,22 @@ use crate::kafka::mailbox::FailedReport;
 use crate::kafka::{Delivery, Ticket, TopicId};
 use crate::message::router::Record;
 
-/// Each unsettled record is in flight, in `failed`, or in `held`.
+/// The unsettled records, by ticket. Each of them is in flight, in `failed`, or in `held`.
 #[derive(Default)]
 pub struct PendingRecords {
-    /// From `first_ticket` on, without gaps. The first one is never settled.
+    /// The entries from `first_ticket` on, without gaps. The first one is never settled.
     entries: VecDeque<PendingRecord>,
     first_ticket: usize,
     in_flight: usize,
     /// Nothing from this ticket on is produced any more.
     frozen_at: Option<usize>,
     pub held: HeldRecords,
-    /// Returned during a drain. Boxed, so that each is freed as its record moves to `held`.
+    /// The reports that arrived during a drain. They are boxed, so that each is freed when its record moves to `held`.
     #[expect(clippy::vec_box, reason = "see above")]
     pub failed: Vec<Box<FailedReport>>,
-    /// Poison that the relay has not decided on.
+    /// The poison records on which the relay has not decided yet.
     pub undecided: BTreeSet<usize>,
-    /// Found in their topics; reported with the next turn.
+    /// The records that were found in their topics. The next turn reports them.
     pub duplicates: Vec<Ticket>,
 }
 
@@ -44,9 +44,9 @@ pub struct PendingRecord {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RecordState {
     Unsent,
-    /// With the producer of this generation.
+    /// The producer of this generation has the record.
     InFlight(u32),
-    /// Delivered, or taken back by the relay.
+    /// The record was delivered, or the relay has taken it back.
     Settled,
 }
 
@@ -91,7 +91,12 @@ impl PendingRecords {
         self.in_flight
     }
 
-    /// No record is in flight.
+    /// Whether the producer of this generation still owes a report.
+    pub fn is_in_flight_with(&self, generation: u32) -> bool {
+        self.entries.iter().any(|entry| entry.state == RecordState::InFlight(generation))
+    }
+
+    /// Whether no record is in flight.
     pub fn is_idle(&self) -> bool {
         self.in_flight == 0
     }
@@ -103,7 +108,7 @@ impl PendingRecords {
         }
     }
 
-    /// The record is no longer in flight. None if the report is from an earlier producer.
+    /// Notes that the record is no longer in flight. Returns `None` if the report is from an earlier producer.
     pub fn on_report(&mut self, ticket: usize, generation: u32) -> Option<PendingRecord> {
         let entry = self.get_mut(ticket).filter(|entry| entry.state == RecordState::InFlight(generation))?;
         entry.state = RecordState::Unsent;
@@ -146,7 +151,7 @@ impl PendingRecords {
     }
 }
 
-/// The size of a record in a batch: its bytes and the framing, rounded up.
+/// Returns the size of a record in a batch, including a generous estimate of its framing.
 pub fn wire_size(record: &Record) -> usize {
     let len = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
     let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value) + 4).sum();

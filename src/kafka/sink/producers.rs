@@ -1,36 +1,52 @@
-//! The sink's producers. The main one sends batches, or *isolates* (sends one record at a time) to find the poison record
-//! of a rejected batch.
+//! Creates, replaces and closes the sink's producers.
 //!
-//! A second one sends records above their topic's size limit. Only the broker knows whether such a record fits (the limit
-//! applies after compression, and may have changed), and each rejection would cost a restart of the main producer. Nothing
-//! else is in flight meanwhile, which keeps the order.
+//! The producers of the [`ProducerPool`] send batches. After a broker has rejected a batch, a single producer
+//! *isolates* instead: it sends one record at a time, to find the poison record.
+//!
+//! A separate producer sends records above their topic's size limit. Only the broker knows whether such a record fits,
+//! because the limit applies after compression and may have changed, and each rejection would cost a restart of the
+//! pool. Nothing else is in flight meanwhile, which preserves the order.
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
-use super::partitions::PartitionStates;
-use super::pending::wire_size;
+use super::held::Queue;
+use super::pending::{PendingRecord, wire_size};
+use super::pool::{NotSent, ProducerPool};
+use super::pool_sizer::PoolSizer;
 use crate::kafka::TopicId;
 use crate::kafka::client::{Client, Produce};
+use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::ProducerKind;
 use crate::message::router::Record;
 
 /// Batching resumes after this many deliveries.
 const ISOLATED_DELIVERIES: usize = 1_000;
 
-#[derive(Default)]
+/// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
 pub struct Producers {
-    main: Option<(Box<dyn Produce>, ProducerKind)>,
-    /// Of the main producer.
-    pub generation: u32,
-    pub partitions: PartitionStates,
-    /// With its generation.
+    pool: ProducerPool,
+    sizer: PoolSizer,
+    /// The kind of the pool's producers, or `None` while the pool is closed.
+    kind: Option<ProducerKind>,
+    /// The producer for oversize records, with its generation.
     oversize: Option<(Box<dyn Produce>, u32)>,
-    /// Ticket and generation.
+    /// The ticket and the generation of the oversize record that is in flight.
     oversize_in_flight: Option<(usize, u32)>,
     last_generation: u32,
-    /// Deliveries left until batching resumes.
+    /// The number of deliveries until batching resumes.
     isolated_left: usize,
+    /// A size that overrides the sizer's.
+    #[cfg(feature = "simulation")]
+    pub scripted_size: Option<Box<dyn FnMut(Instant) -> usize + Send>>,
+}
+
+/// The partition that a record goes to.
+#[derive(Clone, Copy)]
+pub struct Destination {
+    pub topic: TopicId,
+    pub partition: u32,
+    pub is_replicated: bool,
 }
 
 /// The result of an attempt to produce a record.
@@ -40,65 +56,120 @@ pub enum SendResult {
         partition: u32,
         generation: u32,
     },
-    /// Its topic already contains it.
+    /// The topic already contains the record.
     Duplicate,
-    /// It must wait, with later records of its topic.
-    TopicNotReady,
-    /// It must wait, with all later records.
-    Blocked,
+    /// The record must wait in this queue.
+    Wait(Queue),
     Rejected(Code),
 }
 
 impl Producers {
-    /// Closes both producers and creates a new main one.
+    pub fn new(max_producers: usize, now: Instant) -> Producers {
+        Producers {
+            pool: ProducerPool::default(),
+            sizer: PoolSizer::new(max_producers, now),
+            kind: None,
+            oversize: None,
+            oversize_in_flight: None,
+            last_generation: 0,
+            isolated_left: 0,
+            #[cfg(feature = "simulation")]
+            scripted_size: None,
+        }
+    }
+
+    /// Closes all producers, and starts a pool of one.
     pub fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
         self.close();
-        self.partitions.close_all();
-        self.last_generation = self.last_generation.wrapping_add(1);
-        self.generation = self.last_generation;
+        self.sizer.on_restart(Instant::now());
         let kind = if self.isolated_left > 0 { ProducerKind::Isolating } else { ProducerKind::Gapless { batch_size } };
-        self.main = Some((client.producer(kind, self.generation)?, kind));
+        let (producer, generation) = self.create(kind, client)?;
+        self.pool.open(producer, generation);
+        self.kind = Some(kind);
         Ok(())
     }
 
+    fn create(&mut self, kind: ProducerKind, client: &dyn Client) -> KafkaResult<(Box<dyn Produce>, u32)> {
+        self.last_generation = self.last_generation.wrapping_add(1);
+        Ok((client.producer(kind, self.last_generation)?, self.last_generation))
+    }
+
     pub fn close(&mut self) {
+        self.kind = None;
+        self.pool.close();
         self.oversize_in_flight = None;
-        self.main.take().into_iter().for_each(|(producer, _)| producer.close());
-        self.oversize.take().into_iter().for_each(|(producer, _)| producer.close());
+        if let Some((producer, _)) = self.oversize.take() {
+            producer.close();
+        }
+    }
+
+    /// Takes the next step towards the size that the pool should have. The sink must be producing.
+    pub fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
+        let Some(kind @ ProducerKind::Gapless { .. }) = self.kind else { return };
+        if self.pool.has_failed_start() {
+            self.sizer.abandon_trial(now);
+        }
+        let size = self.sizer.size(self.pool.active_count(), is_throttled, now);
+        #[cfg(feature = "simulation")]
+        let size = self.scripted_size.as_mut().map_or(size, |scripted| scripted(now));
+        if self.pool.wants_producer(size, now) {
+            match self.create(kind, client) {
+                Ok((producer, generation)) => self.pool.add(producer, generation, now),
+                Err(error) => {
+                    tracing::warn!(%error, "could not create an additional Kafka producer");
+                    self.sizer.abandon_trial(now);
+                }
+            }
+        }
+        self.pool.resize(size, now);
+    }
+
+    pub fn pool_size(&self) -> usize {
+        self.pool.active_count()
+    }
+
+    /// Nothing is in flight any more. A partition whose first record was rejected must not wait for it any longer.
+    pub fn on_drained(&mut self) {
+        self.pool.reset();
     }
 
     pub fn purge_queues(&self) {
-        self.main.iter().for_each(|(producer, _)| producer.purge_queue());
+        self.pool.producers().for_each(Produce::purge_queue);
         self.oversize.iter().for_each(|(producer, _)| producer.purge_queue());
     }
 
     pub fn is_open(&self) -> bool {
-        self.main.is_some()
+        self.kind.is_some()
     }
 
     pub fn are_outdated(&self) -> bool {
-        self.main.as_ref().is_some_and(|(producer, _)| producer.is_outdated())
+        self.pool.producers().any(Produce::is_outdated)
     }
 
     pub fn fatal_error(&self) -> Option<Code> {
-        self.main.as_ref()?.0.fatal_error()
+        self.pool.producers().find_map(Produce::fatal_error)
     }
 
-    /// False while a record that must be alone is in flight.
-    pub fn have_room(&self, idle: bool) -> bool {
+    /// Returns since when one of the pool's producers has waited for an acknowledgement.
+    pub fn silent_since(&self) -> Option<Instant> {
+        self.pool.silent_since()
+    }
+
+    /// Returns false while a record that must be alone is in flight. `idle` means that no record is in flight.
+    pub fn accept_records(&self, idle: bool) -> bool {
         (idle || self.isolated_left == 0) && self.oversize_in_flight.is_none()
     }
 
-    pub fn send(&mut self, ticket: usize, record: &Record, topic: TopicId, partition: u32, now: Instant) -> SendResult {
-        let Some((producer, _)) = &self.main else { return SendResult::Blocked };
-        if !self.partitions.accepts(topic, partition) && !injected_bug!(ForgetsTheFirstRecord) {
-            return SendResult::TopicNotReady;
+    pub fn send(&mut self, ticket: usize, record: &Record, destination: Destination, now: Instant) -> SendResult {
+        let Destination { topic, partition, is_replicated } = destination;
+        match self.pool.send(ticket, record, topic, partition, now) {
+            Ok(placement) => {
+                self.sizer.on_send(placement, is_replicated, now);
+                SendResult::InFlight { partition, generation: placement.generation }
+            }
+            Err(NotSent::PartitionBusy) => SendResult::Wait(Queue::Partition(topic, partition)),
+            Err(NotSent::Producer(code)) => result_of_error(code),
         }
-        let sent = producer.send(ticket, record, partition);
-        if sent.is_ok() {
-            self.partitions.produced(topic, partition, ticket, now);
-        }
-        send_result(sent, partition, self.generation)
     }
 
     /// Fails if the producer cannot be created.
@@ -109,29 +180,33 @@ impl Producers {
         partition: u32,
         client: &dyn Client,
     ) -> KafkaResult<SendResult> {
-        let (producer, generation) = match &mut self.oversize {
-            Some(oversize) => oversize,
-            none => {
-                self.last_generation = self.last_generation.wrapping_add(1);
-                none.insert((client.producer(ProducerKind::Isolating, self.last_generation)?, self.last_generation))
-            }
-        };
+        let oversize = self.oversize.take().map_or_else(|| self.create(ProducerKind::Isolating, client), Ok)?;
+        let (producer, generation) = self.oversize.insert(oversize);
         let sent = producer.send(ticket, record, partition);
         self.oversize_in_flight = sent.is_ok().then_some((ticket, *generation));
-        Ok(send_result(sent, partition, *generation))
+        Ok(sent.map_or_else(result_of_error, |()| SendResult::InFlight { partition, generation: *generation }))
     }
 
-    /// False if the report is about another record.
+    /// Returns false if the report is about another record.
     pub fn on_oversize_report(&mut self, ticket: usize, generation: u32) -> bool {
         self.oversize_in_flight.take_if(|own| *own == (ticket, generation)).is_some()
     }
 
-    /// Takes full effect with the next restart.
+    /// Counts an acknowledgement. If its offset shows that the partition has lost records, returns the previous offset.
+    pub fn on_delivery(&mut self, record: &PendingRecord, report: &DeliveredReport, now: Instant) -> Option<i64> {
+        if self.on_oversize_report(report.ticket, report.generation) {
+            return None;
+        }
+        self.sizer.on_delivery(report.at.saturating_duration_since(record.sent_at), now);
+        self.pool.on_delivery(record.topic, record.partition, report, now)
+    }
+
+    /// The change takes full effect with the next restart.
     pub fn set_isolation(&mut self, isolate: bool) {
         self.isolated_left = if isolate { ISOLATED_DELIVERIES } else { 0 };
     }
 
-    /// Counts a delivery.
+    /// Counts a delivery, and returns whether it was the last one in isolation.
     pub fn delivery_ends_isolation(&mut self) -> bool {
         let last = self.isolated_left == 1;
         self.isolated_left = self.isolated_left.saturating_sub(1);
@@ -140,24 +215,19 @@ impl Producers {
 
     /// An isolating producer stays usable, so that many poison records do not cost a restart each.
     pub fn survives_poison(&self) -> bool {
-        let isolating = matches!(self.main, Some((_, ProducerKind::Isolating)));
-        isolating && self.isolated_left > 0 && self.fatal_error().is_none()
+        self.kind == Some(ProducerKind::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
     }
 
     pub fn was_alone_in_batch(&self, record: &Record) -> bool {
-        match self.main {
+        match self.kind {
             _ if injected_bug!(BlamesTheBatch) => true,
-            Some((_, ProducerKind::Gapless { batch_size })) => wire_size(record) >= batch_size,
-            Some((_, ProducerKind::Isolating)) => true,
+            Some(ProducerKind::Gapless { batch_size }) => wire_size(record) >= batch_size,
+            Some(ProducerKind::Isolating) => true,
             None => false,
         }
     }
 }
 
-fn send_result(sent: Result<(), Code>, partition: u32, generation: u32) -> SendResult {
-    match sent {
-        Ok(()) => SendResult::InFlight { partition, generation },
-        Err(Code::QueueFull) => SendResult::Blocked,
-        Err(code) => SendResult::Rejected(code),
-    }
+fn result_of_error(code: Code) -> SendResult {
+    if code == Code::QueueFull { SendResult::Wait(Queue::Main) } else { SendResult::Rejected(code) }
 }

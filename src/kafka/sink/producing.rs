@@ -1,102 +1,120 @@
-//! The path of a record to a producer: directly, after it was held, or not at all because it is a duplicate.
+//! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::deduplication::DuplicateLookup;
-use super::held::detached;
+use super::held::{Queue, detached};
 use super::pending::{PendingRecord, wire_size};
-use super::producers::SendResult;
+use super::producers::{Destination, SendResult};
 use super::topics::TopicUnavailable;
 use super::{KafkaSink, SinkBusy, SinkMode};
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::{Ticket, TopicId};
 use crate::message::router::Record;
 
+/// A report with this generation is about a record that no producer has accepted.
+const NO_GENERATION: u32 = 0;
+
 impl KafkaSink {
     /// Accepts a record or returns it. Tickets must ascend without gaps.
     pub fn send(&mut self, ticket: Ticket, record: Record, now: Instant) -> Result<(), SinkBusy> {
-        if !self.may_produce(now) || self.pending.held.first_in_main().is_some() || self.pending.frozen_at().is_some() {
+        if !self.may_produce(now) || self.holds_all_records() {
             return Err(SinkBusy(record));
         }
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
-        let result = match self.joins_topic_queue(topic, bytes) && !injected_bug!(OvertakesItsTopic) {
-            true => SendResult::TopicNotReady,
-            false => self.produce(ticket.0, topic, &record, now),
+        let result = if self.joins_topic_queue(topic, bytes) && !injected_bug!(OvertakesItsTopic) {
+            SendResult::Wait(Queue::Topic(topic))
+        } else {
+            self.produce(ticket.0, topic, &record, now)
         };
-        if result == SendResult::Blocked {
+        if result == SendResult::Wait(Queue::Main) {
             self.batching.suspend();
             return Err(SinkBusy(record));
         }
-        self.pending.push(
-            ticket.0,
-            PendingRecord::new(topic, record.partition_hash, bytes, now).with_timestamp(record.timestamp),
-        );
-        let record = if result == SendResult::TopicNotReady { detached(record) } else { record };
+        let entry = PendingRecord::new(topic, record.partition_hash, bytes, now).with_timestamp(record.timestamp);
+        self.pending.push(ticket.0, entry);
+        let record = if matches!(result, SendResult::Wait(_)) { detached(record) } else { record };
         self.apply(result, ticket.0, topic, record, now);
         Ok(())
     }
 
-    /// The topic's records do not wait for a larger batch.
+    /// Sends the topic's records without waiting for a larger batch.
     pub fn flush_topic(&mut self, topic: &Arc<str>) {
         let topic = self.topics.id(topic);
         self.batching.release(topic);
-        self.pending.held.wake(topic);
+        self.pending.held.wake(Queue::Topic(topic));
     }
 
-    /// No row is read until some are delivered.
+    /// Tells the sink that the relay reads no more rows until some are delivered.
     pub fn on_window_full(&mut self) {
         for topic in self.batching.on_window_full(self.pending.held.len(), self.pending.in_flight_count()) {
-            self.pending.held.wake(topic);
+            self.pending.held.wake(Queue::Topic(topic));
         }
     }
 
-    /// Whether a new record waits: behind earlier ones of its topic, or for a larger batch.
+    fn holds_all_records(&self) -> bool {
+        self.pending.held.has(Queue::Main) || self.pending.frozen_at().is_some()
+    }
+
+    /// Whether a new record must wait, either behind earlier records of its topic or for a larger batch.
     fn joins_topic_queue(&mut self, topic: TopicId, bytes: usize) -> bool {
-        let has_queue = self.pending.held.has_topic_queue(topic);
+        let has_queue = self.pending.held.has(Queue::Topic(topic));
         if !has_queue
             && self.batching.is_active(self.topics.count())
             && let Some(partitions) = self.topics.healthy_partitions(topic)
         {
             self.batching.start(topic, partitions);
         }
-        // Possible poison does not wait, so that `on_poison` acts before later rows are published.
+        // A record that may be poison does not wait, so that `on_poison` acts before later rows are published.
         if is_oversize(bytes, self.topics.max_message_bytes(topic)) || self.batching.add(topic, bytes) {
             self.batching.release(topic);
-            self.pending.held.wake(topic);
+            self.pending.held.wake(Queue::Topic(topic));
         }
         has_queue || self.batching.holds(topic)
     }
 
     fn may_produce(&self, now: Instant) -> bool {
         let SinkMode::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
-        self.producers.have_room(self.pending.is_idle())
+        self.producers.accept_records(self.pending.is_idle())
             && self.pending.undecided.is_empty()
             && not_before.is_none_or(|at| now >= at)
     }
 
+    /// No earlier record may be in the main queue for the same topic, or in the topic's queue.
     fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,
-            Err(TopicUnavailable::NotReady) => return SendResult::TopicNotReady,
-            Err(TopicUnavailable::Blocked) => return SendResult::Blocked,
+            Err(TopicUnavailable::NotReady) => return SendResult::Wait(Queue::Topic(topic)),
+            Err(TopicUnavailable::Blocked) => return SendResult::Wait(Queue::Main),
             Err(TopicUnavailable::SmallerBatches) => {
-                self.drain("batch_size", format!("the topic {:?} takes smaller batches", &*record.topic), false, now);
-                return SendResult::Blocked;
+                let text = format!("the topic {:?} requires smaller batches", &*record.topic);
+                self.drain("batch_size", text, false, now);
+                return SendResult::Wait(Queue::Main);
             }
         };
+        let held = &mut self.pending.held;
+        if held.update_partition_count(topic, info.partitions) {
+            return SendResult::Wait(Queue::Topic(topic));
+        }
         let partition = record.partition_hash % info.partitions.max(1);
-        let oversize = is_oversize(wire_size(record), info.max_message_bytes);
+        let queue = Queue::Partition(topic, partition);
+        if held.first(queue).is_some_and(|first| first < ticket) && !injected_bug!(OvertakesItsPartition) {
+            return SendResult::Wait(queue);
+        }
         match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
-            DuplicateLookup::Loading => SendResult::TopicNotReady,
+            DuplicateLookup::Loading => SendResult::Wait(Queue::Topic(topic)),
             DuplicateLookup::Duplicate => SendResult::Duplicate,
-            DuplicateLookup::New if !oversize => self.producers.send(ticket, record, topic, partition, now),
-            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Blocked,
+            DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
+                let destination = Destination { topic, partition, is_replicated: info.replication != 1 };
+                self.producers.send(ticket, record, destination, now)
+            }
+            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Wait(Queue::Main),
             DuplicateLookup::New => {
                 let sent = self.producers.send_oversize(ticket, record, partition, &*self.client);
-                sent.inspect_err(|error| self.on_creation_error(error, now)).unwrap_or(SendResult::Blocked)
+                sent.inspect_err(|error| self.on_creation_error(error, now)).unwrap_or(SendResult::Wait(Queue::Main))
             }
         }
     }
@@ -110,62 +128,68 @@ impl KafkaSink {
                 self.pending.on_produced(ticket, partition, generation, now);
             }
             SendResult::Rejected(code) => {
-                self.queue_failure(FailedReport::new(self.producers.generation, ticket, code, record), now);
+                self.queue_failure(FailedReport::new(NO_GENERATION, ticket, code, record), now);
             }
             SendResult::Duplicate => {
                 self.pending.duplicates.push(Ticket(ticket));
                 self.pending.settle(ticket);
             }
-            SendResult::TopicNotReady => self.pending.held.push_for_topic(ticket, topic, record),
-            SendResult::Blocked => self.pending.held.push_main(ticket, topic, record),
+            SendResult::Wait(queue) => self.pending.held.push(queue, ticket, topic, record),
         }
     }
 
-    pub(super) fn produce_main_queue(&mut self, now: Instant) {
-        while let Some(ticket) = self.pending.held.first_in_main()
-            && let Some((topic, record)) = self.take_if_producible(ticket, now)
-        {
-            let result = match self.pending.held.has_topic_queue(topic) {
-                true => SendResult::TopicNotReady,
-                false => self.produce(ticket, topic, &record, now),
+    /// Produces the held records that are ready.
+    pub(super) fn produce_held(&mut self, now: Instant) {
+        self.produce_main_queue(now);
+        // No row is accepted now, and a record may be waiting until all others are delivered.
+        if self.holds_all_records() {
+            self.batching.suspend();
+        }
+        for topic in self.batching.take_due(self.topics.count(), self.pending.is_idle(), now) {
+            self.pending.held.wake(Queue::Topic(topic));
+        }
+        for queue in self.pending.held.take_woken(now) {
+            if !matches!(queue, Queue::Topic(topic) if self.batching.holds(topic)) {
+                self.produce_queue(queue, now);
+            }
+        }
+    }
+
+    fn produce_main_queue(&mut self, now: Instant) {
+        while let Some((ticket, topic, record)) = self.take_first(Queue::Main, now) {
+            let result = if self.pending.held.has(Queue::Topic(topic)) {
+                SendResult::Wait(Queue::Topic(topic))
+            } else {
+                self.produce(ticket, topic, &record, now)
             };
             self.apply(result, ticket, topic, record, now);
-            if !matches!(result, SendResult::InFlight { .. } | SendResult::TopicNotReady) {
+            if matches!(result, SendResult::Wait(Queue::Main) | SendResult::Duplicate | SendResult::Rejected(_)) {
                 return;
             }
         }
     }
 
-    pub(super) fn produce_topic_queues(&mut self, now: Instant) {
-        // No row is accepted now, and a record may wait for all others to be delivered.
-        if self.pending.held.first_in_main().is_some() || self.pending.frozen_at().is_some() {
-            self.batching.suspend();
-        }
-        for topic in self.batching.take_due(self.topics.count(), self.pending.is_idle(), now) {
-            self.pending.held.wake(topic);
-        }
-        for topic in self.pending.held.take_woken(now) {
-            if self.batching.holds(topic) {
-                continue;
-            }
-            while let Some(ticket) = self.pending.held.first_for_topic(topic)
-                && let Some((_, record)) = self.take_if_producible(ticket, now)
-            {
-                let result = self.produce(ticket, topic, &record, now);
-                self.apply(result, ticket, topic, record, now);
-                match result {
-                    SendResult::InFlight { .. } | SendResult::Duplicate => {}
-                    // Leaves the topic's queue empty, which ends the loop.
-                    SendResult::Blocked => self.pending.held.move_to_main(topic),
-                    SendResult::TopicNotReady | SendResult::Rejected(_) => break,
-                }
+    /// If the first record of the queue moves to a wider queue, the records behind it must follow.
+    fn produce_queue(&mut self, queue: Queue, now: Instant) {
+        while let Some((ticket, topic, record)) = self.take_first(queue, now) {
+            let result = self.produce(ticket, topic, &record, now);
+            self.apply(result, ticket, topic, record, now);
+            match result {
+                SendResult::Rejected(_) => return,
+                SendResult::Wait(next) if next == queue => return,
+                SendResult::Wait(Queue::Main) => self.pending.held.move_to_main(topic),
+                SendResult::Wait(next @ Queue::Topic(_)) => _ = self.pending.held.move_partitions(topic, next),
+                SendResult::Wait(Queue::Partition(..)) | SendResult::InFlight { .. } | SendResult::Duplicate => {}
             }
         }
     }
 
-    fn take_if_producible(&mut self, ticket: usize, now: Instant) -> Option<(TopicId, Record)> {
-        let allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
-        allowed.then(|| self.pending.held.remove(ticket))?
+    /// Removes the first record of the queue, if it may be produced now.
+    fn take_first(&mut self, queue: Queue, now: Instant) -> Option<(usize, TopicId, Record)> {
+        let ticket = self.pending.held.first(queue)?;
+        let is_allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
+        let (topic, record) = is_allowed.then(|| self.pending.held.remove(ticket))??;
+        Some((ticket, topic, record))
     }
 }
 

@@ -1,6 +1,6 @@
-//! The sink against a broker that errs on demand: librdkafka's mock cluster, which like a real broker accepts any first
-//! sequence of a producer that it does not know, and which can be told to refuse a request. A real broker errs like that for
-//! a few milliseconds only; what walpost promises is tested on a real one elsewhere.
+//! Tests the sink against librdkafka's mock cluster, which can be told to reject a request. Like a real broker, it
+//! accepts any first sequence number from a producer that it does not know. A real broker shows these faults only for a
+//! few milliseconds. The end-to-end tests check the guarantees on a real one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,32 +17,34 @@ use crate::kafka::reader::TopicReader;
 const TOPIC: &str = "orders";
 const WITHIN: Duration = Duration::from_secs(20);
 
-struct Script {
+/// A sink that is connected to a mock broker.
+struct SinkFixture {
     broker: MockBroker,
     sink: KafkaSink,
     next: usize,
 }
 
-impl Script {
-    /// Each record in a request of its own, up to five of them under way.
-    fn new() -> Script {
-        Script::with("1", "0")
+impl SinkFixture {
+    /// Sends each record in a request of its own, with up to five requests in flight.
+    fn new() -> SinkFixture {
+        SinkFixture::with("1", "0")
     }
 
-    fn with(batch_size: &str, linger_ms: &str) -> Script {
+    fn with(batch_size: &str, linger_ms: &str) -> SinkFixture {
         let broker = MockBroker::start().expect("a mock cluster");
         let mut config = Config::default();
         config.kafka.brokers = Some(broker.brokers());
         config.kafka.properties.insert("batch.size".into(), Secret::new(batch_size));
         config.kafka.properties.insert("linger.ms".into(), Secret::new(linger_ms));
         let sink = KafkaSink::start(Arc::new(config)).expect("a sink");
-        Script { broker, sink, next: 0 }
+        SinkFixture { broker, sink, next: 0 }
     }
 
     /// Sends records of one key and waits until all are reported to be delivered.
     async fn deliver(&mut self, count: usize) {
         let until = self.next + count;
-        let (mut left, mut deliveries) = (count, Vec::new());
+        let mut left = count;
+        let mut deliveries = Vec::new();
         let all = async {
             while left > 0 {
                 let _ = timeout(Duration::from_millis(5), self.sink.woken()).await;
@@ -62,7 +64,7 @@ impl Script {
         timeout(WITHIN, all).await.expect("all records to be delivered");
     }
 
-    /// The values that the broker holds, in its order; waits until it holds each number below `distinct`.
+    /// Waits until the broker has each number below `distinct`, and returns its values in order.
     async fn stored(&self, distinct: usize) -> Vec<usize> {
         let mut reader = TopicReader::start(&self.broker.brokers(), &[TOPIC]).expect("a reader");
         let mut stored = Vec::new();
@@ -92,89 +94,90 @@ fn record(number: usize) -> Record {
 
 #[tokio::test]
 async fn no_row_is_lost_or_passed_where_a_new_partition_refuses_its_first_batch() {
-    let mut script = Script::new();
-    script.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
-    script.deliver(20).await;
-    assert_eq!(script.stored(20).await, Vec::from_iter(0..20));
-    assert_eq!(script.sink.take_rebuilds(), [""; 0], "librdkafka's own retry is enough");
+    let mut fixture = SinkFixture::new();
+    fixture.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
+    fixture.deliver(20).await;
+    assert_eq!(fixture.stored(20).await, Vec::from_iter(0..20));
+    assert_eq!(fixture.sink.take_rebuilds(), [""; 0], "librdkafka's own retry is enough");
 }
 
-/// librdkafka reports success then, and the broker has stored nothing.
+/// With this error, librdkafka reports success although the broker has stored nothing.
 const NOT_STORED: Refused = Refused::RD_KAFKA_RESP_ERR_DUPLICATE_SEQUENCE_NUMBER;
 
 #[tokio::test]
 async fn no_row_is_lost_that_is_acknowledged_without_an_offset() {
-    let mut script = Script::new();
-    script.deliver(5).await;
-    script.broker.refuse(Produce, &[NOT_STORED]);
-    script.deliver(1).await;
-    assert_eq!(script.stored(6).await, Vec::from_iter(0..6));
+    let mut fixture = SinkFixture::new();
+    fixture.deliver(5).await;
+    fixture.broker.refuse(Produce, &[NOT_STORED]);
+    fixture.deliver(1).await;
+    assert_eq!(fixture.stored(6).await, Vec::from_iter(0..6));
 }
 
-/// librdkafka counts on from the offset that is missing: all but the first record of such a batch seem to have one.
+/// librdkafka counts up from the missing offset, so all but the first record of such a batch seem to have one.
 #[tokio::test]
 async fn no_row_is_lost_in_a_batch_that_is_acknowledged_without_an_offset() {
-    let mut script = Script::with("100000", "50");
-    script.deliver(5).await;
-    script.broker.refuse(Produce, &[NOT_STORED]);
-    script.deliver(20).await;
-    assert_eq!(script.stored(25).await, Vec::from_iter(0..25));
+    let mut fixture = SinkFixture::with("100000", "50");
+    fixture.deliver(5).await;
+    fixture.broker.refuse(Produce, &[NOT_STORED]);
+    fixture.deliver(20).await;
+    assert_eq!(fixture.stored(25).await, Vec::from_iter(0..25));
 }
 
 #[tokio::test]
 async fn a_row_that_later_ones_of_its_partition_have_passed_is_never_fed_behind_them() {
-    let mut script = Script::new();
-    script.deliver(5).await;
-    let (mut refused, mut deliveries, mut left) = (0, Vec::new(), 0);
+    let mut fixture = SinkFixture::new();
+    fixture.deliver(5).await;
+    let mut refused = 0;
+    let mut deliveries = Vec::new();
+    let mut left = 0;
     let fault = async {
-        while script.sink.fault().is_none() {
-            // On a busy machine the refusal may be back before the next record is sent: then nothing has passed, and once more.
+        while fixture.sink.fault().is_none() {
+            // On a busy machine, the rejection may arrive before the next record is sent. The attempt is then repeated.
             if left == 0 {
-                (refused, left) = (script.next, 20);
-                script.broker.refuse(Produce, &[NOT_STORED]);
+                (refused, left) = (fixture.next, 20);
+                fixture.broker.refuse(Produce, &[NOT_STORED]);
             }
-            while script.next < refused + 20
-                && script.sink.send(Ticket(script.next), record(script.next), Instant::now()).is_ok()
+            while fixture.next < refused + 20
+                && fixture.sink.send(Ticket(fixture.next), record(fixture.next), Instant::now()).is_ok()
             {
-                script.next += 1;
+                fixture.next += 1;
             }
-            let _ = timeout(Duration::from_millis(5), script.sink.woken()).await;
+            let _ = timeout(Duration::from_millis(5), fixture.sink.woken()).await;
             let before = deliveries.len();
-            script.sink.turn(Instant::now(), &mut deliveries);
+            fixture.sink.turn(Instant::now(), &mut deliveries);
             left -= deliveries.len() - before;
         }
     };
     timeout(WITHIN, fault).await.expect("a fault, by which the session starts over");
     let delivered = |delivery: &Delivery| matches!(delivery, Delivery::Delivered { ticket, .. } if ticket.0 == refused);
     assert!(!deliveries.iter().any(delivered), "it counts as delivered");
-    assert!(!script.stored(refused).await.contains(&refused));
+    assert!(!fixture.stored(refused).await.contains(&refused));
 }
 
 #[tokio::test]
 async fn a_partition_is_reopened_by_each_producer() {
-    let mut script = Script::new();
-    script.deliver(5).await;
-    script.sink.release(&mut Vec::new()).await;
-    script.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
-    script.deliver(20).await;
-    assert_eq!(script.stored(25).await, Vec::from_iter(0..25));
+    let mut fixture = SinkFixture::new();
+    fixture.deliver(5).await;
+    fixture.sink.release(&mut Vec::new()).await;
+    fixture.broker.refuse(Produce, &[Refused::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION]);
+    fixture.deliver(20).await;
+    assert_eq!(fixture.stored(25).await, Vec::from_iter(0..25));
 }
 
-/// A broker that takes the producer for another's, or believes a record missing before it: the producer is dead or its next
-/// records would be refused, too. A new one goes on.
+/// After each of these errors, the producer is unusable or its next records would be rejected, too.
 #[tokio::test]
 async fn a_producer_that_is_fenced_or_out_of_sequence_is_replaced_and_nothing_is_lost_or_swapped() {
     let goes_on = async |error: Refused| {
-        let mut script = Script::new();
-        script.deliver(5).await;
-        // As many as are under way: the cluster that is scripted does not refuse those behind by itself.
-        script.broker.refuse(Produce, &[error; 5]);
-        script.deliver(20).await;
-        let mut stored = script.stored(25).await;
+        let mut fixture = SinkFixture::new();
+        fixture.deliver(5).await;
+        // The mock cluster does not reject the later requests by itself, so each of the five gets the error.
+        fixture.broker.refuse(Produce, &[error; 5]);
+        fixture.deliver(20).await;
+        let mut stored = fixture.stored(25).await;
         let mut seen = BTreeSet::new();
         stored.retain(|number| seen.insert(*number));
         assert_eq!(stored, Vec::from_iter(0..25), "{error:?}: first arrivals, in their order");
-        let rebuilds = script.sink.take_rebuilds();
+        let rebuilds = fixture.sink.take_rebuilds();
         assert!(!rebuilds.is_empty(), "{error:?}: the producer is still the old one");
     };
     let errors = [
@@ -182,7 +185,7 @@ async fn a_producer_that_is_fenced_or_out_of_sequence_is_replaced_and_nothing_is
         Refused::RD_KAFKA_RESP_ERR_INVALID_PRODUCER_EPOCH,
         Refused::RD_KAFKA_RESP_ERR_PRODUCER_FENCED,
         Refused::RD_KAFKA_RESP_ERR_INVALID_PRODUCER_ID_MAPPING,
-        // These pass, and librdkafka gives the records back all the same.
+        // These errors are temporary, but librdkafka returns the records anyway.
         Refused::RD_KAFKA_RESP_ERR_THROTTLING_QUOTA_EXCEEDED,
         Refused::RD_KAFKA_RESP_ERR_FENCED_LEADER_EPOCH,
         Refused::RD_KAFKA_RESP_ERR_NETWORK_EXCEPTION,

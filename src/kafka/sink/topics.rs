@@ -1,5 +1,5 @@
-//! The topics in use. Their metadata is requested once, and again with back-off while they reject records. A partition count
-//! changes only while nothing is in flight (`idle`), because keys move with it.
+//! Tracks the topics in use. Their metadata is requested once, and again with a back-off while they reject records. A
+//! partition count changes only while nothing is in flight (`idle`), because keys move with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,17 +16,18 @@ use crate::kafka::{BlockedTopic, TopicId, properties};
 use crate::units::counted;
 
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// After a topic whose limit cannot be read has rejected a batch as too large.
+/// The batch size after a topic whose limit cannot be read has rejected a batch as too large.
 const FALLBACK_BATCH_SIZE: usize = 64_000;
 
+/// The metadata and the errors of every topic that the sink has seen.
 #[derive(Default)]
 pub struct Topics {
-    /// Indexed by [`TopicId`]; never shrinks.
+    /// The list is indexed by [`TopicId`], and never shrinks.
     list: Vec<Topic>,
     ids: BTreeMap<Arc<str>, TopicId>,
-    /// Includes all that wait for a response or a retry, so that a wake-up need not scan `list`.
+    /// This includes all topics that wait for a response or a retry, so that a wake-up need not scan `list`.
     unresolved: BTreeSet<TopicId>,
-    /// For the producer: follows the smallest limit of the topics in use.
+    /// The producers' batch size, which follows the smallest limit of the topics in use.
     pub batch_size: usize,
     commands: AdminCommands,
     /// The topics that have failed, and for which records wait.
@@ -38,9 +39,9 @@ struct Topic {
     name: Arc<str>,
     state: TopicState,
     logged: bool,
-    /// Metadata with a new partition count.
+    /// Metadata with a new partition count, which is applied when nothing is in flight.
     deferred: Option<TopicInfo>,
-    /// Cleared only by a delivery: the cluster may list a topic that it does not let us write to.
+    /// Only a delivery clears this, because the cluster may list a topic to which walpost cannot write.
     failure: Option<TopicFailure>,
 }
 
@@ -99,13 +100,13 @@ impl Topics {
         self.list[id.0 as usize].info()?.max_message_bytes
     }
 
-    /// None if the topic is unknown or has failed.
+    /// Returns `None` if the topic is unknown or has failed.
     pub fn healthy_partitions(&self, id: TopicId) -> Option<u32> {
         let topic = &self.list[id.0 as usize];
         topic.info().filter(|_| topic.failure.is_none()).map(|info| info.partitions)
     }
 
-    /// The topic's metadata, if records may go to it now. Requests it if necessary.
+    /// Returns the topic's metadata if records may go to it now, and requests the metadata if necessary.
     pub fn ready(
         &mut self,
         id: TopicId,
@@ -120,7 +121,7 @@ impl Topics {
         match topic.state {
             TopicState::Known(_) if topic.deferred.is_some() => return Err(TopicUnavailable::Blocked),
             TopicState::Known(TopicInfo { max_message_bytes: Some(limit), .. }) if limit < self.batch_size => {
-                // Leaves room for the batch's header.
+                // The batch's header needs space, too.
                 self.batch_size = limit.saturating_sub(512).max(1);
                 return Err(TopicUnavailable::SmallerBatches);
             }
@@ -147,12 +148,12 @@ impl Topics {
         }
     }
 
-    /// No record waits for the topic any more.
+    /// Notes that no record waits for the topic any more.
     pub fn on_unused(&mut self, id: TopicId) {
         self.failing.remove(&id);
     }
 
-    /// No record waits for any topic.
+    /// Notes that no record waits for any topic.
     pub fn on_release(&mut self) {
         self.failing.clear();
     }
@@ -162,9 +163,9 @@ impl Topics {
         tracing::warn!(
             topic,
             partition,
-            "the topic {topic:?} has lost records that it had confirmed: partition {partition} continued at offset {offset} after \
-             {before}. It was deleted and recreated, or a broker without them became its leader. Rows that are still in the \
-             table can be published again: `walpost replay`"
+            "the topic {topic:?} has lost records that it had confirmed: partition {partition} continued at offset \
+             {offset} after {before}. It was deleted and recreated, or a broker without them became its leader. Rows \
+             that are still in the table can be published again: `walpost replay`"
         );
     }
 
@@ -178,7 +179,7 @@ impl Topics {
         }
     }
 
-    /// A record failed because of its topic.
+    /// Notes that a record has failed because of its topic.
     pub fn block(&mut self, name: &Arc<str>, problem: TopicProblem, now: Instant) {
         let id = self.id(name);
         self.failing.insert(id);
@@ -202,7 +203,7 @@ impl Topics {
         }
     }
 
-    /// Only while nothing is in flight.
+    /// Applies the deferred partition counts. No record may be in flight.
     pub fn apply_partition_counts(&mut self) {
         for topic in &mut self.list {
             if let Some(info) = topic.deferred.take() {
@@ -217,12 +218,12 @@ impl Topics {
         states.any(|state| matches!(state, TopicState::Requested | TopicState::RetryAt(_)))
     }
 
-    /// One of the failed topics for which records wait.
+    /// Returns one of the failed topics for which records wait.
     pub fn blocked(&self) -> Option<BlockedTopic> {
         self.failing.iter().find_map(|id| self.describe(*id))
     }
 
-    /// Those of them that the cluster has refused for at least `patience`.
+    /// Returns the failed topics that the cluster has rejected for at least `patience`.
     pub fn refusing(&self, patience: Duration) -> Vec<BlockedTopic> {
         let is_due =
             |id: &&TopicId| self.list[id.0 as usize].refused_since().is_some_and(|since| since.elapsed() >= patience);
@@ -244,7 +245,7 @@ impl Topics {
 }
 
 impl Topic {
-    /// While the topic is being asked for again, or has been found since, the refusal may be out of date.
+    /// The rejection may be out of date while the metadata is requested again, or after the topic has been found.
     fn refused_since(&self) -> Option<Instant> {
         self.failure.as_ref()?.refused_since.filter(|_| matches!(self.state, TopicState::RetryAt(_)))
     }
@@ -254,13 +255,16 @@ impl Topic {
     }
 
     fn update(&mut self, info: TopicInfo) {
-        let (topic, partitions, count) = (&*self.name, info.partitions, counted(info.partitions.into(), "partition"));
+        let topic = &*self.name;
+        let partitions = info.partitions;
+        let count = counted(info.partitions.into(), "partition");
         if let Some(before) = self.info().map(|known| known.partitions).filter(|before| *before != partitions) {
             tracing::warn!(
                 topic,
                 before,
                 partitions,
-                "the topic {topic:?} has {count} now, {before} before: keys move, and order per key holds only from here on"
+                "the topic {topic:?} has {count} now, {before} before: keys move, and order per key holds only from \
+                 here on"
             );
         }
         if !std::mem::replace(&mut self.logged, true) {

@@ -190,6 +190,7 @@ impl ControlWorker {
                 // The newest position covers all earlier ones.
                 ControlRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
                 ControlRequest::Received(lsn) => self.received = self.received.max(lsn),
+                ControlRequest::CountParked => self.uncertain = true,
                 request => self.todo.push_back(request),
             }
         }

@@ -19,6 +19,8 @@ use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome
 use crate::store::parking::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
+/// A full table is counted at this interval, because the slot's previous holder may have removed messages late.
+const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// The value of the header `origin`.
 const ORIGIN: &[u8] = b"parked";
 
@@ -27,6 +29,7 @@ const ORIGIN: &[u8] = b"parked";
 pub struct ParkedRetries {
     phase: RetryPhase,
     poll_at: Option<Instant>,
+    count_at: Option<Instant>,
     /// By id and queue, in order.
     waiting: VecDeque<(i64, Option<OrderingScope>, Record)>,
     in_flight: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
@@ -86,6 +89,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let retries = &mut self.retries;
         if gate.is_draining() {
             retries.waiting.clear();
+        }
+        if self.parking.full && retries.count_at.is_none_or(|at| now >= at) {
+            retries.count_at = Some(now + COUNT_EVERY);
+            return Some(ControlRequest::CountParked);
         }
         // Requests of the slot's previous holder may still reach the same keys.
         let may_poll = !self.parking.queues.is_empty() && !gate.is_draining() && gate.quiet_until.is_none();

@@ -34,6 +34,8 @@ fn a_quota_is_named_and_causes_no_restart_of_the_producer() {
     relay.wait_published(2, seconds(60));
     outbox.wait_arrived(&[1, 2]);
     assert_eq!(relay.metric("walpost_retries_total", "kafka"), Some(0.0), "{}", relay.log());
+    assert!(relay.metric("walpost_kafka_throttled_seconds_total", "").is_some_and(|seconds| seconds >= 1.0));
+    assert_eq!(relay.status()["producers"]["throttled"], true);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What librdkafka makes of a broker's answer, by the rules of its idempotent producer: retry, report, or die.
+//! Simulates how librdkafka's idempotent producer handles a response: it retries, reports, or fails fatally.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 use walpost::kafka::properties::ProducerKind;
 
-use super::broker::Answer;
-use super::producer::{Message, Request};
+use super::broker::ProduceResponse;
+use super::producer::{ProduceRequest, QueuedRecord};
 use crate::world::State;
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// How the broker excuses the other records of a refused batch.
+/// The broker's message for the valid records of a rejected batch.
 const INNOCENT: &str = "Failed to append record because it was part of a batch which had one more more invalid records";
 const CULPRIT: &str = "Compacted topic cannot accept message without key";
 
@@ -29,21 +29,21 @@ impl State {
         let next = request.first + request.records.len() as u64;
         let Some(answer) = request.answer.take() else { return };
         match answer {
-            Answer::Stored { offset } | Answer::Duplicate { offset } if offset >= 0 => {
+            ProduceResponse::Stored { offset } | ProduceResponse::Duplicate { offset } if offset >= 0 => {
                 self.succeeded(request, offset, next);
             }
-            // The error that says "stored before": no more is known.
-            Answer::Stored { .. } | Answer::Duplicate { .. } => {
+            // The broker only says that the batch was stored before.
+            ProduceResponse::Stored { .. } | ProduceResponse::Duplicate { .. } => {
                 (part.next_ack, part.next_err) = (next, next);
-                self.acknowledge(number, request.messages, -1);
+                self.acknowledge(number, request.broker, request.messages, -1);
             }
-            Answer::Again { stored } => {
+            ProduceResponse::Again { stored } => {
                 part.next_err = next;
                 part.not_before = Some(now + RETRY_AFTER);
                 self.put_back(number, request.topic, request.partition, request.messages, stored);
             }
-            Answer::OutOfOrder => self.out_of_order(request, next),
-            Answer::Refused { code, culprit } => {
+            ProduceResponse::OutOfOrder => self.out_of_order(request, next),
+            ProduceResponse::Refused { code, culprit } => {
                 part.next_err = next;
                 self.refused(request, code, culprit);
             }
@@ -51,7 +51,7 @@ impl State {
         self.wake_producer(number, Duration::ZERO);
     }
 
-    fn succeeded(&mut self, request: Request, offset: i64, next: u64) {
+    fn succeeded(&mut self, request: ProduceRequest, offset: i64, next: u64) {
         let number = request.producer;
         let producer = &mut self.kafka.producers[number];
         let Some(part) = producer.parts.get_mut(&(request.topic, request.partition)) else { return };
@@ -62,7 +62,7 @@ impl State {
         let mut implied = Vec::new();
         let mut inconsistent = false;
         if part.acked + 1 < first {
-            // Earlier ones of uncertain fate must have been stored, or the broker would have refused this one.
+            // librdkafka infers that the earlier batches were stored, or the broker would have rejected this one.
             let count = part.queue.partition_point(|queued| queued.number <= last);
             implied.extend(part.queue.drain(..count));
         } else if request.first != part.next_ack && request.first == part.next_err {
@@ -75,15 +75,15 @@ impl State {
             part.next_ack = next;
         }
         part.acked = part.acked.max(last);
-        self.acknowledge(number, implied, -1);
-        self.acknowledge(number, request.messages, offset);
+        self.acknowledge(number, request.broker, implied, -1);
+        self.acknowledge(number, request.broker, request.messages, offset);
         if inconsistent {
             self.dies(number, "it succeeded where a failure was expected");
         }
     }
 
-    /// Reports of success; `offset` is negative where none is known.
-    fn acknowledge(&mut self, number: usize, messages: Vec<Message>, offset: i64) {
+    /// Reports success. `offset` is negative if it is unknown.
+    fn acknowledge(&mut self, number: usize, broker: usize, messages: Vec<QueuedRecord>, offset: i64) {
         for (index, message) in messages.into_iter().enumerate() {
             let lost = self.plan.odds.lost_reports;
             if self.happens(lost) {
@@ -92,7 +92,7 @@ impl State {
             }
             let producer = &self.kafka.producers[number];
             let relay = &mut self.relays[producer.process as usize];
-            let Message { ticket, row, mut record, .. } = message;
+            let QueuedRecord { ticket, row, mut record, .. } = message;
             let offset = if offset < 0 { -1 } else { offset + index as i64 };
             if offset >= 0 {
                 relay.window.settled(ticket);
@@ -100,18 +100,20 @@ impl State {
                 self.ledger.told(row, number as u32);
             }
             record.partition_hash = 0;
-            producer.mailbox.acknowledged(producer.generation, ticket, offset, || record);
+            producer.mailbox.acknowledged(producer.generation, ticket, offset, Some(broker as i32), || record);
             if offset < 0 {
                 self.note(|| format!("producer {number}: row {row} is reported as stored, without an offset"));
             }
         }
     }
 
-    fn out_of_order(&mut self, request: Request, next: u64) {
-        let (number, topic, partition) = (request.producer, request.topic, request.partition);
+    fn out_of_order(&mut self, request: ProduceRequest, next: u64) {
+        let number = request.producer;
+        let topic = request.topic;
+        let partition = request.partition;
         let Some(part) = self.kafka.producers[number].parts.get_mut(&(topic, partition)) else { return };
         if request.first > part.next_ack {
-            // An earlier one was refused: both are sent again, under a new epoch.
+            // An earlier batch was rejected, so both are sent again with a new epoch.
             part.next_err = next;
             self.put_back(number, topic, partition, request.messages, false);
             self.kafka.producers[number].bumping = true;
@@ -124,7 +126,7 @@ impl State {
         self.dies(number, "its sequence is not the broker's");
     }
 
-    fn refused(&mut self, request: Request, code: Code, culprit: Option<usize>) {
+    fn refused(&mut self, request: ProduceRequest, code: Code, culprit: Option<usize>) {
         let number = request.producer;
         for (index, message) in request.messages.into_iter().enumerate() {
             let detail = culprit.map(|culprit| if culprit == index { CULPRIT } else { INNOCENT }.to_owned());
@@ -139,7 +141,8 @@ impl State {
         }
     }
 
-    /// A fatal error: what was not sent comes back. What is under way may be put back on the queue later, and stays there.
+    /// Raises a fatal error. Unsent records are returned. Records in flight may later return to the queue, and stay
+    /// there.
     fn dies(&mut self, number: usize, why: &str) {
         if std::mem::replace(&mut self.kafka.producers[number].dead, true) {
             return;

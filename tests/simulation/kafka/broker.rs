@@ -1,4 +1,5 @@
-//! The brokers: partitions that take batches by the rules of idempotent producers, and refuse them for every known reason.
+//! Simulates the brokers. Their partitions store batches by the rules for idempotent producers, and reject them for
+//! every known reason.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -6,34 +7,36 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::producer::Request;
-use super::{Event, keep_newest};
+use super::producer::ProduceRequest;
+use super::{KafkaEvent, keep_newest};
 use crate::ledger::RecordAuthor;
 use crate::log::{Kind, RowId, topic_name};
 use crate::plan::{Fault, Plan};
 use crate::world::State;
 
+/// Whether a broker is running, and whether it responds.
 pub struct Broker {
     pub up: bool,
     pub frozen_until: Instant,
 }
 
+/// A topic of the simulated cluster.
 pub struct Topic {
     pub name: String,
-    /// The rest of its number of partitions is yet to come into being.
     pub partitions: Vec<Partition>,
-    /// None: not before somebody asks for it.
+    /// This is `None` until a client requests the topic.
     pub exists_from: Option<Instant>,
     pub authorised: bool,
     pub limit_bytes: usize,
 }
 
+/// The records of a partition, and the sequence numbers of its producers.
 #[derive(Default)]
 pub struct Partition {
     offset: i64,
-    /// In their order; whether each is as the log had it, and not from the table.
+    /// The stored rows in order, each with whether it was streamed rather than read from the parked table.
     pub records: Vec<(RowId, bool)>,
-    /// By producer.
+    /// The state of each producer that the partition knows.
     known: BTreeMap<usize, ProducerSequence>,
     pub no_leader_until: Option<Instant>,
     /// The session of the newest record, and its process.
@@ -44,34 +47,34 @@ pub struct Partition {
 struct ProducerSequence {
     epoch: u16,
     last: u64,
-    /// First and last of the newest five, with their offsets.
+    /// The first and the last sequence number of the five newest batches, with their offsets.
     batches: VecDeque<(u64, u64, i64)>,
 }
 
-/// Takes whatever it gets.
+/// This topic accepts every record.
 pub const DEAD_LETTERS: &str = "walpost.dead_letter";
 /// A batch has a header of its own.
 pub const BATCH_BYTES: usize = 61;
 const REMEMBERED_BATCHES: usize = 5;
-/// A broker that is frozen may be fixed before its time.
+/// A frozen broker may recover early, so its waiting requests are checked at this interval.
 const LOOKS_AGAIN: Duration = Duration::from_secs(1);
 
-/// What comes back for a batch.
+/// A broker's response to a batch.
 #[derive(Debug)]
-pub enum Answer {
+pub enum ProduceResponse {
     Stored {
         offset: i64,
     },
-    /// It was stored before; where that was long ago, nobody knows at which offset.
+    /// The batch was stored before. If that was long ago, the offset is unknown.
     Duplicate {
         offset: i64,
     },
     OutOfOrder,
-    /// To be tried again.
+    /// A retriable error.
     Again {
         stored: bool,
     },
-    /// For good. `culprit`: the broker says in words which record it is.
+    /// A permanent error. `culprit` is the record that the broker's message identifies.
     Refused {
         code: Code,
         culprit: Option<usize>,
@@ -79,7 +82,7 @@ pub enum Answer {
 }
 
 impl Topic {
-    /// Those that rows go to, and behind them the one of the dead letters.
+    /// Creates the topics for rows, followed by the dead-letter topic.
     pub fn all(plan: &Plan, now: Instant) -> Vec<Topic> {
         let topic = |name: String, partitions: u32, limit_bytes: usize| Topic {
             name,
@@ -101,12 +104,12 @@ impl Topic {
 }
 
 impl State {
-    /// The broker that leads a partition.
+    /// Returns the broker that leads a partition.
     pub fn leader(&self, topic: usize, partition: usize) -> usize {
         (topic + partition) % self.kafka.brokers.len()
     }
 
-    /// A request has come to its broker, whether or not somebody still waits for the answer.
+    /// Handles a request, whether or not its producer still waits for the response.
     pub fn arrives(&mut self, number: u64, now: Instant) {
         let Some(mut request) = self.kafka.requests.remove(&number) else { return };
         let broker = &self.kafka.brokers[request.broker];
@@ -115,12 +118,12 @@ impl State {
         }
         if let Some(until) = request.lies_until.max(Some(broker.frozen_until)).filter(|until| *until > now) {
             self.kafka.requests.insert(number, request);
-            return self.kafka.at(until.min(now + LOOKS_AGAIN), Event::Arrives(number));
+            return self.kafka.at(until.min(now + LOOKS_AGAIN), KafkaEvent::Arrives(number));
         }
         let answer = self.produce(&request, now);
         self.note(|| {
             let rows: Vec<_> = request.records.iter().map(|record| record.row).collect();
-            let Request { producer, topic, partition, first, epoch, .. } = &request;
+            let ProduceRequest { producer, topic, partition, first, epoch, .. } = &request;
             format!(
                 "broker: producer {producer} to {topic}-{partition} rows {rows:?}, sequence {epoch}/{first}: {answer:?}"
             )
@@ -129,8 +132,10 @@ impl State {
         if request.abandoned {
             return;
         }
-        let (odds, delay) = (self.plan.odds.lost_answers, self.kafka_delay());
-        let (producer, broker) = (request.producer, request.broker);
+        let odds = self.plan.odds.lost_answers;
+        let delay = self.plan.replication_wait + self.kafka_delay();
+        let producer = request.producer;
+        let broker = request.broker;
         let link = &mut self.kafka.producers[producer].links[broker];
         link.answers_at = link.answers_at.max(now + delay);
         let at = link.answers_at;
@@ -138,17 +143,17 @@ impl State {
         if self.happens(odds) {
             self.break_link(producer, broker, now);
         } else {
-            self.kafka.at(at, Event::Answered(number));
+            self.kafka.at(at, KafkaEvent::Answered(number));
         }
     }
 
-    fn produce(&mut self, request: &Request, now: Instant) -> Answer {
-        let refused = |code, culprit| Answer::Refused { code, culprit };
+    fn produce(&mut self, request: &ProduceRequest, now: Instant) -> ProduceResponse {
+        let refused = |code, culprit| ProduceResponse::Refused { code, culprit };
         let odds = self.plan.odds.clone();
         let topic = &self.kafka.topics[request.topic];
         let partition = &topic.partitions[request.partition];
         if partition.no_leader_until.is_some_and(|until| until > now) || self.happens(odds.retried) {
-            return Answer::Again { stored: false };
+            return ProduceResponse::Again { stored: false };
         }
         let topic = &self.kafka.topics[request.topic];
         if !topic.authorised {
@@ -163,7 +168,8 @@ impl State {
             return refused(Code::MessageSizeTooLarge, None);
         }
         let letters = self.is_for_letters(request.topic);
-        let invalid = |record: &super::producer::Sent| !letters && self.log.rows[record.row].kind == Kind::Invalid;
+        let invalid =
+            |record: &super::producer::SentRecord| !letters && self.log.rows[record.row].kind == Kind::Invalid;
         if let Some(culprit) = request.records.iter().position(invalid) {
             let named = self.plan.broker_names_culprit;
             if alone || named {
@@ -181,28 +187,28 @@ impl State {
         self.store(request, &odds)
     }
 
-    /// By the rule of sequences.
-    fn store(&mut self, request: &Request, odds: &crate::plan::FaultRates) -> Answer {
+    /// Stores the batch if its sequence number allows that.
+    fn store(&mut self, request: &ProduceRequest, odds: &crate::plan::FaultRates) -> ProduceResponse {
         let last = request.first + request.records.len() as u64 - 1;
         let forgets_offset = self.happens(odds.no_offset);
         let partition = &mut self.kafka.topics[request.topic].partitions[request.partition];
         if let Some(known) = partition.known.get(&request.producer) {
             if request.epoch < known.epoch {
-                return Answer::Refused { code: Code::InvalidProducerEpoch, culprit: None };
+                return ProduceResponse::Refused { code: Code::InvalidProducerEpoch, culprit: None };
             }
             if request.epoch > known.epoch {
                 if request.first != 0 {
-                    return Answer::OutOfOrder;
+                    return ProduceResponse::OutOfOrder;
                 }
             } else if last <= known.last {
                 let batch = known.batches.iter().find(|batch| (batch.0, batch.1) == (request.first, last));
                 let offset = batch.filter(|_| !forgets_offset).map_or(-1, |batch| batch.2);
-                return Answer::Duplicate { offset };
+                return ProduceResponse::Duplicate { offset };
             } else if request.first != known.last + 1 {
-                return Answer::OutOfOrder;
+                return ProduceResponse::OutOfOrder;
             }
         }
-        // One that knows nothing of the producer takes any sequence for the first.
+        // A broker that does not know the producer accepts any first sequence number.
         let offset = partition.offset;
         partition.offset += request.records.len() as i64;
         let fresh = || ProducerSequence { epoch: request.epoch, last, batches: VecDeque::new() };
@@ -221,7 +227,9 @@ impl State {
                 self.ledger.buried(record.row);
                 continue;
             }
-            let (producer, epoch, streamed) = (request.producer as u32, record.epoch, record.streamed);
+            let producer = request.producer as u32;
+            let epoch = record.epoch;
+            let streamed = record.streamed;
             let by = RecordAuthor { process, producer, epoch, streamed };
             if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !record.streamed)
             {
@@ -229,36 +237,36 @@ impl State {
             }
         }
         if self.happens(odds.stored_and_retried) {
-            return Answer::Again { stored: true };
+            return ProduceResponse::Again { stored: true };
         }
-        Answer::Stored { offset }
+        ProduceResponse::Stored { offset }
     }
 
     pub fn is_for_letters(&self, topic: usize) -> bool {
         topic == self.plan.topics.len()
     }
 
-    /// One that rows go to.
+    /// Returns a random topic for rows.
     fn any_topic(&mut self) -> usize {
         self.rng.below(self.plan.topics.len() as u64) as usize
     }
 
-    /// Who takes the slot over waits until the requests of its last holder have passed.
-    fn check_echo(&mut self, request: &Request) {
+    /// Checks that a relay that takes over the slot has waited for the requests of the previous holder.
+    fn check_echo(&mut self, request: &ProduceRequest) {
         let process = self.kafka.producers[request.producer].process;
         let partition = &mut self.kafka.topics[request.topic].partitions[request.partition];
         let own = (request.session, process);
         let late = partition.newest.filter(|newest| *newest > own && newest.1 != process);
         partition.newest = partition.newest.max(Some(own));
         let slow = *self.plan.kafka_delay.end() > 500;
-        // What a frozen process or broker still has cannot be waited for.
+        // Nobody can wait for the requests that a frozen process or broker still holds.
         let frozen = [Fault::FreezeBroker, Fault::FreezeRelay, Fault::HangStream].map(|fault| self.plan.has(fault));
         if let Some((_, newer)) = late.filter(|_| !slow && !frozen.contains(&true)) {
             self.violated(format!("relay {process} still wrote after relay {newer}, which has taken the slot over"));
         }
     }
 
-    /// A fault: for some time the broker takes no request, but keeps those that come.
+    /// Makes a broker stop responding for a while. It keeps the requests that arrive meanwhile.
     pub fn freeze_broker(&mut self, now: Instant) {
         let broker = self.rng.below(self.kafka.brokers.len() as u64) as usize;
         let time = self.rng.delay(1_000..=40_000);
@@ -266,20 +274,20 @@ impl State {
         self.kafka.brokers[broker].frozen_until = now + time;
     }
 
-    /// A fault: the broker goes, and what was on its way to it is gone.
+    /// Stops a broker for a while. The requests in flight to it are lost.
     pub fn stop_broker(&mut self, now: Instant) {
         let broker = self.rng.below(self.kafka.brokers.len() as u64) as usize;
         let time = self.rng.delay(500..=30_000);
         self.note(|| format!("broker {broker} is away for {time:?}"));
         self.kafka.brokers[broker].up = false;
-        self.kafka.after(time, Event::BrokerUp(broker));
+        self.kafka.after(time, KafkaEvent::BrokerUp(broker));
         for producer in 0..self.kafka.producers.len() {
             self.break_link(producer, broker, now);
         }
         self.kafka.requests.retain(|_, request| request.broker != broker);
     }
 
-    /// Whether a new client would find all brokers well.
+    /// Whether a new client would find all brokers healthy.
     pub fn brokers_answer(&self, now: Instant) -> bool {
         self.kafka.brokers.iter().all(|broker| broker.up && broker.frozen_until <= now)
     }
@@ -287,7 +295,7 @@ impl State {
     pub fn lower_limit(&mut self) {
         let topic = self.any_topic();
         self.note(|| format!("topic {topic} takes smaller batches"));
-        // What any plain row needs, and room for what the relay leaves to the batch's own header.
+        // This is enough for any ordinary row, and for the header of its batch.
         self.kafka.topics[topic].limit_bytes = 1_000;
     }
 
@@ -296,7 +304,7 @@ impl State {
         let time = self.rng.delay(200..=20_000);
         self.note(|| format!("topic {topic} may not be written to for {time:?}"));
         self.kafka.topics[topic].authorised = false;
-        self.kafka.after(time, Event::Authorised(topic));
+        self.kafka.after(time, KafkaEvent::Authorised(topic));
     }
 
     pub fn no_leader(&mut self, now: Instant) {
@@ -313,7 +321,7 @@ impl State {
         self.kafka.topics[topic].partitions.push(Partition::default());
         for process in 0..self.kafka.metadata_workers.len() {
             let seen_after = Duration::from_millis(self.rng.within(0..=10_000));
-            self.kafka.after(seen_after, Event::Refreshed(process));
+            self.kafka.after(seen_after, KafkaEvent::Refreshed(process));
         }
     }
 }

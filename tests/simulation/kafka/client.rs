@@ -1,4 +1,5 @@
-//! What the relay's sink holds of the scripted Kafka: producers, and a metadata worker that answers one request after the other.
+//! Implements the sink's Kafka client for the simulation: producers, and a metadata worker that serves one request at a
+//! time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,31 +11,31 @@ use walpost::kafka::client::{Client, Produce};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, ProbeResult, TopicInfo};
 use walpost::kafka::properties::ProducerKind;
+use walpost::kafka::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
-use walpost::kafka::tail::TailRequest;
 use walpost::message::router::{Record, Token};
 
-use super::Event;
-use super::producer::{Message, Part};
-use super::tails::Tails;
+use super::KafkaEvent;
+use super::producer::{PartitionQueue, Producer, QueuedRecord};
+use super::tails::ReadBackWorker;
 use crate::world::{Shared, State};
 
-/// How long the real one waits for an answer, and for a topic to come into being.
+/// These are the real worker's timeouts for a response and for the creation of a topic.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CREATED_WITHIN: Duration = Duration::from_secs(3);
 
-/// Kafka as one process sees it.
+/// The Kafka client of one relay process.
 pub struct ScriptedKafka {
     world: Shared,
     process: u32,
     mailbox: Arc<Mailbox>,
 }
 
-/// The requests of a process.
+/// The queue of metadata requests of one relay process.
 pub struct MetadataWorker {
     mailbox: Arc<Mailbox>,
     requests: VecDeque<MetadataRequest>,
-    /// Topics, with the counts that the relay was told.
+    /// The partition count of each topic that the relay was told about.
     known: BTreeMap<usize, u32>,
 }
 
@@ -44,7 +45,7 @@ impl ScriptedKafka {
             MetadataWorker { mailbox: mailbox.clone(), requests: VecDeque::new(), known: BTreeMap::new() };
         let mut state = world.lock();
         state.kafka.metadata_workers.push(metadata_worker);
-        state.kafka.tails.push(Tails::new(mailbox));
+        state.kafka.tails.push(ReadBackWorker::new(mailbox));
         drop(state);
         ScriptedKafka { world: world.clone(), process, mailbox: mailbox.clone() }
     }
@@ -54,7 +55,7 @@ impl Client for ScriptedKafka {
     fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
         let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
         self.world.kafka_work.notify_one();
-        Ok(Box::new(Handle { world: self.world.clone(), number }))
+        Ok(Box::new(ProducerHandle { world: self.world.clone(), number }))
     }
 
     fn request(&self, request: MetadataRequest) {
@@ -73,13 +74,13 @@ impl Client for ScriptedKafka {
     }
 }
 
-/// One producer.
-struct Handle {
+/// The sink's handle to one simulated producer.
+struct ProducerHandle {
     world: Shared,
     number: usize,
 }
 
-impl Produce for Handle {
+impl Produce for ProducerHandle {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         let sent = self.world.lock().take_record(self.number, ticket, record, partition as usize);
         self.world.kafka_work.notify_one();
@@ -100,15 +101,15 @@ impl Produce for Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for ProducerHandle {
     fn drop(&mut self) {
-        // Without an end of its own it goes with its process.
+        // A producer that was not closed ends with its process.
         self.world.lock().end_producer(self.number, false);
     }
 }
 
 impl State {
-    /// librdkafka takes a record, or refuses it at once.
+    /// Queues a record as librdkafka does, or rejects it immediately.
     fn take_record(&mut self, number: usize, ticket: usize, record: &Record, partition: usize) -> Result<(), Code> {
         let odds = self.plan.odds.queue_full;
         let full = self.happens(odds);
@@ -144,15 +145,16 @@ impl State {
         if limit > self.plan.window_messages {
             self.violated(format!("relay {process} has a window of {limit} rows"));
         }
+        self.check_ownership(number, topic, partition);
         let streamed = record.header("origin").is_none();
         if streamed && !self.is_for_letters(topic) {
             self.check_read_back(process as usize, (topic, partition), row);
         }
         let producer = &mut self.kafka.producers[number];
         producer.session = session;
-        let part = producer.parts.entry((topic, partition)).or_insert_with(Part::fresh);
+        let part = producer.parts.entry((topic, partition)).or_insert_with(PartitionQueue::fresh);
         part.made += 1;
-        part.queue.push_back(Message {
+        part.queue.push_back(QueuedRecord {
             number: part.made,
             ticket,
             row,
@@ -168,7 +170,20 @@ impl State {
         Ok(())
     }
 
-    /// Nothing is invented: the record is the one that its row makes. Returns the row and the token.
+    /// No other producer of the process may have records of the partition, unless it has been closed.
+    fn check_ownership(&mut self, number: usize, topic: usize, partition: usize) {
+        let process = self.kafka.producers[number].process;
+        let has_records = |producer: &Producer| {
+            let queue = producer.parts.get(&(topic, partition));
+            queue.is_some_and(|queue| !queue.queue.is_empty() || !queue.out.is_empty())
+        };
+        let mut others = self.kafka.producers.iter().enumerate().filter(|(other, _)| *other != number);
+        if let Some((owner, _)) = others.find(|(_, other)| other.process == process && has_records(other)) {
+            self.violated(format!("producer {number} sends to {topic}-{partition}, which producer {owner} still owns"));
+        }
+    }
+
+    /// Checks that the record is the one that its row produces, and returns the row and the token.
     fn check_record(&mut self, process: u32, topic: usize, record: &Record) -> Option<(usize, Token)> {
         let header = |name: &str| {
             let header = record.headers.iter().find(|header| &*header.name == name)?;
@@ -196,7 +211,7 @@ impl State {
         Some((row, token))
     }
 
-    /// The metadata worker takes its next request.
+    /// Starts the metadata worker's next request.
     fn take_question(&mut self, process: usize, now: Instant) {
         let quick = self.rng.delay(1..=60);
         let calm = self.brokers_answer(now);
@@ -206,7 +221,7 @@ impl State {
             MetadataRequest::Topic(name) => {
                 let topic = self.kafka.topics.iter_mut().find(|topic| *topic.name == **name);
                 let created = topic.map(|topic| {
-                    // Who asks makes the broker create it.
+                    // The request makes the broker create the topic.
                     let appears = || now + self.rng.delay(1..=6_000);
                     *topic.exists_from.get_or_insert_with(appears)
                 });
@@ -215,7 +230,7 @@ impl State {
             }
             MetadataRequest::Cluster | MetadataRequest::Probe(_) => quick,
         };
-        self.kafka.after(takes, Event::Asked(process));
+        self.kafka.after(takes, KafkaEvent::Asked(process));
     }
 
     pub fn answer_question(&mut self, process: usize, now: Instant) {
@@ -275,14 +290,14 @@ impl State {
                 min_insync_replicas: Some(2),
             };
             for producer in &mut self.kafka.producers {
-                // New metadata clear a topic's bad name.
+                // New metadata clears the topic's error.
                 producer.bad_topics.remove(&number);
             }
             Ok((number, info))
         }
     }
 
-    /// The metadata worker has noticed new counts by itself.
+    /// Reports the partition counts that have changed, as the worker's periodic refresh does.
     pub fn refresh_counts(&mut self, process: usize) {
         let now = Instant::now();
         for (number, before) in self.kafka.metadata_workers[process].known.clone() {
@@ -297,7 +312,7 @@ impl State {
     }
 }
 
-/// What librdkafka counts for a record in a batch.
+/// Returns the size that librdkafka counts for a record in a batch.
 fn wire_bytes(record: &Record) -> usize {
     let headers =
         record.headers.iter().map(|header| header.name.len() + header.value.as_ref().map_or(0, |v| v.len()) + 2);

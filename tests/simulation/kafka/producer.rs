@@ -1,5 +1,5 @@
-//! One librdkafka producer, as its source and a real broker show it: a queue for each partition, batches numbered in
-//! sequence, up to five requests to a broker under way, retries in the old order and with the old bounds.
+//! Simulates one librdkafka producer. It has a queue for each partition, numbers its batches in sequence, keeps up to
+//! five requests in flight to each broker, and retries batches in their original order and with their original bounds.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,18 +12,20 @@ use walpost::kafka::mailbox::{FailedReport, Mailbox};
 use walpost::kafka::properties::ProducerKind;
 use walpost::message::router::Record;
 
-use super::Event;
-use super::broker::{Answer, BATCH_BYTES};
+use super::KafkaEvent;
+use super::broker::{BATCH_BYTES, ProduceResponse};
 use crate::log::RowId;
 use crate::world::State;
 
-const IN_FLIGHT_MOST: usize = 5;
-/// A new producer gets its id after half a second: the timer of its first attempt.
+/// The limit of requests on a connection. librdkafka also applies it to the *records* of a partition.
+const IN_FLIGHT_MAX: usize = 5;
+/// A new producer gets its id after half a second, which is the timer of its first attempt.
 const IDENTIFIED_AFTER: u64 = 505;
 
+/// The state of one simulated librdkafka producer.
 pub struct Producer {
     pub process: u32,
-    /// The session of its process that feeds it.
+    /// The session of its process that last sent a record to it.
     pub session: u64,
     pub generation: u32,
     pub kind: ProducerKind,
@@ -32,22 +34,22 @@ pub struct Producer {
     pub epoch: u16,
     /// Every partition must be drained before the new epoch begins.
     pub bumping: bool,
-    /// A fatal error: nothing more is sent.
+    /// After a fatal error, nothing more is sent.
     pub dead: bool,
     pub silent: bool,
     pub ended: bool,
-    /// Its process went without a word.
+    /// Its process was killed.
     pub killed: bool,
-    /// By broker.
-    pub links: Vec<Link>,
-    pub parts: BTreeMap<(usize, usize), Part>,
+    /// The connection to each broker.
+    pub links: Vec<BrokerConnection>,
+    pub parts: BTreeMap<(usize, usize), PartitionQueue>,
     /// Sends to these topics fail at once.
     pub bad_topics: BTreeSet<usize>,
     serve_at: Option<Instant>,
 }
 
 /// A connection to a broker.
-pub struct Link {
+pub struct BrokerConnection {
     pub up: bool,
     pub connecting: bool,
     pub in_flight: usize,
@@ -55,11 +57,11 @@ pub struct Link {
     pub answers_at: Instant,
 }
 
-/// A partition as the producer sees it.
+/// A producer's queue and sequence numbers for one partition.
 #[derive(Default)]
-pub struct Part {
-    pub queue: VecDeque<Message>,
-    /// Requests under way, the oldest first.
+pub struct PartitionQueue {
+    pub queue: VecDeque<QueuedRecord>,
+    /// The requests in flight, with the oldest first.
     pub out: VecDeque<u64>,
     pub not_before: Option<Instant>,
     /// Nothing is sent before all requests have come back.
@@ -73,57 +75,57 @@ pub struct Part {
     pub next_err: u64,
 }
 
-impl Part {
-    pub fn fresh() -> Part {
-        Part { base: 1, ..Part::default() }
+impl PartitionQueue {
+    pub fn fresh() -> PartitionQueue {
+        PartitionQueue { base: 1, ..PartitionQueue::default() }
     }
 }
 
-/// A record in librdkafka's hands.
-pub struct Message {
-    /// Counted from 1 in its partition.
+/// A record that librdkafka has accepted.
+pub struct QueuedRecord {
+    /// The position of the record in its partition, counted from 1.
     pub number: u64,
     pub ticket: usize,
     pub row: RowId,
     pub epoch: u64,
     pub bytes: usize,
     pub record: Record,
-    /// As the log had it, and not from the table.
+    /// Whether the record was streamed rather than read from the parked table.
     pub streamed: bool,
     pub possibly_stored: bool,
-    /// Of the batch that it begins, where that has been sent: it is sent again as it was.
+    /// If the record begins a batch that has been sent, this is the batch's last record. A retry sends the same batch.
     pub batch_ends: Option<u64>,
 }
 
-/// What a broker sees of a record.
+/// The fields of a record that a broker uses.
 #[derive(Clone, Copy, Debug)]
-pub struct Sent {
+pub struct SentRecord {
     pub row: RowId,
     pub bytes: usize,
-    /// Of the token.
+    /// The epoch in the record's token.
     pub epoch: u64,
     pub streamed: bool,
 }
 
 /// A produce request with one batch.
-pub struct Request {
+pub struct ProduceRequest {
     pub producer: usize,
     pub session: u64,
     pub broker: usize,
     pub topic: usize,
     pub partition: usize,
     pub epoch: u16,
-    /// Sequence of the first record.
+    /// The sequence number of the first record.
     pub first: u64,
-    pub records: Vec<Sent>,
-    /// Empty once nobody waits for the answer.
-    pub messages: Vec<Message>,
-    pub answer: Option<Answer>,
-    /// Its connection is gone: an answer reaches nobody.
+    pub records: Vec<SentRecord>,
+    /// This is empty once the producer no longer waits for the response.
+    pub messages: Vec<QueuedRecord>,
+    pub answer: Option<ProduceResponse>,
+    /// The connection has closed, so a response would reach nobody.
     pub abandoned: bool,
-    /// It lies in a broker's socket until then.
+    /// The request stays in the broker's socket until this time.
     pub lies_until: Option<Instant>,
-    /// An answer comes, and librdkafka says nothing of it.
+    /// A response arrives, but librdkafka does not report it.
     pub muted: bool,
 }
 
@@ -131,7 +133,7 @@ impl State {
     pub fn new_producer(&mut self, process: u32, kind: ProducerKind, generation: u32, mailbox: Arc<Mailbox>) -> usize {
         let number = self.kafka.producers.len();
         let now = Instant::now();
-        let link = || Link { up: false, connecting: false, in_flight: 0, arrives_at: now, answers_at: now };
+        let link = || BrokerConnection { up: false, connecting: false, in_flight: 0, arrives_at: now, answers_at: now };
         self.kafka.producers.push(Producer {
             process,
             session: 0,
@@ -152,13 +154,13 @@ impl State {
         });
         self.note(|| format!("relay {process}: producer {number}, {kind:?}"));
         let takes = IDENTIFIED_AFTER + self.rng.within(0..=10);
-        self.kafka.after(Duration::from_millis(takes), Event::Identified(number));
+        self.kafka.after(Duration::from_millis(takes), KafkaEvent::Identified(number));
         number
     }
 
     pub fn identified(&mut self, number: usize, now: Instant) {
         if !self.brokers_answer(now) {
-            return self.kafka.after(Duration::from_millis(500), Event::Identified(number));
+            return self.kafka.after(Duration::from_millis(500), KafkaEvent::Identified(number));
         }
         let producer = &mut self.kafka.producers[number];
         if producer.ended {
@@ -172,13 +174,13 @@ impl State {
         self.wake_producer(number, Duration::ZERO);
     }
 
-    /// The producer looks at its queues after `time` at the latest.
+    /// Makes the producer check its queues after `time` at the latest.
     pub fn wake_producer(&mut self, number: usize, time: Duration) {
         let at = Instant::now() + time;
         let producer = &mut self.kafka.producers[number];
         if producer.serve_at.is_none_or(|before| before > at) {
             producer.serve_at = Some(at);
-            self.kafka.at(at, Event::Serve(number));
+            self.kafka.at(at, KafkaEvent::Serve(number));
         }
     }
 
@@ -192,7 +194,7 @@ impl State {
         }
         if producer.bumping {
             if producer.parts.values().all(|part| part.out.is_empty()) {
-                self.kafka.after(Duration::from_millis(20), Event::Identified(number));
+                self.kafka.after(Duration::from_millis(20), KafkaEvent::Identified(number));
             }
             return;
         }
@@ -210,7 +212,7 @@ impl State {
         if !link.up {
             if !std::mem::replace(&mut link.connecting, true) {
                 let takes = self.rng.delay(1..=200);
-                self.kafka.after(takes, Event::LinkUp(number, broker));
+                self.kafka.after(takes, KafkaEvent::LinkUp(number, broker));
             }
             return;
         }
@@ -235,8 +237,8 @@ impl State {
         }
     }
 
-    /// The next request to a partition, if there may be one more.
-    fn next_batch(&mut self, number: usize, topic: usize, partition: usize, broker: usize) -> Option<Request> {
+    /// Returns the next request to a partition, if the limits allow another one.
+    fn next_batch(&mut self, number: usize, topic: usize, partition: usize, broker: usize) -> Option<ProduceRequest> {
         let wanted = match self.kafka.producers[number].kind {
             ProducerKind::Gapless { batch_size, .. } => batch_size,
             ProducerKind::Isolating => 1_000_000,
@@ -244,15 +246,20 @@ impl State {
         // A batch is often sent before it is full.
         let most = if self.rng.percent(50) { self.rng.within(1..=6) as usize } else { 10_000 };
         let producer = &mut self.kafka.producers[number];
-        if producer.links[broker].in_flight >= IN_FLIGHT_MOST {
+        if producer.links[broker].in_flight >= IN_FLIGHT_MAX {
             return None;
         }
         let part = producer.parts.get_mut(&(topic, partition))?;
+        let requests = part.out.iter().filter_map(|id| self.kafka.requests.get(id));
+        if requests.map(|request| request.records.len()).sum::<usize>() >= IN_FLIGHT_MAX {
+            return None;
+        }
         let base = part.base;
         let front = part.queue.front()?;
-        let (first, ends) = (front.number - base, front.batch_ends);
+        let first = front.number - base;
+        let ends = front.batch_ends;
         let mut bytes = BATCH_BYTES;
-        let mut messages: Vec<Message> = Vec::new();
+        let mut messages: Vec<QueuedRecord> = Vec::new();
         while let Some(message) = part.queue.front() {
             let fits = match ends {
                 Some(ends) => message.number <= ends,
@@ -268,13 +275,13 @@ impl State {
             bytes += message.bytes;
             messages.extend(part.queue.pop_front());
         }
-        let sent = |message: &Message| Sent {
+        let sent = |message: &QueuedRecord| SentRecord {
             row: message.row,
             bytes: message.bytes,
             epoch: message.epoch,
             streamed: message.streamed,
         };
-        Some(Request {
+        Some(ProduceRequest {
             producer: number,
             session: producer.session,
             broker,
@@ -291,20 +298,21 @@ impl State {
         })
     }
 
-    fn dispatch(&mut self, request: Request, now: Instant) {
+    fn dispatch(&mut self, request: ProduceRequest, now: Instant) {
         let delay = self.kafka_delay();
         let number = self.kafka.requests_made;
         self.kafka.requests_made += 1;
         let producer = &mut self.kafka.producers[request.producer];
         let link = &mut producer.links[request.broker];
         link.in_flight += 1;
-        link.arrives_at = link.arrives_at.max(now + delay);
+        // The broker takes up a request only after it has answered the previous one of the connection.
+        link.arrives_at = (link.arrives_at + self.plan.replication_wait).max(now + delay);
         let at = link.arrives_at;
         if let Some(part) = producer.parts.get_mut(&(request.topic, request.partition)) {
             part.out.push_back(number);
         }
         self.kafka.requests.insert(number, request);
-        self.kafka.at(at, Event::Arrives(number));
+        self.kafka.at(at, KafkaEvent::Arrives(number));
     }
 
     pub fn link_up(&mut self, number: usize, broker: usize) {
@@ -317,13 +325,13 @@ impl State {
             let error = Diagnosis::new(format!("broker {broker}: Connection refused"), "");
             producer.mailbox.put(|inbox| inbox.error = Some(error));
             let pause = self.rng.millis(300..=1_500);
-            return self.kafka.after(pause, Event::LinkUp(number, broker));
+            return self.kafka.after(pause, KafkaEvent::LinkUp(number, broker));
         }
         (producer.links[broker].connecting, producer.links[broker].up) = (false, true);
         self.wake_producer(number, Duration::ZERO);
     }
 
-    /// The connection is gone. Of the requests that had not arrived, some may have been in the broker's socket already.
+    /// Breaks a connection. Some requests that had not been served may already be in the broker's socket.
     pub fn break_link(&mut self, number: usize, broker: usize, now: Instant) {
         let link = &mut self.kafka.producers[number].links[broker];
         if !link.up {
@@ -336,9 +344,9 @@ impl State {
         self.wake_producer(number, Duration::from_millis(100));
     }
 
-    /// Nobody waits for the requests to a broker any more: their messages come back, and wait to be sent again.
+    /// Abandons the requests to a broker. Their records return to the queue, to be sent again.
     pub fn abandon(&mut self, number: usize, broker: usize) {
-        let ours = |request: &&mut Request| request.producer == number && request.broker == broker;
+        let ours = |request: &&mut ProduceRequest| request.producer == number && request.broker == broker;
         let lies_until = self.lies_until(number);
         let mut arrives = true;
         let mut gone = Vec::new();
@@ -349,7 +357,7 @@ impl State {
             }
             (request.abandoned, request.lies_until) = (true, lies_until);
             back.push((request.topic, request.partition, std::mem::take(&mut request.messages)));
-            // What is sent on one connection arrives up to some byte.
+            // A connection delivers a prefix of what was sent on it.
             arrives &= request.answer.is_some() || self.rng.percent(60);
             if !arrives || request.answer.is_some() {
                 gone.push(id);
@@ -358,13 +366,14 @@ impl State {
         for id in gone {
             self.kafka.requests.remove(&id);
         }
-        // The newest first, because each is put in front.
+        // The newest batch goes first, because each is put at the front.
         for (topic, partition, messages) in back.into_iter().rev() {
             self.put_back(number, topic, partition, messages, true);
         }
     }
 
-    /// What an ended producer has sent may lie in a broker's socket for a while: shorter than the next holder of the slot waits.
+    /// The requests of an ended producer may stay in a broker's socket, but for less time than the slot's next holder
+    /// waits.
     fn lies_until(&mut self, number: usize) -> Option<Instant> {
         let producer = &self.kafka.producers[number];
         let quick = *self.plan.kafka_delay.end() <= 100;
@@ -375,13 +384,13 @@ impl State {
         Some(Instant::now() + self.rng.millis(0..=most))
     }
 
-    /// Messages of one batch are to be sent again, before everything else.
+    /// Returns the records of one batch to the front of their queue.
     pub fn put_back(
         &mut self,
         number: usize,
         topic: usize,
         partition: usize,
-        mut messages: Vec<Message>,
+        mut messages: Vec<QueuedRecord>,
         possibly: bool,
     ) {
         let requests = &self.kafka.requests;
@@ -399,10 +408,10 @@ impl State {
         }
     }
 
-    /// A report of failure. The record comes back as librdkafka hands it over: without its hash.
-    pub fn report_failure(&mut self, number: usize, message: Message, code: Code, detail: Option<String>) {
+    /// Reports a failure. As in librdkafka, the returned record lacks its partition hash.
+    pub fn report_failure(&mut self, number: usize, message: QueuedRecord, code: Code, detail: Option<String>) {
         let producer = &self.kafka.producers[number];
-        let Message { ticket, possibly_stored, mut record, row, .. } = message;
+        let QueuedRecord { ticket, possibly_stored, mut record, row, .. } = message;
         record.partition_hash = 0;
         let report = FailedReport {
             generation: producer.generation,
@@ -423,22 +432,23 @@ impl State {
         let window = &mut self.relays[producer.process as usize].window;
         window.failed(ticket, code);
         if self.ledger.shelved.contains(&row) {
-            // It was published from the table: there it may stay, when one before it of its queue was refused.
+            // The row was published from the parked table, where it may stay if an earlier one of its queue was
+            // rejected.
             window.elsewhere(row);
         }
         producer.mailbox.put(|inbox| inbox.failed.push(report));
     }
 
-    /// Everything that was not sent comes back.
+    /// Returns all unsent records.
     pub fn purge_queue(&mut self, number: usize) {
         let parts = self.kafka.producers[number].parts.values_mut();
-        let messages: Vec<Message> = parts.flat_map(|part| part.queue.drain(..)).collect();
+        let messages: Vec<QueuedRecord> = parts.flat_map(|part| part.queue.drain(..)).collect();
         for message in messages {
             self.report_failure(number, message, Code::PurgeQueue, None);
         }
     }
 
-    /// The producer ends; with reports where somebody is left to hear them.
+    /// Ends the producer. `reports` is false if its process has died.
     pub fn end_producer(&mut self, number: usize, reports: bool) {
         let producer = &mut self.kafka.producers[number];
         if std::mem::replace(&mut producer.ended, true) {
@@ -458,7 +468,7 @@ impl State {
                 self.report_failure(number, message, Code::PurgeInflight, None);
             }
             let takes = self.rng.millis(1..=500);
-            self.kafka.after(takes, Event::Gone(number));
+            self.kafka.after(takes, KafkaEvent::Gone(number));
         }
     }
 
@@ -468,9 +478,9 @@ impl State {
         producer.mailbox.put(|inbox| inbox.dropped.push(generation));
     }
 
-    /// Requests of a relay that it has heard nothing of.
+    /// Returns the number of a relay's requests that no broker has served yet.
     pub fn under_way(&self, process: u32) -> usize {
-        let open = |request: &&Request| {
+        let open = |request: &&ProduceRequest| {
             let producer = &self.kafka.producers[request.producer];
             producer.process == process && !request.abandoned && request.answer.is_none()
         };

@@ -1,4 +1,5 @@
-//! The ends of partitions, read back: whole, in part, late, or not at all. What is read must be used where it can be.
+//! Simulates the read-back, which can be complete, truncated, late or unsuccessful. It also checks that the relay uses
+//! the result.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -6,29 +7,30 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::tail::{PartitionTail, TailError, TailRequest, TailResponse, TailTruncation};
+use walpost::kafka::read_back::{PartitionTail, TailError, TailRequest, TailResponse, TailTruncation};
 use walpost::units::Lsn;
 
-use super::Event;
+use super::KafkaEvent;
 use crate::log::RowId;
 use crate::world::State;
 
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-/// The reader of one process.
-pub struct Tails {
+/// The read-back requests of one relay process.
+pub struct ReadBackWorker {
     mailbox: Arc<Mailbox>,
     requests: VecDeque<TailRequest>,
-    /// By topic and partition: the newest request, and what a whole answer to it has told, until the first row is fed.
+    /// For each topic and partition, the newest request and the rows that a complete response has reported. The entry
+    /// is removed when the first row is produced.
     told: BTreeMap<(usize, usize), (u64, BTreeSet<RowId>)>,
 }
 
-impl Tails {
-    pub fn new(mailbox: &Arc<Mailbox>) -> Tails {
-        Tails { mailbox: mailbox.clone(), requests: VecDeque::new(), told: BTreeMap::new() }
+impl ReadBackWorker {
+    pub fn new(mailbox: &Arc<Mailbox>) -> ReadBackWorker {
+        ReadBackWorker { mailbox: mailbox.clone(), requests: VecDeque::new(), told: BTreeMap::new() }
     }
 
-    /// A session begins.
+    /// Forgets the responses of the previous session.
     pub fn begin(&mut self) {
         self.told.clear();
     }
@@ -45,7 +47,7 @@ impl State {
         tails.requests.push_back(request);
         if tails.requests.len() == 1 {
             let takes = self.rng.delay(1..=300);
-            self.kafka.after(takes, Event::TailsRead(process));
+            self.kafka.after(takes, KafkaEvent::TailsRead(process));
         }
     }
 
@@ -55,7 +57,8 @@ impl State {
         else {
             return;
         };
-        let (fails, cuts) = (self.plan.odds.tail_fails, self.plan.odds.tail_cut);
+        let fails = self.plan.odds.tail_fails;
+        let cuts = self.plan.odds.tail_cut;
         let number = self.kafka.topics.iter().position(|known| *known.name == *topic);
         let tails = match number {
             Some(number) if self.brokers_answer(now) && !self.happens(fails) => {
@@ -81,12 +84,13 @@ impl State {
         reader.mailbox.put(|inbox| inbox.tails.push(TailResponse { topic, id: asked, tails }));
         if !reader.requests.is_empty() {
             let takes = self.rng.delay(1..=300);
-            self.kafka.after(takes, Event::TailsRead(process));
+            self.kafka.after(takes, KafkaEvent::TailsRead(process));
         }
     }
 
     fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> PartitionTail {
-        let (log, rng) = (&self.log, &mut self.rng);
+        let log = &self.log;
+        let rng = &mut self.rng;
         let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else { return PartitionTail::default() };
         let streamed = partition.records.iter().filter(|(_, streamed)| *streamed).map(|(row, _)| *row);
         let mut rows: Vec<RowId> = streamed.filter(|row| log.rows[*row].commit_lsn >= from).collect();
@@ -106,7 +110,7 @@ impl State {
         PartitionTail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(TailTruncation::Records))
     }
 
-    /// The first row that is fed to a partition must not be one that was read there.
+    /// Checks that the first row produced to a partition is not one that the read-back found there.
     pub fn check_read_back(&mut self, process: usize, at: (usize, usize), row: RowId) {
         let told = self.kafka.tails[process].told.remove(&at);
         if told.is_some_and(|(_, told)| told.contains(&row)) {

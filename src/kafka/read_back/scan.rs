@@ -14,17 +14,17 @@ use super::{IdentityHeaders, PartitionTail, TailError, TailLimits, TailRequest, 
 use crate::kafka::reader::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
-/// The least that a record counts for: librdkafka's overhead.
+/// Each record counts for at least this many bytes, which is librdkafka's overhead.
 const RECORD_BYTES: u64 = 256;
-/// Limits of one assignment.
+/// These two values limit one assignment of the consumer.
 const OFFSETS_AT_ONCE: i64 = 32_768;
 const PARTITIONS_AT_ONCE: usize = 1_000;
-/// A partition with a chunk this long goes first. If there is too much to read, some tails are then complete; an incomplete
-/// one is of little use.
+/// A partition with a chunk this long goes first. If there is too much to read, some tails are then complete; an
+/// incomplete one is of little use.
 const LONG_CHUNK: i64 = 256;
 const CANCELLATION_CHECK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// Topics that are not read by then are retried on their own.
+/// If the brokers send nothing for this long, the unfinished topics of a batch are retried individually.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason of a failed connection arrives separately, and slightly later.
 const CONNECTION_ERROR_TIMEOUT: Duration = Duration::from_millis(300);
@@ -39,9 +39,11 @@ struct TailScan<'a> {
     headers: &'a IdentityHeaders,
     cancelled: &'a dyn Fn() -> bool,
     limits: TailLimits,
+    /// How long the brokers may be silent. Each event moves `until` forward.
+    timeout: Duration,
     until: Instant,
     bytes: u64,
-    /// Records and partition ends received.
+    /// The number of records and partition ends that have been received.
     events: u64,
     indexes: HashMap<&'a [u8], usize>,
     partitions: BTreeMap<PartitionKey, BackwardScan>,
@@ -50,8 +52,9 @@ struct TailScan<'a> {
     problems: HashMap<usize, TopicProblem>,
 }
 
-/// One result for each request; their topics must differ. None means that the topic must be retried on its own, and is never
-/// returned for a single request. Blocks within the time limit.
+/// Returns one result for each request. The topics of the requests must differ. `None` means that the topic must be
+/// retried individually, and is never returned for a single request. This blocks until the read is complete or has
+/// reached a limit.
 pub(super) fn read_tails(
     consumer: &Consumer,
     requests: &[TailRequest],
@@ -59,13 +62,15 @@ pub(super) fn read_tails(
     limits: TailLimits,
     cancelled: &dyn Fn() -> bool,
 ) -> Vec<Option<TailResult>> {
+    let timeout = if requests.len() == 1 { limits.within } else { limits.within.min(BATCH_TIMEOUT) };
     let mut scan = TailScan {
         consumer,
         requests,
         headers,
         cancelled,
         limits,
-        until: Instant::now() + if requests.len() == 1 { limits.within } else { limits.within.min(BATCH_TIMEOUT) },
+        timeout,
+        until: Instant::now() + timeout,
         bytes: 0,
         events: 0,
         indexes: requests.iter().enumerate().map(|(index, request)| (request.topic.as_bytes(), index)).collect(),
@@ -78,7 +83,7 @@ pub(super) fn read_tails(
         if let (Err(problem), [_]) = (scan.read(), requests) {
             scan.problems.entry(0).or_insert(problem);
         }
-        // Stops fetching.
+        // This stops the fetching.
         let _ = consumer.unassign();
     }
     (0..requests.len()).map(|index| scan.result(index)).collect()
@@ -97,7 +102,8 @@ impl TailScan<'_> {
         }
         let filled = ranges.iter().flatten().flatten().filter(|(_, range)| !range.is_empty()).count();
         for (index, ranges) in ranges.into_iter().enumerate() {
-            let (records, confirmed) = (self.limits.records, self.requests[index].confirmed);
+            let records = self.limits.records;
+            let confirmed = self.requests[index].confirmed;
             match ranges {
                 Ok(ranges) => self.partitions.extend(ranges.into_iter().map(|(partition, range)| {
                     ((index, partition), BackwardScan::new(range.start, range.end, filled, records, confirmed))
@@ -112,7 +118,8 @@ impl TailScan<'_> {
         let mut events = EventQueue::of(self.consumer).ok_or(Code::State)?;
         let mut waiting = VecDeque::from_iter(self.partitions.keys().copied());
         loop {
-            let (mut group, mut offsets) = (Vec::new(), 0);
+            let mut group = Vec::new();
+            let mut offsets = 0;
             while let Some(&key) = waiting.front().filter(|_| group.len() < PARTITIONS_AT_ONCE) {
                 if let Some(chunk) = self.partitions[&key].chunk() {
                     if offsets > 0 && offsets + chunk.len() > OFFSETS_AT_ONCE {
@@ -144,7 +151,7 @@ impl TailScan<'_> {
         self.open = group.iter().map(|(key, _)| *key).collect();
         while !self.open.is_empty() {
             let left = self.until - Instant::now();
-            // No event at all does not mean a long tail, but an unreachable broker or a hanging client.
+            // If no event has arrived at all, a broker is unreachable or the client hangs.
             if left.is_zero() && self.events == 0 || (self.cancelled)() {
                 return Err(TopicProblem::new(Code::OperationTimedOut, "no broker answered"));
             }
@@ -160,10 +167,15 @@ impl TailScan<'_> {
         Ok(())
     }
 
+    fn note_progress(&mut self) {
+        self.events += 1;
+        self.until = Instant::now() + self.timeout;
+    }
+
     fn handle(&mut self, event: ConsumerEvent<'_>) -> Result<(), TopicProblem> {
         match event {
             ConsumerEvent::Record { topic, partition, offset, bytes, row } => {
-                self.events += 1;
+                self.note_progress();
                 self.bytes = self.bytes.saturating_add((bytes as u64).max(RECORD_BYTES));
                 if let Some(key) = self.indexes.get(topic).map(|index| (*index, partition))
                     && let Some(scan) = self.partitions.get_mut(&key).filter(|_| self.open.contains(&key))
@@ -176,7 +188,7 @@ impl TailScan<'_> {
                 let key = partition.and_then(|(topic, number)| Some((*self.indexes.get(topic.as_bytes())?, number)));
                 match (code, key) {
                     (Code::PartitionEOF, Some(key)) => {
-                        self.events += 1;
+                        self.note_progress();
                         self.finish_chunk(key);
                     }
                     // An unreachable broker returns or time runs out, and the group coordinator is not needed.
@@ -190,7 +202,8 @@ impl TailScan<'_> {
         Ok(())
     }
 
-    /// It may not be read, or was deleted: librdkafka reports it as missing only once that is certain.
+    /// Gives up a topic that may not be read or was deleted. librdkafka reports a topic as missing only once that is
+    /// certain.
     fn abandon_topic(&mut self, index: usize, code: Code) {
         if code == DENIED {
             self.problems.insert(index, code.into());
@@ -200,7 +213,7 @@ impl TailScan<'_> {
     }
 
     fn finish_chunk(&mut self, key: PartitionKey) {
-        // Sized so that the remaining bytes last for two chunks of average records.
+        // The next chunk is sized so that the remaining bytes last for two chunks of average records.
         let average = (self.bytes / self.events.max(1)).max(RECORD_BYTES);
         let affordable = self.limits.bytes.saturating_sub(self.bytes) / average / 2;
         if self.open.remove(&key) {
@@ -209,9 +222,11 @@ impl TailScan<'_> {
     }
 
     fn result(&mut self, index: usize) -> Option<TailResult> {
-        let (request, alone) = (&self.requests[index], self.requests.len() == 1);
+        let request = &self.requests[index];
+        let alone = self.requests.len() == 1;
         if let Some(TopicProblem { code, text, .. }) = self.problems.remove(&index) {
-            let (topic, within) = (request.topic.clone(), self.limits.within);
+            let topic = request.topic.clone();
+            let within = self.limits.within;
             return alone.then(|| match code {
                 DENIED => Err(TailError::NotAllowed { topic, code }),
                 _ => Err(TailError::NoAnswer { topic, within, reason: self.connection_error().unwrap_or(text) }),

@@ -1,4 +1,4 @@
-//! Each part of the sink on its own, over a client that only records its calls.
+//! Tests each part of the sink separately, with a client that only records its calls.
 
 use std::cell::RefCell;
 
@@ -12,8 +12,8 @@ use super::*;
 use crate::kafka::client::Produce;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::ProducerKind;
+use crate::kafka::read_back::{PartitionTail, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
-use crate::kafka::tail::{PartitionTail, TailRequest, TailResponse};
 use crate::message::router::{Header, Token};
 
 const TOPIC: TopicId = TopicId(0);
@@ -41,7 +41,7 @@ impl Client for Calls {
     }
 }
 
-struct AcceptAll;
+pub(super) struct AcceptAll;
 
 impl Produce for AcceptAll {
     fn send(&self, _: usize, _: &Record, _: u32) -> Result<(), Code> {
@@ -57,7 +57,7 @@ impl Produce for AcceptAll {
     fn close(self: Box<Self>) {}
 }
 
-fn record(lsn: u64) -> Record {
+pub(super) fn record(lsn: u64) -> Record {
     let token = Token { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
     let header = |name: &str, value: String| Header { name: name.into(), value: Some(value.into()) };
     let headers = vec![header("id", "m".to_owned()), header("token", token)];
@@ -70,7 +70,8 @@ fn info(partitions: u32) -> TopicInfo {
 
 #[test]
 fn pending_records_count_one_report_each_and_only_from_their_producer() {
-    let (mut pending, now) = (PendingRecords::default(), Instant::now());
+    let mut pending = PendingRecords::default();
+    let now = Instant::now();
     for (ticket, partition) in [(5, 0), (6, 1), (7, 0)] {
         pending.push(ticket, PendingRecord::new(TOPIC, 0, 1, now));
         pending.on_produced(ticket, partition, 2, now);
@@ -91,8 +92,9 @@ fn pending_records_count_one_report_each_and_only_from_their_producer() {
 
 /// Three records wait for a larger batch, although a delivery has woken their topic.
 fn sink_with_backlog() -> (KafkaSink, Instant) {
-    let (config, mailbox, now) =
-        (Config { read_back: false, ..Config::default() }, Arc::<Mailbox>::default(), Instant::now());
+    let config = Config { read_back: false, ..Config::default() };
+    let mailbox = Arc::<Mailbox>::default();
+    let now = Instant::now();
     let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, mailbox.clone()).unwrap();
     let topic = sink.topics.id(&"t".into());
     sink.topics.on_response(topic, Ok(TopicInfo { max_message_bytes: Some(300_000), ..info(100) }), true, now);
@@ -100,7 +102,7 @@ fn sink_with_backlog() -> (KafkaSink, Instant) {
     sink.send(Ticket(0), record(0), now).unwrap();
     sink.on_lag(10 * SECOND);
     (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), now).unwrap());
-    mailbox.acknowledged(1, 0, 0, || record(0));
+    mailbox.acknowledged(1, 0, 0, None, || record(0));
     sink.turn(now, &mut Vec::new());
     assert!(sink.nothing_in_flight() && sink.needs_turns());
     (sink, now)
@@ -126,30 +128,33 @@ fn a_backlog_is_released_by_time_and_by_whatever_waits_for_it() {
 
 #[test]
 fn producers_send_nothing_beside_an_oversize_record() {
-    let (mut producers, client) = (Producers::default(), Calls::default());
+    let mut producers = Producers::new(8, Instant::now());
+    let client = Calls::default();
     producers.restart(100, &client).unwrap();
     for ticket in [1, 2] {
         let sent = producers.send_oversize(ticket, &record(1), 0, &client).unwrap();
         assert_eq!(sent, SendResult::InFlight { partition: 0, generation: 2 });
-        assert!(!producers.on_oversize_report(ticket, 1) && !producers.have_room(false));
-        assert!(producers.on_oversize_report(ticket, 2) && producers.have_room(false));
+        assert!(!producers.on_oversize_report(ticket, 1) && !producers.accept_records(false));
+        assert!(producers.on_oversize_report(ticket, 2) && producers.accept_records(false));
     }
     assert_eq!(client.producers.take(), [ProducerKind::Gapless { batch_size: 100 }, ProducerKind::Isolating]);
 }
 
 #[test]
 fn producers_isolate_for_a_thousand_deliveries() {
-    let mut producers = Producers::default();
+    let mut producers = Producers::new(8, Instant::now());
     producers.set_isolation(true);
     producers.restart(100, &Calls::default()).unwrap();
-    assert!(producers.survives_poison() && producers.have_room(true) && !producers.have_room(false));
+    assert!(producers.survives_poison() && producers.accept_records(true) && !producers.accept_records(false));
     assert_eq!(Vec::from_iter((1..2_000).filter(|_| producers.delivery_ends_isolation())), [1_000]);
     assert!(!producers.survives_poison());
 }
 
 #[test]
 fn topics_change_a_partition_count_only_when_idle() {
-    let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
+    let mut topics = Topics::new(&Config::default());
+    let client = Calls::default();
+    let now = Instant::now();
     let id = topics.id(&"t".into());
     assert_eq!(topics.ready(id, false, now, &client), Err(TopicUnavailable::NotReady));
     assert!(topics.has_unresolved());
@@ -163,7 +168,9 @@ fn topics_change_a_partition_count_only_when_idle() {
 
 #[test]
 fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
-    let (mut topics, client, now) = (Topics::new(&Config::default()), Calls::default(), Instant::now());
+    let mut topics = Topics::new(&Config::default());
+    let client = Calls::default();
+    let now = Instant::now();
     topics.block(&"t".into(), Code::TopicAuthorizationFailed.into(), now);
     for (at, requests) in [(now, 0), (now + SECOND, 1), (now + 2 * SECOND, 0)] {
         assert_eq!(topics.ready(TOPIC, true, at, &client), Err(TopicUnavailable::NotReady));
@@ -180,7 +187,8 @@ fn topics_retry_after_a_backoff_and_stay_blocked_until_a_delivery() {
 
 #[test]
 fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
-    let (mut deduplication, client) = (Deduplication::new(&Config::default()), Calls::default());
+    let mut deduplication = Deduplication::new(&Config::default());
+    let client = Calls::default();
     for _ in 0..2 {
         deduplication.begin(Lsn(1));
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
@@ -197,13 +205,43 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
 #[test]
 fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
     let start = Instant::now();
-    let (mut watch, at) = (BrokerWatch::new(start), |seconds: u32| start + seconds * SECOND);
+    let mut watch = BrokerWatch::new(start);
+    let at = |seconds: u32| start + seconds * SECOND;
     assert_eq!([2, 4, 20].map(|now| watch.start_probe(start, at(now))), [false, true, false]);
     watch.finish_probe(None, at(20));
     assert_eq!([24, 25].map(|now| watch.start_probe(start, at(now))), [false, true]);
-    assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(at(now)).is_some()), [false, true, false, true]);
+    assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(None, at(now)).is_some()), [false, true, false, true]);
     watch.on_delivery(at(30));
     assert!(watch.is_connected(false, at(35)));
     watch.on_errors(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), false);
     assert!(!watch.is_connected(false, at(35)) && watch.is_connected(true, at(35)));
+}
+
+#[test]
+fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
+    let start = Instant::now();
+    let mut watch = BrokerWatch::new(start);
+    let now = start + 11 * SECOND;
+    watch.on_delivery(now);
+    assert_eq!(watch.take_stall(Some(now), now), None);
+    assert_eq!(watch.take_stall(Some(start), now), Some(11 * SECOND));
+}
+
+#[test]
+fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
+    let config = Config { read_back: false, ..Config::default() };
+    let mut sink = KafkaSink::over(Box::new(Calls::default()), &config, Arc::default()).unwrap();
+    let now = Instant::now();
+    let topic = sink.topics.id(&"t".into());
+    let of_one_key = || Record { partition_hash: 2, ..record(1) };
+    sink.topics.on_response(topic, Ok(info(2)), true, now);
+    sink.send(Ticket(0), of_one_key(), now).unwrap();
+    sink.send(Ticket(1), of_one_key(), now).unwrap();
+    let report = DeliveredReport { generation: 1, ticket: 0, offset: 0, broker: None, at: now };
+    sink.on_delivered(report, now, &mut Vec::new());
+    sink.topics.on_response(topic, Ok(info(3)), true, now);
+    sink.send(Ticket(2), of_one_key(), now).unwrap();
+    sink.turn(now, &mut Vec::new());
+    let in_flight = Vec::from_iter(sink.pending.in_flight().map(|(ticket, entry)| (ticket, entry.partition)));
+    assert_eq!(in_flight, [(1, 2)]);
 }

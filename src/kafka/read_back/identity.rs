@@ -1,5 +1,5 @@
-//! Recognises walpost's streamed records: exactly one valid token, a message id, and no origin header, because
-//! republished rows are not in commit order. Pure.
+//! Recognizes walpost's streamed records. They have exactly one valid token, a message id, and no origin header,
+//! because republished rows are not in commit order. This module does no I/O.
 
 use crate::config::Headers;
 use crate::message::router::Token;
@@ -10,7 +10,7 @@ use crate::units::Lsn;
 pub struct IdentityHeaders {
     id: String,
     token: String,
-    /// Marks republished rows. Empty if switched off.
+    /// The header that marks republished rows. It is empty if that header is disabled.
     origin: String,
 }
 
@@ -22,7 +22,7 @@ pub struct RowIdentity<'a> {
 }
 
 impl IdentityHeaders {
-    /// The error is the header that is switched off: `id` or `token`.
+    /// The error names the header that is disabled, `id` or `token`.
     pub fn of(headers: &Headers) -> Result<IdentityHeaders, &'static str> {
         for (setting, name) in [("id", &headers.id), ("token", &headers.token)] {
             if name.is_empty() {
@@ -32,14 +32,16 @@ impl IdentityHeaders {
         Ok(IdentityHeaders { id: headers.id.clone(), token: headers.token.clone(), origin: headers.origin.clone() })
     }
 
-    /// None for a republished row or another producer's record, whose header names may be any bytes.
+    /// Returns `None` for a republished row, or for another producer's record, whose header names may be any bytes.
     pub fn identify<'a>(&self, headers: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Option<RowIdentity<'a>> {
-        let (mut id, mut token) = (None, None);
+        let mut id = None;
+        let mut token = None;
         for (name, value) in headers {
             if name == self.origin.as_bytes() && !self.origin.is_empty() {
                 return None;
             }
-            // walpost writes the id first, and neither of them as null. `headers.columns` may repeat the name of the id.
+            // walpost writes the id first, and neither of them as null. `headers.columns` may repeat the name of the
+            // id.
             if name == self.id.as_bytes() && id.is_none() {
                 id = Some(value?);
             } else if name == self.token.as_bytes() && token.replace(value?).is_some() {
@@ -74,8 +76,9 @@ mod tests {
     }
 
     #[test]
-    fn whatever_else_there_is_is_passed_over() {
-        let (id, token) = (("id", Some("m1")), ("token", Some(TOKEN)));
+    fn all_other_records_are_skipped() {
+        let id = ("id", Some("m1"));
+        let token = ("token", Some(TOKEN));
         let others: &[&[(&str, Option<&str>)]] = &[
             &[],
             &[id],
@@ -118,7 +121,7 @@ mod tests {
         #[test]
         fn no_bytes_make_it_panic(
             headers in proptest::collection::vec(
-                (prop_oneof![Just(b"id".to_vec()), Just(b"token".to_vec()), proptest::collection::vec(any::<u8>(), 0..9)],
+                (prop_oneof![Just(b"id".to_vec()), Just(b"token".to_vec()), any::<Vec<u8>>()],
                  proptest::option::of(proptest::collection::vec(any::<u8>(), 0..60))),
                 0..5,
             ),

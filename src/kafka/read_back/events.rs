@@ -14,20 +14,22 @@ use super::identity::{IdentityHeaders, RowIdentity};
 use crate::kafka::ffi::{self, OwnedPointer};
 use crate::kafka::reader::Consumer;
 
+/// A record or an error that a consumer has received.
 pub enum ConsumerEvent<'e> {
     Record { topic: &'e [u8], partition: i32, offset: i64, bytes: usize, row: Option<RowIdentity<'e>> },
     Error { code: Code, partition: Option<(String, i32)> },
 }
 
+/// The queue through which a consumer receives its records and errors.
 pub struct EventQueue<'c> {
-    /// Owns what the last [`ConsumerEvent`] borrows.
+    /// This owns the memory that the last [`ConsumerEvent`] borrows.
     current: Option<OwnedPointer<native::rd_kafka_event_t>>,
     queue: OwnedPointer<native::rd_kafka_queue_t>,
     consumer: &'c Consumer,
 }
 
 impl<'c> EventQueue<'c> {
-    /// None if the consumer is closing.
+    /// Returns `None` if the consumer is closing.
     pub fn of(consumer: &'c Consumer) -> Option<EventQueue<'c>> {
         // SAFETY: the client is alive for 'c, and we own the returned reference.
         let queue = unsafe { native::rd_kafka_queue_get_consumer(consumer.client().native_ptr()) };
@@ -37,8 +39,8 @@ impl<'c> EventQueue<'c> {
 
     /// Also passes log lines and errors to the consumer's context.
     pub fn poll(&mut self, timeout: Duration, names: &IdentityHeaders) -> Option<ConsumerEvent<'_>> {
-        // SAFETY: each accessor matches the event's type. What they return belongs to the event, which lives until the next
-        // call; only the partition of an error is a copy that we own.
+        // SAFETY: each accessor matches the event's type. What they return belongs to the event, which lives until the
+        // next call; only the partition of an error is a copy that we own.
         unsafe {
             let event = self.current.insert(self.queue.poll(timeout)?).ptr();
             match native::rd_kafka_event_type(event) {
@@ -61,9 +63,11 @@ impl<'c> EventQueue<'c> {
                     Some(ConsumerEvent::Error { code, partition })
                 }
                 native::RD_KAFKA_EVENT_LOG => {
-                    let (mut facility, mut line) = (ptr::null(), ptr::null());
+                    let mut facility = ptr::null();
+                    let mut line = ptr::null();
                     native::rd_kafka_event_log(event, &mut facility, &mut line, &mut 0);
-                    let (facility, line) = (ffi::string(facility)?, ffi::string(line)?);
+                    let facility = ffi::string(facility)?;
+                    let line = ffi::string(line)?;
                     self.consumer.context().log(RDKafkaLogLevel::Debug, facility.trim(), line.trim());
                     None
                 }

@@ -1,33 +1,35 @@
-//! Plans the read of one partition: chunks of offsets, each earlier and larger than the last, each read forwards. Pure.
+//! Plans the read of one partition as chunks of offsets. Each chunk is earlier and larger than the last, and is read
+//! forwards. This module does no I/O.
 //!
-//! Reading ends with the chunk whose *first* walpost record is below the confirmed LSN. One relay writes a partition in commit
-//! order, so nothing before that record matters. The chunk's lowest LSN would not work: an outdated process may append a few
-//! old records at the very end, which would hide everything before them.
+//! Reading ends with the chunk whose *first* walpost record is below the confirmed LSN. One relay writes a partition in
+//! commit order, so nothing before that record matters. The chunk's lowest LSN would not work: an outdated process may
+//! append a few old records at the very end, which would hide everything before them.
 
-use crate::kafka::tail::identity::RowIdentity;
-use crate::kafka::tail::{PartitionTail, TailTruncation, digest};
+use crate::kafka::read_back::identity::RowIdentity;
+use crate::kafka::read_back::{PartitionTail, TailTruncation, digest};
 use crate::units::Lsn;
 
-/// Of the first chunk, for a few partitions. Most tails are short, and the first response shows how large records are.
+/// The length of the first chunk if there are few partitions. Most tails are short, and the first response shows how
+/// large the records are.
 const FIRST_CHUNK: i64 = 32;
-/// Of the first chunks of all partitions together.
+/// The total length of the first chunks of all partitions.
 const FIRST_CHUNKS: i64 = 16_384;
-/// A later chunk is this many times as long as the one before it. What was read already is read again where it is in the same
-/// fetch response, so the factor bounds the waste to a third.
+/// A later chunk is this many times as long as the one before it. What was read already is read again where it is in
+/// the same fetch response, so the factor bounds the waste to a third.
 const GROWTH: i64 = 4;
 
-/// The reading of one partition, and what was found.
+/// The progress of reading one partition backwards, and the records that were found.
 #[derive(Debug)]
 pub struct BackwardScan {
-    /// The log's start.
+    /// The first offset of the partition.
     low: i64,
     /// The current chunk is `from..until`.
     from: i64,
     until: i64,
     confirmed: Lsn,
-    /// Records that may still be read.
+    /// The number of records that may still be read.
     allowed: u64,
-    /// The commit LSN of the chunk's first own record.
+    /// The commit LSN of the first record in the chunk that walpost wrote.
     oldest: Option<Lsn>,
     known: Vec<u128>,
     state: ScanState,
@@ -40,7 +42,7 @@ enum ScanState {
     Truncated(TailTruncation),
 }
 
-/// Offsets to be read, the second excluded.
+/// A range of offsets to read, which excludes `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OffsetChunk {
     pub from: i64,
@@ -53,7 +55,7 @@ impl OffsetChunk {
     }
 }
 
-/// What a record means for its chunk.
+/// Whether a chunk has more records after the latest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanProgress {
     More,
@@ -62,7 +64,8 @@ pub enum ScanProgress {
 }
 
 impl BackwardScan {
-    /// A partition with offsets from `low` until before `high`, one of `partitions` that are read together.
+    /// Starts the scan of a partition with the offsets `low..high`. `partitions` is the number of partitions that are
+    /// read together.
     pub fn new(low: i64, high: i64, partitions: usize, records_max: u64, confirmed: Lsn) -> BackwardScan {
         let share = FIRST_CHUNKS / i64::try_from(partitions).unwrap_or(i64::MAX).max(1);
         let from = high.saturating_sub(share.clamp(1, FIRST_CHUNK)).max(low);
@@ -70,18 +73,18 @@ impl BackwardScan {
         BackwardScan { low, from, until: high, confirmed, allowed: records_max, oldest: None, known: Vec::new(), state }
     }
 
-    /// None when the read is finished.
+    /// Returns `None` when the read is finished.
     pub fn chunk(&self) -> Option<OffsetChunk> {
         (self.state == ScanState::Reading).then_some(OffsetChunk { from: self.from, until: self.until })
     }
 
-    /// A record of the partition, after the ones with smaller offsets.
+    /// Processes a record. Records must arrive in offset order.
     pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> ScanProgress {
         if self.state != ScanState::Reading {
             return ScanProgress::Complete;
         }
         if offset < self.from {
-            // The log ended before the requested offset, so it is not the one whose end was looked up.
+            // The partition ended before the requested offset, so it has been replaced since its end was looked up.
             self.replaced();
             return ScanProgress::Complete;
         }
@@ -98,7 +101,7 @@ impl BackwardScan {
         if offset >= self.until.saturating_sub(1) { ScanProgress::Complete } else { ScanProgress::More }
     }
 
-    /// The whole chunk was seen. `affordable`: records that the next one should hold at most.
+    /// Plans the next chunk after the current one is complete. `affordable` is the most records that it should have.
     pub fn next_chunk(&mut self, affordable: u64) {
         if self.state != ScanState::Reading {
             return;
@@ -123,7 +126,7 @@ impl BackwardScan {
         }
     }
 
-    /// Discards what was read: it is deleted, or may belong to another log.
+    /// Discards what was read, because the partition has been deleted or replaced.
     pub fn replaced(&mut self) {
         self.known.clear();
         self.state = ScanState::Truncated(TailTruncation::Replaced);
@@ -148,7 +151,7 @@ mod tests {
 
     const ALL: u64 = u64::MAX;
 
-    /// A partition: offsets that ascend with gaps, each with the commit LSN of an own record or None.
+    /// The records of a partition. The offsets ascend with gaps, and walpost's records have a commit LSN.
     type Log = Vec<(i64, Option<u64>)>;
 
     fn id(offset: i64) -> String {
@@ -297,14 +300,16 @@ mod tests {
     proptest! {
         #[test]
         fn a_partition_in_the_order_of_commit_is_known_whole(
-            mut log in log(), confirmed in 0..1_000u64, gap in 0..50i64, partitions in 1..20_000usize, affordable in 0..99u64,
+            mut log in log(), confirmed in 0..1_000u64, gap in 0..50i64,
+            partitions in 1..20_000usize, affordable in 0..99u64,
         ) {
             let mut ordered: Vec<u64> = log.iter().filter_map(|(_, lsn)| *lsn).collect();
             ordered.sort_unstable();
             let mut ordered = ordered.into_iter();
             log.iter_mut().filter(|(_, lsn)| lsn.is_some()).for_each(|(_, lsn)| *lsn = ordered.next());
             let high = log.last().map_or(0, |(offset, _)| offset + 1) + gap;
-            let (tail, _) = read(&log, 0, high, BackwardScan::new(0, high, partitions, ALL, Lsn(confirmed)), affordable);
+            let scan = BackwardScan::new(0, high, partitions, ALL, Lsn(confirmed));
+            let (tail, _) = read(&log, 0, high, scan, affordable);
             let wanted = log.iter().filter(|(_, lsn)| lsn.is_some_and(|lsn| lsn >= confirmed));
             prop_assert_eq!(held(&log, &tail), wanted.map(|(offset, _)| *offset).collect::<Vec<_>>());
             prop_assert_eq!(tail.truncation(), None);

@@ -1,9 +1,9 @@
 //! Reads the ends of partitions, so that a session can skip rows that an earlier one delivered but did not confirm.
 //!
-//! Each partition is read backwards in growing chunks, until walpost's oldest record in a chunk is below the confirmed LSN.
-//! LSNs in a partition need not ascend: a failover or a restore starts another history, and a frozen process may append old
-//! records late. Reading then stops too early, and the [`PartitionTail`] lacks a record, or too late, which only costs time. **The
-//! worst case is a duplicate, never a lost row**: a tail contains only what was read.
+//! Each partition is read backwards in growing chunks, until walpost's oldest record in a chunk is below the confirmed
+//! LSN. LSNs in a partition need not ascend: a failover or a restore starts another history, and a frozen process may
+//! append old records late. Reading then stops too early, and the [`PartitionTail`] lacks a record, or too late, which
+//! only costs time. **The worst case is a duplicate, never a lost row**: a tail contains only what was read.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,20 +33,20 @@ pub(crate) use identity::IdentityHeaders;
 
 /// A session requests its tails in the first seconds; afterwards the consumer is not needed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// For all partitions of a topic together.
+/// The read-back of a topic ends if the brokers send nothing for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit is twice the window: one partition may hold all of it, and its retries. These minimums keep a small window from
-/// ending the search among the records of other producers.
+/// The limit is twice the window: one partition may hold all of it, and its retries. These minimums keep a small window
+/// from ending the search among the records of other producers.
 const RECORDS_MIN: u64 = 10_000;
 const BYTES_MIN: u64 = 64 << 20;
 
 /// walpost's streamed records at the end of a partition, from the confirmed LSN on.
 ///
-/// It keeps 16 bytes per record: half of the SHA-256 of commit LSN and message id. The chance of a false match between a
-/// million rows and a million records is below 10^-26, and collisions cannot be constructed.
+/// It keeps 16 bytes per record: half of the SHA-256 of commit LSN and message id. The chance of a false match between
+/// a million rows and a million records is below 10^-26, and collisions cannot be constructed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionTail {
-    /// Sorted and distinct.
+    /// The digests, sorted and without duplicates.
     known: Box<[u128]>,
     truncation: Option<TailTruncation>,
 }
@@ -58,8 +58,9 @@ pub enum TailTruncation {
     Records,
     /// The topic's byte limit was reached.
     Bytes,
+    /// The brokers stopped responding.
     Time,
-    /// The log was truncated or replaced during the read. Such a tail is empty.
+    /// The partition was truncated or replaced during the read. Such a tail is empty.
     Replaced,
 }
 
@@ -70,7 +71,7 @@ impl PartitionTail {
         PartitionTail { known: known.into_boxed_slice(), truncation }
     }
 
-    /// From message ids and commit LSNs.
+    /// Creates a tail from message ids and commit LSNs.
     #[cfg(any(test, feature = "simulation"))]
     pub fn of<'a>(
         records: impl IntoIterator<Item = (&'a [u8], Lsn)>,
@@ -105,7 +106,7 @@ fn digest(message_id: &[u8], commit_lsn: Lsn) -> u128 {
     sha.finish().iter().take(16).fold(0, |digest, byte| digest << 8 | u128::from(*byte))
 }
 
-/// Only worth a warning: rows may be duplicated.
+/// Why a topic could not be read back. This only causes a warning, because the worst result is a duplicate.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TailError {
     #[error("records cannot be identified: headers.{0} is switched off")]
@@ -121,24 +122,19 @@ pub enum TailError {
     Client(KafkaError),
 }
 
-impl TailError {
-    /// Whether it persists until a setting or a right is changed.
-    pub fn is_permanent(&self) -> bool {
-        !matches!(self, TailError::NoAnswer { .. })
-    }
-}
-
 /// A tail for each requested partition; an empty one if the partition does not exist.
 pub type TailResult = Result<Vec<(u32, PartitionTail)>, TailError>;
 
+/// A request to read the ends of some partitions of a topic, back to the confirmed position.
 pub struct TailRequest {
     pub topic: Arc<str>,
     pub partitions: Vec<u32>,
     pub confirmed: Lsn,
-    /// Returned in the response.
+    /// The response carries the same id.
     pub id: u64,
 }
 
+/// The response to a [`TailRequest`].
 #[derive(Debug)]
 pub struct TailResponse {
     pub topic: Arc<str>,
@@ -148,9 +144,10 @@ pub struct TailResponse {
 
 #[derive(Clone, Copy, Debug)]
 struct TailLimits {
-    /// Per partition.
+    /// The limit for each partition.
     records: u64,
-    /// In total. A record counts as at least 256 bytes, so the digests take at most a sixteenth of this.
+    /// The limit for all partitions. A record counts as at least 256 bytes, so the digests take at most a sixteenth of
+    /// this.
     bytes: u64,
     within: Duration,
 }
@@ -167,7 +164,8 @@ impl TailReader {
     }
 
     fn start_with(config: &Config, mailbox: Arc<Mailbox>, limits: TailLimits) -> KafkaResult<TailReader> {
-        let (settings, headers) = (properties::tail(config), IdentityHeaders::of(&config.headers));
+        let settings = properties::tail(config);
+        let headers = IdentityHeaders::of(&config.headers);
         settings.create_native_config()?;
         let credentials = Credentials::of(config)?;
         Worker::spawn("kafka-tails", move |requests| {
@@ -183,7 +181,7 @@ struct TailWorker {
     headers: Result<IdentityHeaders, &'static str>,
     limits: TailLimits,
     mailbox: Arc<Mailbox>,
-    /// Created on demand.
+    /// The consumer is created on demand.
     consumer: Option<LoggedIn<Consumer>>,
 }
 
@@ -210,7 +208,9 @@ impl TailWorker {
         let tails = results.iter().flatten().flatten().flatten();
         let known: usize = tails.clone().map(|(_, tail)| tail.len()).sum();
         let cut = tails.filter(|(_, tail)| tail.truncation.is_some()).count();
-        let (topics, mut responses, mut retries) = (batch.len(), Vec::new(), Vec::new());
+        let topics = batch.len();
+        let mut responses = Vec::new();
+        let mut retries = Vec::new();
         for (request, result) in batch.into_iter().zip(results) {
             match result.map(|tails| tails.inspect_err(|error| tracing::debug!(%error, "no tails"))) {
                 Some(tails) => responses.push(TailResponse { topic: request.topic, id: request.id, tails }),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn where_a_header_is_switched_off_the_answer_says_which() {
+    fn the_error_names_a_disabled_header() {
         let mut config = Config::default();
         config.headers.token = String::new();
         let mailbox = Arc::new(Mailbox::default());
@@ -272,14 +272,18 @@ mod tests {
         let answer = scripted_tests::answer(&mailbox);
         assert_eq!((&*answer.topic, answer.id), ("orders", 7));
         let error = answer.tails.expect_err("no tails");
-        assert!(error.to_string().contains("headers.token") && error.is_permanent(), "{error}");
+        assert!(error.to_string().contains("headers.token"), "{error}");
+    }
+
+    fn row() -> impl Strategy<Value = (Vec<u8>, u64)> {
+        (proptest::collection::vec(any::<u8>(), 0..40), any::<u64>())
     }
 
     proptest! {
         #[test]
-        fn what_was_seen_is_found_again_and_nothing_else(
-            seen in proptest::collection::hash_set((proptest::collection::vec(any::<u8>(), 0..40), any::<u64>()), 0..200),
-            others in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 0..40), any::<u64>()), 0..50),
+        fn a_tail_contains_exactly_the_records_that_were_read(
+            seen in proptest::collection::hash_set(row(), 0..200),
+            others in proptest::collection::vec(row(), 0..50),
         ) {
             let tail = PartitionTail::new(seen.iter().map(|(id, lsn)| digest(id, Lsn(*lsn))).collect(), None);
             prop_assert_eq!(tail.len(), seen.len());

@@ -1,5 +1,5 @@
-//! The offset ranges of partitions: one metadata request for all topics, and up to two offset requests to each leader. A
-//! partition that never had a record needs only one.
+//! Looks up the offset ranges of partitions, with one metadata request for all topics and up to two offset requests to
+//! each leader. A partition that never had a record needs only one.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,12 +18,12 @@ use crate::kafka::refusal::{TopicProblem, is_missing};
 /// librdkafka searches the whole list for each partition.
 const PARTITIONS_PER_REQUEST: usize = 500;
 
-/// For those of a topic's requested partitions that exist.
+/// The offset range of each requested partition of a topic that exists.
 pub type OffsetRanges = Result<Vec<(i32, Range<i64>)>, TopicProblem>;
 
 type Offsets<'a> = HashMap<(&'a str, i32), Result<i64, TopicProblem>>;
 
-/// One result for each request.
+/// Returns one result for each request.
 pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> Vec<OffsetRanges> {
     let only = if let [request] = requests { Some(&*request.topic) } else { None };
     let metadata = match consumer.fetch_metadata(only, until - Instant::now()) {
@@ -48,7 +48,7 @@ pub fn ranges(consumer: &Consumer, requests: &[TailRequest], until: Instant) -> 
     existing.into_iter().map(|partitions| partitions?.into_iter().map(range).collect()).collect()
 }
 
-/// Has an entry for each of the partitions.
+/// Returns an entry for each of the partitions.
 fn fetch<'a>(consumer: &Consumer, partitions: &[(&'a str, i32)], which: Offset, until: Instant) -> Offsets<'a> {
     let mut offsets = HashMap::new();
     for chunk in partitions.chunks(PARTITIONS_PER_REQUEST) {

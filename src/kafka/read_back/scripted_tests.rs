@@ -1,5 +1,5 @@
-//! The reader against librdkafka's mock cluster: the plain cases, the limits, and what a broker is not easily made to do.
-//! What is promised is tested on a real one.
+//! Tests the read-back against librdkafka's mock cluster: ordinary cases, the limits, and faults that are hard to cause
+//! on a real broker. The end-to-end tests check the guarantees on a real one.
 
 use std::ffi::CString;
 use std::thread;
@@ -17,24 +17,26 @@ use crate::message::router::Token;
 
 const WITHIN: Duration = Duration::from_secs(20);
 
-struct Script {
+/// A mock broker with a producer that fills its topics.
+struct ReadBackFixture {
     broker: MockBroker,
     config: Config,
     producer: BaseProducer,
     mailbox: Arc<Mailbox>,
 }
 
-impl Script {
-    fn new() -> Script {
+impl ReadBackFixture {
+    fn new() -> ReadBackFixture {
         let broker = MockBroker::start().expect("a mock cluster");
         let mut config = Config::default();
         config.kafka.brokers = Some(broker.brokers());
         let mut client = ClientConfig::new();
         let producer = client.set("bootstrap.servers", broker.brokers()).create().expect("a producer");
-        Script { broker, config, producer, mailbox: Arc::default() }
+        ReadBackFixture { broker, config, producer, mailbox: Arc::default() }
     }
 
-    /// Appends `count` records, the first with commit LSN `from` and each with one more; None: of another writer.
+    /// Appends `count` records whose commit LSNs count up from `from`. Without `from`, they look like another
+    /// producer's records.
     fn append(&self, topic: &str, partition: i32, from: Option<u64>, count: u64, value: &str) {
         for number in 0..count {
             let lsn = from.map(|from| from + number);
@@ -74,7 +76,7 @@ fn id(lsn: u64) -> String {
     format!("message-{lsn}")
 }
 
-/// The LSNs below `below` whose records the tail holds.
+/// Returns the LSNs below `below` whose records the tail contains.
 fn held(tail: &PartitionTail, below: u64) -> Vec<u64> {
     (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
 }
@@ -87,7 +89,9 @@ pub fn answer(mailbox: &Mailbox) -> TailResponse {
 }
 
 fn answers(mailbox: &Mailbox, count: usize) -> Vec<TailResponse> {
-    let (mut inbox, mut answers, until) = (Inbox::default(), Vec::new(), Instant::now() + WITHIN);
+    let mut inbox = Inbox::default();
+    let mut answers = Vec::new();
+    let until = Instant::now() + WITHIN;
     while answers.len() < count {
         assert!(Instant::now() < until, "{} of {count} answers within {WITHIN:?}", answers.len());
         mailbox.take(&mut inbox);
@@ -99,49 +103,49 @@ fn answers(mailbox: &Mailbox, count: usize) -> Vec<TailResponse> {
 
 #[test]
 fn own_records_from_the_confirmed_lsn_on_are_known_and_no_others() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 1_000, "x");
-    script.append("orders", 0, None, 300, "x");
-    script.append("orders", 0, Some(1_000), 5, "x");
-    script.append("orders", 2, Some(0), 3, "x");
-    let reader = script.reader(None);
-    let tails = script.tails(&reader, "orders", &[2, 0, 1, 99], 400);
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 1_000, "x");
+    fixture.append("orders", 0, None, 300, "x");
+    fixture.append("orders", 0, Some(1_000), 5, "x");
+    fixture.append("orders", 2, Some(0), 3, "x");
+    let reader = fixture.reader(None);
+    let tails = fixture.tails(&reader, "orders", &[2, 0, 1, 99], 400);
     assert_eq!(Vec::from_iter(tails.iter().map(|(partition, _)| *partition)), [2, 0, 1, 99]);
     assert_eq!(held(&tails[1].1, 2_000), Vec::from_iter(400..1_005));
     assert!([0, 2, 3].iter().all(|index| tails[*index].1 == PartitionTail::default()), "{tails:?}");
     // The client is used again.
-    let tails = script.tails(&reader, "orders", &[2], 1);
+    let tails = fixture.tails(&reader, "orders", &[2], 1);
     assert_eq!(held(&tails[0].1, 10), [1, 2]);
 }
 
 #[test]
-fn a_missing_topic_is_answered_at_once_and_not_made() {
-    let script = Script::new();
+fn a_missing_topic_is_answered_immediately_and_not_created() {
+    let fixture = ReadBackFixture::new();
     // With this limit, an answer that waited for it would not come during the test.
-    let reader = script.reader(Some(TailLimits { within: Duration::from_secs(3600), ..LIMITS }));
+    let reader = fixture.reader(Some(TailLimits { within: Duration::from_secs(3600), ..LIMITS }));
     assert_eq!(
-        script.tails(&reader, "nowhere", &[0, 1], 1),
+        fixture.tails(&reader, "nowhere", &[0, 1], 1),
         [(0, PartitionTail::default()), (1, PartitionTail::default())]
     );
-    assert_eq!(script.tails(&reader, "nowhere", &[], 1), []);
+    assert_eq!(fixture.tails(&reader, "nowhere", &[], 1), []);
 }
 
 #[test]
-fn an_answer_carries_the_number_of_its_ask() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 3, "x");
-    let reader = script.reader(None);
+fn a_response_carries_the_id_of_its_request() {
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 3, "x");
+    let reader = fixture.reader(None);
     for asked in [5, 9] {
         reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(0), id: asked });
-        assert_eq!(answer(&script.mailbox).id, asked);
+        assert_eq!(answer(&fixture.mailbox).id, asked);
     }
 }
 
-/// What a client tells of topics that are read together: the LSNs below 10,000 whose records are there, for each partition.
-fn together(script: &Script, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
+/// Reads the topics together, and returns for each partition the LSNs below 10,000 that were found.
+fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
-        properties::tail(&script.config).create_with_context(QuietContext::default()).expect("a client");
-    let names = IdentityHeaders::of(&script.config.headers).expect("both headers are on");
+        properties::tail(&fixture.config).create_with_context(QuietContext::default()).expect("a client");
+    let names = IdentityHeaders::of(&fixture.config.headers).expect("both headers are on");
     let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
         topic: (*topic).into(),
         partitions: partitions.to_vec(),
@@ -155,15 +159,15 @@ fn together(script: &Script, requests: &[(&str, &[u32])], limits: TailLimits) ->
 
 #[test]
 fn topics_that_are_read_together_are_told_apart() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 5, "x");
-    script.append("orders", 1, Some(5_000), 2_000, "x");
-    script.append("invoices", 0, Some(100), 700, "x");
-    script.append("invoices", 1, None, 50, "x");
-    script.append("returns", 3, Some(9_000), 1, "x");
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 5, "x");
+    fixture.append("orders", 1, Some(5_000), 2_000, "x");
+    fixture.append("invoices", 0, Some(100), 700, "x");
+    fixture.append("invoices", 1, None, 50, "x");
+    fixture.append("returns", 3, Some(9_000), 1, "x");
     let requests: [(&str, &[u32]); 4] =
         [("orders", &[0, 1]), ("nowhere", &[0]), ("invoices", &[1, 0, 99]), ("returns", &[0, 3])];
-    let tails = together(&script, &requests, LIMITS);
+    let tails = together(&fixture, &requests, LIMITS);
     assert_eq!(tails[0], Some(vec![Vec::from_iter(0..5), Vec::from_iter(5_000..7_000)]));
     assert_eq!(tails[1], None, "one that is not among all topics is asked for alone: it may be forbidden");
     assert_eq!(tails[2], Some(vec![vec![], Vec::from_iter(100..800), vec![]]));
@@ -172,19 +176,19 @@ fn topics_that_are_read_together_are_told_apart() {
 
 #[test]
 fn a_tail_that_is_cut_by_a_limit_which_topics_share_is_read_again_alone() {
-    let script = Script::new();
+    let fixture = ReadBackFixture::new();
     let topics = ["a", "b", "c", "d"];
     for topic in topics {
-        script.append(topic, 0, Some(0), 300, &"x".repeat(1_000));
+        fixture.append(topic, 0, Some(0), 300, &"x".repeat(1_000));
     }
     let limits = TailLimits { bytes: 700_000, ..LIMITS };
     let requests = topics.map(|topic| (topic, &[0][..]));
-    assert!(together(&script, &requests, limits).contains(&None), "the limit is wide enough for all");
-    let reader = script.reader(Some(limits));
+    assert!(together(&fixture, &requests, limits).contains(&None), "the limit is wide enough for all");
+    let reader = fixture.reader(Some(limits));
     for topic in topics {
         reader.send(TailRequest { topic: topic.into(), partitions: vec![0], confirmed: Lsn(0), id: 1 });
     }
-    for answer in answers(&script.mailbox, topics.len()) {
+    for answer in answers(&fixture.mailbox, topics.len()) {
         let tails = answer.tails.expect("tails");
         assert_eq!((tails[0].1.len(), tails[0].1.truncation()), (300, None), "{}", answer.topic);
     }
@@ -192,11 +196,11 @@ fn a_tail_that_is_cut_by_a_limit_which_topics_share_is_read_again_alone() {
 
 #[test]
 fn reading_ends_at_each_limit_and_says_so() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 2_000, &"x".repeat(1_000));
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 2_000, &"x".repeat(1_000));
     let cut = |limits| {
-        let reader = script.reader(Some(limits));
-        let tails = script.tails(&reader, "orders", &[0], 0);
+        let reader = fixture.reader(Some(limits));
+        let tails = fixture.tails(&reader, "orders", &[0], 0);
         (tails[0].1.len(), tails[0].1.truncation())
     };
     assert_eq!(cut(LIMITS), (2_000, None));
@@ -206,39 +210,40 @@ fn reading_ends_at_each_limit_and_says_so() {
 }
 
 #[test]
-fn where_no_broker_answers_the_ask_ends_in_time_with_the_reason() {
-    let mut script = Script::new();
+fn a_request_without_a_broker_ends_with_the_reason() {
+    let mut fixture = ReadBackFixture::new();
     let down = MockBroker::unreachable();
-    script.config.kafka.brokers = Some(down.brokers());
-    let reader = script.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
+    fixture.config.kafka.brokers = Some(down.brokers());
+    let reader = fixture.reader(Some(TailLimits { within: Duration::from_secs(1), ..LIMITS }));
     reader.send(TailRequest { topic: "orders".into(), partitions: vec![0], confirmed: Lsn(1), id: 1 });
-    let error = answer(&script.mailbox).tails.expect_err("no tails");
-    assert!(error.to_string().contains(&down.brokers()) && !error.is_permanent(), "{error}");
+    let error = answer(&fixture.mailbox).tails.expect_err("no tails");
+    assert!(error.to_string().contains(&down.brokers()), "{error}");
 }
 
 #[test]
 fn a_group_that_may_not_be_used_does_not_matter() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 100, "x");
-    script.broker.refuse(FindCoordinator, &[Error::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 20]);
-    let reader = script.reader(None);
-    assert_eq!(script.tails(&reader, "orders", &[0], 50)[0].1.len(), 50);
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 100, "x");
+    fixture.broker.refuse(FindCoordinator, &[Error::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 20]);
+    let reader = fixture.reader(None);
+    assert_eq!(fixture.tails(&reader, "orders", &[0], 50)[0].1.len(), 50);
 }
 
 #[test]
-fn a_header_whose_name_is_no_text_harms_nobody() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 1, "x");
-    append_with_broken_header(&script.producer, "orders");
-    script.append("orders", 0, Some(1), 1, "x");
-    let reader = script.reader(None);
-    assert_eq!(held(&script.tails(&reader, "orders", &[0], 0)[0].1, 10), [0, 1]);
+fn a_header_name_that_is_not_utf8_is_ignored() {
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 1, "x");
+    append_with_broken_header(&fixture.producer, "orders");
+    fixture.append("orders", 0, Some(1), 1, "x");
+    let reader = fixture.reader(None);
+    assert_eq!(held(&fixture.tails(&reader, "orders", &[0], 0)[0].1, 10), [0, 1]);
 }
 
 /// The crate takes only text as a header's name.
 fn append_with_broken_header(producer: &BaseProducer, topic: &str) {
     let topic = CString::new(topic).expect("a name");
-    let (name, value) = ([0xff_u8, 0xfe], b"v");
+    let name = [0xff_u8, 0xfe];
+    let value = b"v";
     // SAFETY: every field of `vus` that `vtype` names is set, and what it points to outlives the call, which copies it.
     unsafe {
         let headers = native::rd_kafka_headers_new(1);
@@ -259,18 +264,18 @@ fn append_with_broken_header(producer: &BaseProducer, topic: &str) {
 /// What a user sets for the producer applies to this client too where it can, and never keeps it from starting.
 #[test]
 fn no_property_of_the_producer_keeps_the_reader_from_starting() {
-    let mut script = Script::new();
-    script.append("orders", 0, Some(0), 3, "x");
+    let mut fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 3, "x");
     let defaults = ClientConfig::new().create_native_config().expect("defaults");
     for name in kafka::passed_on() {
         let value = defaults.get(name).unwrap_or_default();
         let here = ClientConfig::new().set(name, &value).create_native_config().is_ok();
         let passed_on = kafka::canonical(name) == Some(name) && kafka::refusal(name, &value).is_none();
         if here && passed_on && !value.is_empty() {
-            script.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
+            fixture.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
         }
     }
-    assert!(script.config.kafka.properties.len() > 50, "{}", script.config.kafka.properties.len());
+    assert!(fixture.config.kafka.properties.len() > 50, "{}", fixture.config.kafka.properties.len());
     for (name, value) in [
         ("message.max.bytes", "100000000"),
         ("receive.message.max.bytes", "2000"),
@@ -283,25 +288,25 @@ fn no_property_of_the_producer_keeps_the_reader_from_starting() {
         ("socket.timeout.ms", "1000"),
         ("statistics.interval.ms", "50"),
     ] {
-        script.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
+        fixture.config.kafka.properties.insert(name.to_owned(), Secret::new(value));
     }
-    let reader = script.reader(None);
-    assert_eq!(script.tails(&reader, "orders", &[0], 0)[0].1.len(), 3);
+    let reader = fixture.reader(None);
+    assert_eq!(fixture.tails(&reader, "orders", &[0], 0)[0].1.len(), 3);
 }
 
 #[test]
 fn the_thread_ends_with_its_handle() {
-    let script = Script::new();
-    script.append("orders", 0, Some(0), 3, "x");
+    let fixture = ReadBackFixture::new();
+    fixture.append("orders", 0, Some(0), 3, "x");
     for ask in [false, true] {
-        let reader = script.reader(None);
+        let reader = fixture.reader(None);
         if ask {
-            script.tails(&reader, "orders", &[0], 0);
+            fixture.tails(&reader, "orders", &[0], 0);
         }
         drop(reader);
         let until = Instant::now() + WITHIN;
         // The thread has the other one.
-        while Arc::strong_count(&script.mailbox) > 1 {
+        while Arc::strong_count(&fixture.mailbox) > 1 {
             assert!(Instant::now() < until, "the thread is still there");
             thread::sleep(Duration::from_millis(2)); // between two looks
         }

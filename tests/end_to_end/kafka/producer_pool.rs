@@ -1,0 +1,66 @@
+//! The relay adds producers while requests queue up on a replicated cluster, and keeps the order of each key meanwhile.
+
+use std::time::Duration;
+
+use crate::kit::*;
+
+const PARTITIONS: i32 = 24;
+
+/// With five requests in flight on a connection, this delay makes one producer too slow for the workload.
+fn delayed(kafka: Kafka) -> Kafka {
+    for broker in kafka.brokers() {
+        broker.proxy.as_ref().expect("a proxy").delay(Duration::from_millis(25));
+    }
+    kafka
+}
+
+fn producers(relay: &Walpost) -> u64 {
+    relay.status()["producers"]["count"].as_u64().expect("a number")
+}
+
+#[test]
+fn the_pool_grows_to_its_limit_and_shrinks_without_duplicates_or_reordering() {
+    let kafka = delayed(Kafka::builder().brokers(2).heap("256m").proxied().start());
+    let postgres = Postgres::start_major(MAJOR);
+    let mut fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    fixture.brokers = kafka.proxied_bootstrap();
+    let workload = fixture.workload().writers(2).transactions_per_second(40);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
+    let relay = fixture.walpost("run").env("WALPOST_KAFKA_MAX_PRODUCERS", "3").spawn();
+    relay.wait_streaming();
+    assert_eq!(producers(&relay), 1);
+
+    let load = workload.start();
+    wait_for(seconds(240), "a full pool", || producers(&relay) >= 3);
+    let committed = load.committed();
+    wait_for(seconds(60), "more rows, while the pool stays within its limit", || {
+        assert!(producers(&relay) <= 3);
+        load.committed() > committed + 1_000
+    });
+    let expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    let acknowledgement = relay.status()["recent"]["acknowledgement_p50_seconds"].as_f64();
+    assert!(acknowledgement.is_some_and(|seconds| seconds >= 0.05), "the proxies delay each round trip by 50 ms");
+
+    wait_for(seconds(120), "an idle relay to return to one producer", || producers(&relay) == 1);
+    assert_eq!(relay.metric("walpost_kafka_producers", ""), Some(1.0));
+    relay.stop();
+    let report = kafka.verify(&workload, &expected);
+    report.assert_at_least_once();
+    assert!(report.repeated.is_empty(), "{report}");
+}
+
+#[test]
+fn unreplicated_topics_get_one_producer() {
+    let kafka = delayed(Kafka::builder().heap("256m").proxied().start());
+    let postgres = Postgres::start_major(MAJOR);
+    let mut fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+    fixture.brokers = kafka.proxied_bootstrap();
+    let workload = fixture.workload().writers(2).transactions_per_second(40);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
+    let relay = fixture.walpost("run").spawn();
+    let load = workload.start();
+    relay.wait_published(200, seconds(60));
+    hold(seconds(5), "one producer", || producers(&relay) == 1);
+    load.stop();
+}
