@@ -148,7 +148,10 @@ impl ClientContext for ReportingContext {
             return;
         }
         let code = code_of(&error);
-        let all_down = code_of(&error) == Code::AllBrokersDown;
+        if code == Code::AllBrokersDown {
+            // Its text would replace the error or the disconnection that has caused it.
+            return self.mailbox.put(|inbox| inbox.all_brokers_down = true);
+        }
         // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the
         // cause.
         let token_failure = (code == Code::Authentication).then(|| self.credentials.token_failure()).flatten();
@@ -156,13 +159,7 @@ impl ClientContext for ReportingContext {
         if !diagnosis.remedy.is_empty() && !self.quiet.load(Relaxed) {
             self.credentials.on_refusal();
         }
-        self.mailbox.put(|inbox| {
-            inbox.all_brokers_down |= all_down;
-            // "1/1 brokers are down" says less than the error before it.
-            if !all_down || inbox.error.is_none() {
-                inbox.error = Some(diagnosis);
-            }
-        });
+        self.mailbox.put(|inbox| inbox.error = Some(diagnosis));
     }
 }
 
