@@ -110,12 +110,16 @@ upgrade: programs ## an upgrade from the previous release, both side by side, an
 torture: programs ## faults at random, for MINUTES (10), chosen by SEED (the time)
 	SEED=$(SEED) MINUTES=$(MINUTES) cargo test --locked --test torture -- --nocapture no_row
 
-# Goes on where an earlier run was interrupted; the results lie in the target directory.
-bench: programs ## walpost beside its peers, into docs/performance/results.csv; 40 minutes (long=--long: more of everything, hours)
-	cargo bench --locked --bench comparison -- plan $(long)
+# An interrupted run continues where it stopped, because the results are kept in the target directory.
+comparison = cargo bench --locked --bench comparison --
+form ?= usual
+baseline ?= $$(scripts/previous-release --release)
+bench: programs ## compare walpost with its peers and update the manual; needs root, and takes hours (form=long: more sizes)
+	baseline=$(baseline) && $(comparison) plan --form $(form) --baseline "$$baseline"
+	$(comparison) report
 
-bench-short: programs ## the same with one run each and a fifth of the rows
-	cargo bench --locked --bench comparison -- plan --short
+bench-short: ## only the goals and the production conditions, with shorter runs
+	@$(MAKE) --no-print-directory bench form=short
 
 bench-rows: ## what a row costs in each stage, without servers; compares with the commit before (base=COMMIT)
 	@scripts/bench-rows $(base)

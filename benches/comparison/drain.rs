@@ -1,5 +1,6 @@
-//! A backlog is made once for all that can share it; each run reads it on a copy of the slot that stood before it, and ends
-//! when the topics' end offsets add up to the rows. Times are the broker's, so that no consumer competes for the cores.
+//! A backlog is made once for all that can share it; each run reads it on a copy of the slot that stood before it, and
+//! ends when the topics' end offsets add up to the rows. Times are the broker's, so that no consumer competes for the
+//! cores.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use super::meter::{Reading, cpu_s, now_s, peak_rss_mb};
 use super::relay::Relay;
 use super::servers::Servers;
 use super::spec::{Peer, Spec};
+use super::topics::Topics;
 
 /// What a run measured: name, which ends in its unit, to value.
 pub type Figures = BTreeMap<String, f64>;
@@ -25,8 +27,8 @@ const GIVE_UP_S: f64 = 1200.0;
 /// Between two looks at the topics.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Above this, times are those at which the harness saw the offsets: to ask for each partition's records takes too long.
-const TOPICS_TIMED_BY_BROKER: u64 = 10;
+/// Requesting the offsets of more partitions than this takes noticeable CPU time from the measurement.
+const FEW_PARTITIONS: u64 = 12;
 
 /// A backlog in the log that all its readers share.
 pub struct Backlog {
@@ -41,7 +43,8 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
     if spec.peer == Peer::Polling {
         // It marks its rows, so its backlog is made again for each run, in a table of its own.
         eprintln!("bench:   making the backlog");
-        // Readers that stop at a position learn of it only at the end of the WAL, so they must not find this WAL behind theirs.
+        // Readers that stop at a position learn of it only at the end of the WAL, so they must not find this WAL behind
+        // theirs.
         *shared = None;
         servers.fresh_polled_table();
         load::backlog(servers, spec);
@@ -62,8 +65,7 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
         }
         end = shared.as_ref().map(|there| there.end.clone());
     }
-    servers.fresh_topics(spec);
-    servers.rest();
+    let topics = Topics::empty(&servers.cluster, spec);
     let slot = match spec.peer.reads_slot() {
         true if spec.shards > 1 => DIVIDED.to_owned(),
         true => servers.copy_slot(MASTER, spec.peer),
@@ -74,10 +76,10 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
 
     let start = Reading::take(servers, None, spec.peer.table());
     let relay = Relay::start(servers, spec, &slot, end.as_deref());
-    let mut figures = watch(servers, spec, &relay, &start);
+    let mut figures = watch(servers, spec, &topics, &relay, &start);
     relay.stop();
     if spec.peer.writes_kafka() {
-        let delivered = servers.delivered(spec);
+        let delivered = topics.delivered();
         assert_eq!(
             delivered,
             spec.rows,
@@ -101,7 +103,7 @@ pub fn run(servers: &Servers, spec: &Spec, shared: &mut Option<Backlog>) -> Figu
     figures
 }
 
-fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figures {
+fn watch(servers: &Servers, spec: &Spec, topics: &Topics, relay: &Relay, start: &Reading) -> Figures {
     let rows = spec.rows as f64;
     let (mut walsenders, mut walsender_cpu) = (Vec::new(), None);
     let (mut relay_cpu, mut rss) = (0.0, 0.0);
@@ -110,7 +112,7 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
     loop {
         // Before the question, so that the second half is rather too long than too short.
         let asked = now_s();
-        let delivered = if spec.peer.writes_kafka() { servers.delivered(spec) } else { 0 };
+        let delivered = if spec.peer.writes_kafka() { topics.delivered() } else { 0 };
         if spec.peer.reads_slot() && walsenders.len() < spec.shards as usize {
             walsenders = servers.walsenders(&relay.slot);
         }
@@ -140,8 +142,8 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
         let pause = match seen_first {
             // Its end is known only from these looks, and they are cheap.
             _ if !spec.peer.writes_kafka() => LOOK / 10,
-            // A look at many topics takes CPU from what is measured, so looks are rare until the end is near.
-            Some(first) if spec.topics > TOPICS_TIMED_BY_BROKER => {
+            // With many partitions, the offsets are requested rarely until the end is near.
+            Some(first) if spec.all_partitions() > FEW_PARTITIONS => {
                 let left_s = (now - first) * (rows / delivered as f64 - 1.0);
                 Duration::from_secs_f64(left_s / 3.0).clamp(LOOK, LOOK * 10)
             }
@@ -150,11 +152,8 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
         pace(std::time::Instant::now() + pause);
     }
     let used = Reading::take(servers, None, spec.peer.table()).since(start);
-    let (first, last) = match spec.peer.writes_kafka() {
-        true if spec.topics <= TOPICS_TIMED_BY_BROKER => servers.append_times(&servers.ends(spec)),
-        true => (seen_first.unwrap_or(relay.started_s), now_s()),
-        false => (relay.started_s, now_s()),
-    };
+    let producers = relay.producers();
+    let (first, last) = if spec.peer.writes_kafka() { topics.append_times() } else { (relay.started_s, now_s()) };
     let duration = (last - first).max(0.001);
     let mut figures = Figures::new();
     let mut put = |name: &str, value: f64| figures.insert(name.to_owned(), value);
@@ -170,6 +169,10 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
         }
     }
     put("peak_rss_mb", rss);
+    put("machine_cores", used.machine_cpu_s / used.time_s);
+    if let Some(producers) = producers {
+        put("producers", producers);
+    }
     put("relay_cpu_us", relay_cpu * 1e6 / rows);
     put("postgres_cpu_us", used.postgres_cpu_s * 1e6 / rows);
     if let Some(walsender_cpu) = walsender_cpu {
@@ -180,9 +183,9 @@ fn watch(servers: &Servers, spec: &Spec, relay: &Relay, start: &Reading) -> Figu
 }
 
 /// Waits until a table's rows are all in Kafka; false where they are not within the bound.
-pub fn wait_delivered(servers: &Servers, spec: &Spec, rows: u64, bound_s: u64) -> bool {
+pub fn wait_delivered(topics: &Topics, rows: u64, bound_s: u64) -> bool {
     let deadline = std::time::Instant::now() + seconds(bound_s);
-    while servers.delivered(spec) < rows {
+    while topics.delivered() < rows {
         if std::time::Instant::now() > deadline {
             return false;
         }

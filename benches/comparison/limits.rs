@@ -1,10 +1,12 @@
-//! Each end of a relay alone. No relay is faster than the walsender with a reader that does nothing, or cheaper than librdkafka.
+//! Each end of a relay alone. No relay is faster than the walsender with a reader that does nothing, or cheaper than
+//! librdkafka.
 
 use std::env;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
 use rdkafka::ClientConfig;
+use rdkafka::error::KafkaResult;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use walpost::config::{Config, Secret, SecretSource};
@@ -14,7 +16,7 @@ use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use walpost::relay::read_coalescer::{LastFrame, ReadCoalescer};
 use walpost::units::Lsn;
 
-use super::kit::pace;
+use super::kit::{Random, pace};
 use super::meter::now_s;
 use super::spec::Spec;
 
@@ -44,25 +46,33 @@ pub async fn read(slot: &str, end: Lsn) -> Result<(), Box<dyn Error>> {
     Ok(stream.finish().await?)
 }
 
-/// Produces records like walpost's, with its client settings: all of a backlog at once, or at a steady rate until it is stopped.
+/// Produces records like walpost's, with its client settings, through a pool of producers. A backlog is sent at once.
+/// At a steady rate, the intervals are random, as those of pgbench are.
 pub fn produce(spec: &Spec) -> Result<(), Box<dyn Error>> {
-    let producer: BaseProducer = ClientConfig::new()
+    let mut config = ClientConfig::new();
+    config
         .set("bootstrap.servers", env::var("KAFKA_BOOTSTRAP_SERVERS")?)
         .set("enable.idempotence", "true")
-        .set("partitioner", "murmur2")
         .set("linger.ms", "1")
         .set("batch.size", "256000")
-        .set("queue.buffering.max.kbytes", "16384")
-        // About as many small rows as walpost lets wait for the broker.
-        .set("queue.buffering.max.messages", "15500")
-        .create()?;
-    let (topics, began) = (spec.topic_names(), Instant::now());
+        .set("queue.buffering.max.kbytes", (16_384 / spec.producers).to_string())
+        // This is about as many small rows as walpost lets wait for the broker.
+        .set("queue.buffering.max.messages", (15_500 / spec.producers).to_string());
+    let pool: Vec<BaseProducer> = (0..spec.producers).map(|_| config.create()).collect::<Result<_, _>>()?;
+    let partitions = partitions_by_leader(&pool[0], spec)?;
     let padding = "x".repeat(spec.payload.saturating_sub(38) as usize);
     let id = "0".repeat(36);
-    for (row, topic) in (0..if spec.rate > 0 { u64::MAX } else { spec.rows }).zip(topics.iter().cycle()) {
-        if let Some(micros) = (row * 1_000_000).checked_div(spec.rate) {
-            pace(began + Duration::from_micros(micros));
+    let (mut random, mut due) = (Random::new(1), Instant::now());
+    let rows = if spec.rate > 0 { spec.rate * (spec.warm_up + spec.seconds) } else { spec.rows };
+    for row in 0..rows {
+        if spec.rate > 0 {
+            let uniform = (random.below(1 << 32) + 1) as f64 / (1_u64 << 32) as f64;
+            due += Duration::from_secs_f64(uniform.ln().abs() / spec.rate as f64);
+            pace(due);
         }
+        // Consecutive partitions have the same leader and different producers, so they share the fewest connections.
+        let index = random.below(partitions.len() as u64) as usize;
+        let ((_, topic, partition), producer) = (&partitions[index], &pool[index % pool.len()]);
         let key = format!("order-{}", row * 7919 % spec.keys);
         let value = format!(r#"{{"at": {}, "note": "{padding}"}}"#, (now_s() * 1e6) as u64);
         let headers = [("id", id.as_str()), ("eventType", "OrderPlaced"), ("token", &id)]
@@ -70,7 +80,7 @@ pub fn produce(spec: &Spec) -> Result<(), Box<dyn Error>> {
             .fold(OwnedHeaders::new_with_capacity(3), |all, (key, value)| {
                 all.insert(Header { key, value: Some(value) })
             });
-        let mut record = BaseRecord::to(topic).key(&key).payload(&value).headers(headers);
+        let mut record = BaseRecord::to(topic).partition(*partition).key(&key).payload(&value).headers(headers);
         while let Err((_, returned)) = producer.send(record) {
             record = returned;
             // The crate's `poll` spins through short timeouts.
@@ -79,9 +89,19 @@ pub fn produce(spec: &Spec) -> Result<(), Box<dyn Error>> {
         }
         producer.poll(Duration::ZERO);
     }
-    producer.flush(Duration::from_secs(60))?;
-    // The harness reads this process's CPU time, then stops it.
+    // The harness stops this process when all records have arrived. `flush` would spin until then.
     loop {
         std::thread::park();
     }
+}
+
+/// Returns the leader, the topic and the number of each partition, sorted by leader.
+fn partitions_by_leader(producer: &BaseProducer, spec: &Spec) -> KafkaResult<Vec<(i32, String, i32)>> {
+    let (metadata, names) = (producer.client().fetch_metadata(None, Duration::from_secs(60))?, spec.topic_names());
+    let mut partitions = Vec::new();
+    for topic in metadata.topics().iter().filter(|topic| names.iter().any(|name| name == topic.name())) {
+        partitions.extend(topic.partitions().iter().map(|entry| (entry.leader(), topic.name().to_owned(), entry.id())));
+    }
+    partitions.sort();
+    Ok(partitions)
 }

@@ -1,5 +1,5 @@
-//! Rows: a backlog that is made at once, or one-row commits at a rate by pgbench. `at` in a payload is the server's clock in
-//! microseconds while the row is inserted, so that a latency counts from before the commit.
+//! Rows: a backlog that is made at once, or one-row commits at a rate by pgbench. `at` in a payload is the server's
+//! clock in microseconds while the row is inserted, so that a latency counts from before the commit.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -40,7 +40,8 @@ fn insert(spec: &Spec, n: &str, from: &str) -> String {
     )
 }
 
-/// Commits the rows of a backlog (asynchronously: the same log, sooner there), and leaves nothing to be done behind them.
+/// Commits the rows of a backlog (asynchronously: the same log, sooner there), and leaves nothing to be done behind
+/// them.
 pub fn backlog(servers: &Servers, spec: &Spec) {
     let (rows, per_commit, table) = (spec.rows, spec.per_commit, spec.peer.table());
     let series = format!(
@@ -48,7 +49,8 @@ pub fn backlog(servers: &Servers, spec: &Spec) {
     );
     servers.sql.execute("set synchronous_commit = off");
     servers.sql.execute(&format!(
-        "do $do$ begin for batch in 0::bigint .. ({rows}::bigint - 1) / {per_commit} loop {}; commit; end loop; end $do$",
+        "do $do$ begin for batch in 0::bigint .. ({rows}::bigint - 1) / {per_commit} loop \
+         {}; commit; end loop; end $do$",
         insert(spec, "n", &series)
     ));
     servers.sql.execute("reset synchronous_commit");

@@ -13,21 +13,48 @@ pub fn now_s() -> f64 {
 
 /// User and system CPU seconds of a process; None when it is gone.
 pub fn cpu_s(pid: i32) -> Option<f64> {
-    ticks(pid, 11..13)
+    stat_seconds(&format!("/proc/{pid}/stat"), 11..13)
 }
 
 /// Of a postmaster with all its children, those included that have ended.
 pub fn server_cpu_s(postmaster: i32) -> f64 {
     let living: f64 = children_of(postmaster).into_iter().filter_map(cpu_s).sum();
-    ticks(postmaster, 11..15).unwrap_or(0.0) + living
+    stat_seconds(&format!("/proc/{postmaster}/stat"), 11..15).unwrap_or(0.0) + living
 }
 
-fn ticks(pid: i32, fields: std::ops::Range<usize>) -> Option<f64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+/// Returns the CPU seconds of a JVM's compiler threads.
+pub fn compiler_cpu_s(pid: i32) -> f64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let compilers =
+        threads.filter(|path| fs::read_to_string(path.join("comm")).is_ok_and(|name| name.contains("Compiler")));
+    compilers.filter_map(|path| stat_seconds(path.join("stat").to_str()?, 11..13)).sum()
+}
+
+/// Returns the seconds for which the cores of the machine were running user code, the kernel or interrupt handlers.
+fn machine_cpu_s() -> f64 {
+    let stat = fs::read_to_string("/proc/stat").expect("/proc/stat");
+    let fields: Vec<f64> = stat.split_whitespace().skip(1).map_while(|field| field.parse().ok()).collect();
+    [0, 1, 2, 5, 6].map(|index| fields[index]).iter().sum::<f64>() / ticks_per_second()
+}
+
+/// Describes the processor, as in "2 cores (AMD EPYC)".
+pub fn processor() -> String {
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = cpuinfo.lines().find(|line| line.starts_with("model name")).and_then(|line| line.split_once(": "));
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    format!("{cores} cores ({})", model.map_or("unknown processor", |(_, model)| model))
+}
+
+fn stat_seconds(path: &str, fields: std::ops::Range<usize>) -> Option<f64> {
+    let stat = fs::read_to_string(path).ok()?;
     let rest: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let sum: f64 = rest.get(fields)?.iter().filter_map(|field| field.parse::<f64>().ok()).sum();
+    Some(sum / ticks_per_second())
+}
+
+fn ticks_per_second() -> f64 {
     // SAFETY: sysconf only reads a constant of the system.
-    Some(sum / unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64)
+    unsafe { libc::sysconf(libc::_SC_CLK_TCK) as f64 }
 }
 
 /// The highest resident set of a process so far, in MB (10^6 bytes).
@@ -44,6 +71,7 @@ pub struct Reading {
     pub relay_cpu_s: f64,
     pub postgres_cpu_s: f64,
     pub kafka_cpu_s: f64,
+    pub machine_cpu_s: f64,
     pub wal_bytes: f64,
     pub commits: f64,
     pub scans: f64,
@@ -54,7 +82,8 @@ pub struct Reading {
 impl Reading {
     pub fn take(servers: &Servers, relay: Option<i32>, table: &str) -> Reading {
         let row = servers.sql.rows(&format!(
-            "select pg_current_wal_lsn() - '0/0'::pg_lsn, xact_commit, coalesce((select seq_scan + coalesce(idx_scan, 0) \
+            "select pg_current_wal_lsn() - '0/0'::pg_lsn, xact_commit, \
+             coalesce((select seq_scan + coalesce(idx_scan, 0) \
              from pg_stat_user_tables where relname = '{table}'), 0), \
              coalesce((select sum(calls) from pg_stat_statements where query ~* '\\m{table}\\M' \
              and query !~* '^insert into {table} '), 0) \
@@ -65,7 +94,8 @@ impl Reading {
             time_s: now_s(),
             relay_cpu_s: relay.and_then(cpu_s).unwrap_or(0.0),
             postgres_cpu_s: server_cpu_s(servers.postgres.pid()),
-            kafka_cpu_s: cpu_s(servers.kafka.brokers()[0].pid()).unwrap_or(0.0),
+            kafka_cpu_s: servers.cluster.pids().into_iter().filter_map(cpu_s).sum(),
+            machine_cpu_s: machine_cpu_s(),
             wal_bytes: number(0),
             commits: number(1),
             scans: number(2),
@@ -79,6 +109,7 @@ impl Reading {
             relay_cpu_s: self.relay_cpu_s - start.relay_cpu_s,
             postgres_cpu_s: self.postgres_cpu_s - start.postgres_cpu_s,
             kafka_cpu_s: self.kafka_cpu_s - start.kafka_cpu_s,
+            machine_cpu_s: self.machine_cpu_s - start.machine_cpu_s,
             wal_bytes: self.wal_bytes - start.wal_bytes,
             commits: self.commits - start.commits,
             scans: self.scans - start.scans,

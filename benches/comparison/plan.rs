@@ -1,101 +1,236 @@
-//! What `make bench` measures, in groups whose peers take turns, run by run.
+//! The measurements of `make bench`. A comparison is a list of measurements whose peers take turns.
 
+use clap::ValueEnum;
+
+use super::runner::Job;
 use super::spec::{Peer, Spec, USUAL_PAYLOAD, Workload};
 
-/// How much of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The numbers of partitions on the replicated cluster.
+pub const PARTITIONS: [u64; 3] = [12, 240, 600];
+pub const BACKLOG_PARTITIONS: [u64; 2] = [12, 240];
+/// The commits per second on the replicated cluster.
+pub const RATES: [u64; 2] = [500, 2000];
+/// The sizes of the pools of librdkafka alone.
+pub const POOLS: [u64; 4] = [1, 4, 8, 16];
+/// The rows per commit of the backlogs across the link.
+pub const LINK_COMMITS: [u64; 2] = [1, 1000];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Form {
+    /// The short form with tiny loads and cold servers, which only checks that the harness works
+    Smoke,
+    /// Only what the goals and the tables of production conditions need, with shorter runs
     Short,
+    /// Every table of the manual
     Usual,
-    /// At least three runs of everything, with every Debezium setup, more sizes, and backlogs of 5,000,000 rows.
+    /// At least three runs of everything, every configuration of Debezium, and more sizes
     Long,
 }
 
-pub fn runs(form: Form, spec: &Spec) -> usize {
-    let is_drain = spec.workload == Workload::Drain;
-    let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
-    match form {
-        Form::Short => 1,
-        // These take two seconds, and differ less from each other than from run to run.
-        _ if is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD => 11,
-        Form::Long => 3,
-        Form::Usual if is_drain && spec.peer != Peer::DebeziumTuned => 3,
-        Form::Usual if spec.workload == Workload::Steady && spec.peer.is_walpost() && spec.rate == 1000 => 3,
-        Form::Usual => 1,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Group {
+    /// Steady rates on the replicated cluster
+    Latency,
+    /// Backlogs on the replicated cluster
+    Backlog,
+    /// Backlogs with Postgres across the delayed link
+    Link,
+    /// Events beside a large unrelated transaction
+    Transaction,
+    /// All other loads, with one broker on loopback
+    SingleBroker,
+}
+
+impl Group {
+    pub fn of(spec: &Spec) -> Group {
+        match spec.workload {
+            Workload::Drain if spec.replicated => Group::Backlog,
+            _ if spec.replicated => Group::Latency,
+            _ if spec.link => Group::Link,
+            Workload::Transaction => Group::Transaction,
+            _ => Group::SingleBroker,
+        }
     }
 }
 
-pub fn groups(form: Form) -> Vec<Vec<Spec>> {
-    let mut groups = [backlogs(form), other_loads(form)].concat();
-    groups.iter_mut().for_each(add_references);
-    groups
+/// The plan includes the baseline. The caller removes it if no binary was given for it.
+pub fn comparisons(form: Form) -> Vec<Vec<Job>> {
+    let single_broker = match form {
+        Form::Smoke | Form::Short => against_baseline(),
+        Form::Usual | Form::Long => [backlogs(form), other_loads(form)].concat(),
+    };
+    let comparisons = [replicated(form), across_link(form), vec![beside_transaction(form)], single_broker].concat();
+    let job = |spec: Spec| if form == Form::Smoke { (shrink(spec), 1) } else { (spec.clone(), runs(form, &spec)) };
+    comparisons.into_iter().map(|specs| specs.into_iter().map(job).collect()).collect()
+}
+
+fn shrink(spec: Spec) -> Spec {
+    Spec {
+        rows: spec.rows / if spec.workload == Workload::Transaction { 10 } else { 100 },
+        seconds: spec.seconds.min(2),
+        warm_up: spec.warm_up.min(1),
+        ..spec
+    }
+}
+
+fn runs(form: Form, spec: &Spec) -> usize {
+    let is_drain = spec.workload == Workload::Drain;
+    let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
+    match (form, Group::of(spec)) {
+        (Form::Short, Group::Backlog) if spec.peer == Peer::Walpost => 2,
+        (Form::Short, Group::Link | Group::SingleBroker) => 2,
+        (Form::Smoke | Form::Short, _) => 1,
+        // These take two seconds, and differ less from each other than from run to run.
+        _ if is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD => 11,
+        (Form::Long, _) => 3,
+        _ if is_drain && spec.peer != Peer::DebeziumTuned => 3,
+        _ if spec.workload == Workload::Steady && spec.peer.is_walpost() && spec.rate == 1000 => 3,
+        _ => 1,
+    }
+}
+
+/// The number of partitions only grows, so that each topic is created once.
+fn replicated(form: Form) -> Vec<Vec<Spec>> {
+    let is_short = form <= Form::Short;
+    let mut comparisons = Vec::new();
+    for partitions in PARTITIONS {
+        comparisons.extend(RATES.map(|rate| replicated_rate(is_short, partitions, rate)));
+        if BACKLOG_PARTITIONS.contains(&partitions) {
+            let backlog = replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions);
+            comparisons.push(for_each(&[Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling], &backlog));
+        }
+    }
+    comparisons
+}
+
+pub fn replicated_backlog(rows: u64, partitions: u64) -> Spec {
+    Spec::drain(Peer::Walpost, rows, 100).replicated(partitions)
+}
+
+fn replicated_rate(is_short: bool, partitions: u64, rate: u64) -> Vec<Spec> {
+    let steady = |peer| {
+        let warm_up = match peer {
+            // Its JVM starts cold.
+            Peer::DebeziumTuned => 30,
+            // It has to open the partitions, and its pool of producers has to grow.
+            Peer::Walpost | Peer::Baseline => 10,
+            _ => 3,
+        };
+        let (seconds, warm_up) = if is_short { (10, warm_up) } else { (30, 2 * warm_up) };
+        Spec::steady(peer, rate, seconds, warm_up).replicated(partitions)
+    };
+    let mut specs = vec![steady(Peer::Walpost), steady(Peer::DebeziumTuned)];
+    if !is_short || rate == RATES[0] {
+        specs.extend([Peer::Baseline, Peer::Polling].map(steady));
+    }
+    let pools = POOLS.into_iter().filter(|producers| !is_short || [4, 16].contains(producers));
+    specs.extend(pools.map(|producers| Spec { producers, ..steady(Peer::Producer) }));
+    // The latency of Postgres does not depend on the partitions.
+    if partitions == PARTITIONS[0] {
+        specs.push(steady(Peer::PgRecvlogical));
+    }
+    specs
+}
+
+fn across_link(form: Form) -> Vec<Vec<Spec>> {
+    let peers: &[Peer] = match form {
+        Form::Smoke | Form::Short => &[Peer::Walpost, Peer::PgRecvlogical],
+        Form::Usual | Form::Long => &[Peer::Walpost, Peer::Baseline, Peer::PgRecvlogical, Peer::Walsender],
+    };
+    LINK_COMMITS.map(|per_commit| for_each(peers, &link_backlog(per_commit))).into()
+}
+
+pub fn link_backlog(per_commit: u64) -> Spec {
+    Spec { link: true, ..Spec::drain(Peer::Walpost, if per_commit == 1 { 150_000 } else { 300_000 }, per_commit) }
+}
+
+fn beside_transaction(form: Form) -> Vec<Spec> {
+    let mut peers = vec![Peer::Walpost, Peer::WalpostProtocol1];
+    if form > Form::Short {
+        peers.extend([Peer::Baseline, Peer::PgRecvlogicalStreaming, Peer::PgRecvlogical]);
+    }
+    for_each(&peers, &Spec::transaction(Peer::Walpost, 5_000_000))
+}
+
+/// The single-broker loads of the short form, which only show whether walpost has become slower.
+fn against_baseline() -> Vec<Vec<Spec>> {
+    let loads = [
+        Spec::drain(Peer::Walpost, 150_000, 1),
+        Spec::drain(Peer::Walpost, 300_000, 1000),
+        Spec { payload: 10_000, ..Spec::drain(Peer::Walpost, 15_000, 100) },
+        Spec::steady(Peer::Walpost, 1000, 10, 3),
+    ];
+    loads.iter().map(|spec| for_each(&[Peer::Walpost, Peer::Baseline], spec)).collect()
+}
+
+/// The single-broker backlogs that all peers drain.
+pub fn compared_backlogs() -> [Spec; 5] {
+    let ours = |rows, per_commit| Spec::drain(Peer::Walpost, rows, per_commit);
+    let sized = |payload, rows| Spec { payload, ..ours(rows, 100) };
+    [ours(300_000, 1), ours(500_000, 100), ours(500_000, 1000), sized(10_000, 25_000), sized(100_000, 2_500)]
+}
+
+pub fn many_topics(topics: u64) -> Spec {
+    Spec { topics, ..Spec::drain(Peer::Walpost, 600_000, 1000) }
+}
+
+pub fn single_broker_rate(rate: u64) -> Spec {
+    Spec::steady(Peer::Walpost, rate, 30, 10)
 }
 
 fn backlogs(form: Form) -> Vec<Vec<Spec>> {
-    let ours =
-        |rows, per_commit| Spec::drain(Peer::Walpost, if form == Form::Short { rows / 5 } else { rows }, per_commit);
-    let sized = |payload, rows| Spec { payload, ..ours(rows, 100) };
-    let mut peers = vec![Peer::Walpost, Peer::PgRecvlogical, Peer::DebeziumTuned, Peer::Polling];
-    let mut compared =
-        vec![ours(300_000, 1), ours(500_000, 100), ours(500_000, 1000), sized(10_000, 25_000), sized(100_000, 2_500)];
-    // Sizes differ from those above, or the results of one topic and one slot would be reused instead of measured in turns.
+    let ours = |rows, per_commit| Spec::drain(Peer::Walpost, rows, per_commit);
+    let mut peers = vec![Peer::Walpost, Peer::Baseline, Peer::Walsender, Peer::Producer, Peer::PgRecvlogical];
+    peers.extend([Peer::DebeziumTuned, Peer::Polling]);
+    let mut compared = compared_backlogs().to_vec();
+    // The sizes differ from those above. Otherwise those results would be reused instead of being measured in turns.
     let mut alone = vec![
         vec![ours(500_000, 500_000)],
         [1, 2].map(|shards| Spec { shards, ..ours(200_000, 1) }).into(),
         [1, 2].map(|shards| Spec { shards, ..ours(400_000, 1000) }).into(),
-        [(1000, 1), (1000, 2), (1, 1)].map(|(topics, window)| Spec { topics, window, ..ours(600_000, 1000) }).into(),
+        vec![many_topics(1000), many_topics(1000).with(Peer::Producer), Spec { window: 2, ..many_topics(1000) }],
+        vec![many_topics(1)],
     ];
     if form == Form::Long {
         peers.extend([Peer::DebeziumDefault, Peer::DebeziumBest]);
-        compared.extend([sized(100, 1_000_000), sized(1_000, 300_000)]);
+        compared
+            .extend([(100, 1_000_000), (1_000, 300_000)].map(|(payload, rows)| Spec { payload, ..ours(rows, 100) }));
         alone.extend([10_000, 100_000, 1_000_000, 5_000_000].map(|rows| vec![ours(rows, 1000)]));
-        alone.extend([10, 100].map(|topics| vec![Spec { topics, ..ours(600_000, 1000) }]));
+        alone.extend([10, 100].map(|topics| vec![many_topics(topics)]));
         alone.extend([10, 1_000_000].map(|keys| vec![Spec { keys, ..ours(500_000, 1000) }]));
         alone.push(vec![ours(5_000_000, 5_000_000)]);
+    }
+    for specs in &mut alone {
+        specs.insert(1, specs[0].with(Peer::Baseline));
     }
     compared.iter().map(|spec| for_each(&peers, spec)).chain(alone).collect()
 }
 
 fn other_loads(form: Form) -> Vec<Vec<Spec>> {
-    let (seconds, warm_up) = if form == Form::Short { (10, 5) } else { (30, 10) };
-    let steady = |rate, old_snapshot| Spec::steady(Peer::Walpost, rate, seconds, warm_up, old_snapshot);
     let ours = |workload| Spec::new(workload, Peer::Walpost);
-    let relays = [Peer::Walpost, Peer::DebeziumTuned, Peer::Polling];
+    let builds = [Peer::Walpost, Peer::Baseline];
+    let relays = [Peer::Walpost, Peer::Baseline, Peer::DebeziumTuned, Peer::Polling];
     let idle = Spec { seconds: 10, warm_up: 5, ..ours(Workload::Idle) };
-    let mut groups = vec![
-        for_each(&relays, &steady(1000, false)),
-        for_each(&relays, &steady(5000, false)),
-        vec![idle.clone()],
+    let mut comparisons = vec![
+        for_each(&[&relays[..], &[Peer::Producer, Peer::PgRecvlogical]].concat(), &single_broker_rate(1000)),
+        for_each(&relays, &single_broker_rate(5000)),
+        for_each(&builds, &idle),
         for_each(&relays, &ours(Workload::Start)),
-        vec![ours(Workload::Takeover), ours(Workload::Restart)],
+        for_each(&builds, &ours(Workload::Takeover)),
+        for_each(&builds, &ours(Workload::Restart)),
     ];
     if form == Form::Long {
-        groups.push(for_each(&relays, &steady(2000, false)));
-        groups.push(for_each(&[Peer::Walpost, Peer::Polling], &steady(1000, true)));
-        groups.push(for_each(&[Peer::DebeziumTuned, Peer::Polling, Peer::None], &idle));
-        groups.extend([1000, 2000, 5000].map(|rate| for_each(&[Peer::None], &steady(rate, false))));
+        let old_snapshot = Spec { old_snapshot: true, ..single_broker_rate(1000) };
+        comparisons.push(for_each(&relays, &single_broker_rate(2000)));
+        comparisons.push(for_each(&[Peer::Walpost, Peer::Baseline, Peer::Polling], &old_snapshot));
+        comparisons.push(for_each(&[Peer::DebeziumTuned, Peer::Polling, Peer::None], &idle));
+        comparisons.extend([1000, 2000, 5000].map(|rate| for_each(&[Peer::None], &single_broker_rate(rate))));
     }
-    // Last, because it leaves Kafka's JVM cold.
-    groups.push(vec![Spec { rate: 1000, seconds, warm_up: 5, ..ours(Workload::Outage) }]);
-    groups
+    // This comes last, because it leaves Kafka's JVM cold.
+    comparisons.push(for_each(&builds, &Spec { rate: 1000, seconds: 30, warm_up: 5, ..ours(Workload::Outage) }));
+    comparisons
 }
 
 fn for_each(peers: &[Peer], spec: &Spec) -> Vec<Spec> {
-    peers.iter().map(|&peer| Spec { peer, ..spec.clone() }).collect()
-}
-
-/// Adds what each end gives alone, and the baseline build if one is named.
-fn add_references(group: &mut Vec<Spec>) {
-    let ours = group[0].clone();
-    let has_peers = group.iter().any(|spec| spec.peer == Peer::Polling);
-    let limits: &[Peer] = match ours.workload {
-        Workload::Drain if has_peers => &[Peer::Walsender, Peer::Producer],
-        Workload::Drain if ours.topics == 1000 => &[Peer::Producer],
-        Workload::Steady if has_peers && ours.rate == 1000 && !ours.old_snapshot => {
-            &[Peer::Producer, Peer::PgRecvlogical]
-        }
-        _ => &[],
-    };
-    let baseline = super::relay::baseline().map(|_| Peer::Baseline);
-    group.splice(1..1, baseline.iter().chain(limits).map(|&peer| Spec { peer, ..ours.clone() }));
+    peers.iter().map(|&peer| spec.with(peer)).collect()
 }

@@ -1,9 +1,10 @@
-//! The plots, as SVG on white, so that they are readable on any page. Each shows medians.
+//! The plots of the single-broker loads, as SVG on white, so that they are readable on any page. Each shows medians.
 
 use std::path::Path;
 
 use plotters::prelude::*;
 
+use super::plan::Group;
 use super::results::Results;
 use super::spec::{Peer, Spec, USUAL_PAYLOAD, Workload};
 
@@ -11,8 +12,8 @@ const SIZE: (u32, u32) = (900, 420);
 
 fn colour(peer: Peer) -> RGBColor {
     match peer {
-        Peer::Walpost => RGBColor(0, 114, 178),
-        Peer::PgRecvlogical => RGBColor(120, 120, 120),
+        Peer::Walpost | Peer::WalpostProtocol1 => RGBColor(0, 114, 178),
+        Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => RGBColor(120, 120, 120),
         Peer::Polling => RGBColor(0, 158, 115),
         Peer::DebeziumDefault => RGBColor(230, 159, 0),
         Peer::DebeziumTuned => RGBColor(213, 94, 0),
@@ -77,6 +78,7 @@ fn groups(
     figure: &str,
 ) -> Groups {
     let mut specs: Vec<&Spec> = results.all.iter().map(|outcome| &outcome.spec).filter(|spec| wanted(spec)).collect();
+    specs.retain(|spec| Group::of(spec) == Group::SingleBroker && spec.variables.is_empty());
     specs.sort_by_key(|spec| (group(spec).0, spec.peer, std::cmp::Reverse(spec.rows)));
     let mut found: Groups = Vec::new();
     for spec in specs {

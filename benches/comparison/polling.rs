@@ -1,5 +1,5 @@
-//! The classic polling outbox relay, made as fast as the form allows: the baseline that walpost replaces. The harness starts
-//! itself again to become it, so that it is a process of its own without a build of its own.
+//! The classic polling outbox relay, made as fast as the form allows: the baseline that walpost replaces. The harness
+//! starts itself again to become it, so that it is a process of its own without a build of its own.
 //!
 //! One transaction per batch: claim unpublished rows in id order, publish them, wait for every broker
 //! acknowledgement, mark them published, commit. A full batch is followed at once by the next one; a short
@@ -16,8 +16,8 @@ fn setting(name: &str, default: &str) -> String {
     env::var(name).unwrap_or_else(|_| default.to_owned())
 }
 
-/// Polls until it fails. Settings are environment variables: DATABASE_URL, KAFKA_BOOTSTRAP_SERVERS, TABLE, BATCH (rows a
-/// transaction), IDLE_MS (between looks when the table ran dry).
+/// Polls until it fails. Settings are environment variables: DATABASE_URL, KAFKA_BOOTSTRAP_SERVERS, TABLE, BATCH (rows
+/// a transaction), IDLE_MS (between looks when the table ran dry).
 pub fn run() -> Result<(), Box<dyn Error>> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(poll())
 }

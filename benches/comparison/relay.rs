@@ -1,16 +1,46 @@
-//! A peer as a process: how each is started and stopped. All publish with `acks=all`, keyed by the aggregate's id, the payload
-//! as the value, with the headers `id` and `eventType`.
+//! A peer as a process: how each is started and stopped. All publish with `acks=all`, keyed by the aggregate's id, the
+//! payload as the value, with the headers `id` and `eventType`.
 
+use std::error::Error;
 use std::fs;
+use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::thread;
 
 use ::walpost::config::Config;
 
 use super::kit::{Process, Walpost, log_tail, new_dir, repository, seconds, wait_for, walpost};
+use super::latency::Arrival;
 use super::meter::now_s;
 use super::servers::{FULL_PUBLICATION, Servers};
-use super::spec::{Peer, Spec};
+use super::spec::{Peer, Spec, Workload};
+
+/// The builds of walpost that are measured.
+#[derive(Clone)]
+pub struct Binaries {
+    pub walpost: PathBuf,
+    pub baseline: Option<PathBuf>,
+}
+
+impl Binaries {
+    pub fn new(walpost: Option<PathBuf>, baseline: Option<PathBuf>) -> Result<Binaries, Box<dyn Error>> {
+        let absolute = |path: PathBuf| {
+            fs::canonicalize(&path).map_err(|error| format!("could not find the binary {}: {error}", path.display()))
+        };
+        Ok(Binaries {
+            walpost: walpost.map(absolute).transpose()?.unwrap_or_else(|| env!("CARGO_BIN_EXE_walpost").into()),
+            baseline: baseline.map(absolute).transpose()?,
+        })
+    }
+
+    /// Returns the commit from which the measured binary was built.
+    pub fn revision(&self) -> String {
+        let version = walpost("version --json").installed_at(&self.walpost).succeeds(seconds(30)).json();
+        version["commit"].as_str().unwrap_or("(unknown)").to_owned()
+    }
+}
 
 pub struct Relay {
     pub peer: Peer,
@@ -18,6 +48,8 @@ pub struct Relay {
     /// Seconds since 1970.
     pub started_s: f64,
     program: Program,
+    /// The events that pg_recvlogical has printed, except in a backlog.
+    printed: Arc<Mutex<Vec<Arrival>>>,
 }
 
 enum Program {
@@ -26,33 +58,27 @@ enum Program {
 }
 
 impl Relay {
-    /// Starts it on a slot; `end` is where pg_recvlogical ends by itself.
+    /// Starts the peer on a slot. A peer that only reads exits at the position `end`.
     pub fn start(servers: &Servers, spec: &Spec, slot: &str, end: Option<&str>) -> Relay {
         let (peer, started_s) = (spec.peer, now_s());
+        let printed = Arc::default();
         let program = match peer {
-            Peer::Walpost | Peer::Baseline => {
-                let mut run = walpost("run").postgres(&servers.postgres, "bench").kafka(&servers.kafka).slot(slot);
-                if peer == Peer::Baseline {
-                    run = run.installed_at(baseline().expect("WALPOST_TEST_BASELINE names a binary"));
-                }
-                if spec.window > 1 {
-                    let window = Config::default().window;
-                    for (name, default) in
-                        [("WALPOST_WINDOW_BYTES", window.bytes), ("WALPOST_WINDOW_MESSAGES", window.messages)]
-                    {
-                        run = run.env(name, (default as u64 * spec.window).to_string().as_str());
-                    }
-                }
-                Program::Walpost(run.spawn())
-            }
-            Peer::PgRecvlogical => {
+            Peer::Walpost | Peer::WalpostProtocol1 | Peer::Baseline => Program::Walpost(run(servers, spec, slot)),
+            Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => {
                 let mut command = Command::new("pg_recvlogical");
-                command.args(["-d", &servers.url, "--slot", slot, "--start", "-f", "/dev/null"]);
-                command.args(["-o", "proto_version=1", "-o", &format!("publication_names={FULL_PUBLICATION}")]);
-                if let Some(end) = end {
-                    command.args(["--endpos", end]);
+                command.args(["-d", &servers.peer_url(spec), "--slot", slot, "--start"]);
+                command.args(["-o", &format!("publication_names={FULL_PUBLICATION}")]);
+                match peer {
+                    Peer::PgRecvlogical => command.args(["-o", "proto_version=1"]),
+                    _ => command.args(["-o", "proto_version=2", "-o", "streaming=on"]),
+                };
+                if spec.workload == Workload::Drain {
+                    command.args(["-f", "/dev/null", "--endpos", end.expect("a backlog")]);
+                    other(peer, command, None)
+                } else {
+                    command.args(["-f", "-"]);
+                    other(peer, command, Some(record_arrivals(Arc::clone(&printed))))
                 }
-                other(peer, command)
             }
             Peer::Polling | Peer::Walsender | Peer::Producer => {
                 let mut command = Command::new(std::env::current_exe().expect("the path of this program"));
@@ -61,16 +87,26 @@ impl Relay {
                     Peer::Producer => command.args(["producer", &serde_json::to_string(spec).expect("JSON")]),
                     _ => command.arg("polling"),
                 };
-                command.env("DATABASE_URL", &servers.url).env("TABLE", peer.table());
-                command.env("KAFKA_BOOTSTRAP_SERVERS", servers.kafka.bootstrap());
-                other(peer, command)
+                command.env("DATABASE_URL", servers.peer_url(spec)).env("TABLE", peer.table());
+                command.env("KAFKA_BOOTSTRAP_SERVERS", servers.cluster.bootstrap());
+                other(peer, command, None)
             }
             Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest => {
-                other(peer, debezium(servers, peer, slot))
+                other(peer, debezium(servers, spec, slot), None)
             }
-            Peer::None => panic!("nobody is no relay: whoever asks must not start it"),
+            Peer::None => panic!("the peer `none` has no process to start"),
         };
-        Relay { peer, slot: slot.to_owned(), started_s, program }
+        Relay { peer, slot: slot.to_owned(), started_s, program, printed }
+    }
+
+    pub fn printed(&self) -> Vec<Arrival> {
+        self.printed.lock().expect("no panic under this lock").clone()
+    }
+
+    /// Returns the current size of the pool, if the peer is a build of walpost that has one.
+    pub fn producers(&self) -> Option<f64> {
+        let Program::Walpost(walpost) = &self.program else { return None };
+        walpost.metric("walpost_kafka_producers", "")
     }
 
     pub fn pid(&self) -> i32 {
@@ -142,15 +178,38 @@ impl Relay {
     }
 }
 
-/// The build of walpost to compare with, if one is named.
-pub fn baseline() -> Option<PathBuf> {
-    std::env::var_os("WALPOST_TEST_BASELINE").map(|path| fs::canonicalize(path).expect("the binary of the baseline"))
+fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
+    let mut run = servers.walpost("run", slot).env("WALPOST_DATABASE_URL", servers.peer_url(spec));
+    match spec.peer {
+        Peer::Baseline => run = run.installed_at(servers.binaries.baseline.as_ref().expect("a baseline binary")),
+        Peer::WalpostProtocol1 => run = run.env("WALPOST_POSTGRES_STREAMING", "false"),
+        _ => {}
+    }
+    if spec.window > 1 {
+        let window = Config::default().window;
+        for (name, default) in [("WALPOST_WINDOW_BYTES", window.bytes), ("WALPOST_WINDOW_MESSAGES", window.messages)] {
+            run = run.env(name, (default as u64 * spec.window).to_string());
+        }
+    }
+    spec.variables.iter().fold(run, |run, (name, value)| run.env(name, value)).spawn()
 }
 
-fn other(peer: Peer, mut command: Command) -> Program {
+/// Returns a pipe whose reader records when each event is written to it.
+fn record_arrivals(arrivals: Arc<Mutex<Vec<Arrival>>>) -> Stdio {
+    let (reader, writer) = io::pipe().expect("a pipe");
+    thread::spawn(move || {
+        for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+            arrivals.lock().expect("no panic under this lock").extend(Arrival::of(&line, now_s() * 1000.0));
+        }
+    });
+    writer.into()
+}
+
+fn other(peer: Peer, mut command: Command, stdout: Option<Stdio>) -> Program {
     let log = new_dir("relay").join("log");
     let file = fs::File::create(&log).expect("a file for the relay's output");
-    command.stdin(Stdio::null()).stdout(file.try_clone().expect("a file")).stderr(file);
+    let stdout = stdout.unwrap_or_else(|| file.try_clone().expect("a file").into());
+    command.stdin(Stdio::null()).stdout(stdout).stderr(file);
     Program::Other { process: Process::spawn(&peer.name(), &mut command), log }
 }
 
@@ -168,20 +227,22 @@ producer.override.compression.type=lz4
 ";
 
 /// Kafka Connect standalone with one connector, in which only what has no working default is set.
-fn debezium(servers: &Servers, peer: Peer, slot: &str) -> Command {
+fn debezium(servers: &Servers, spec: &Spec, slot: &str) -> Command {
+    let (host, sslmode) = Servers::route(spec);
     let work = new_dir("debezium");
-    let tuned = peer != Peer::DebeziumDefault;
+    let tuned = spec.peer != Peer::DebeziumDefault;
     let mut worker = format!(
         "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
          key.converter=org.apache.kafka.connect.storage.StringConverter\n\
          value.converter=org.apache.kafka.connect.storage.StringConverter\n",
-        servers.kafka.bootstrap(),
+        servers.cluster.bootstrap(),
         work.join("offsets").display()
     );
     let mut connector = format!(
         "name=outbox\nconnector.class=io.debezium.connector.postgresql.PostgresConnector\ntasks.max=1\n\
-         topic.prefix=walpost\ndatabase.hostname=127.0.0.1\ndatabase.port={}\ndatabase.user=postgres\n\
-         database.password=unused\ndatabase.dbname=bench\nplugin.name=pgoutput\nslot.name={slot}\n\
+         topic.prefix=walpost\ndatabase.hostname={host}\ndatabase.port={}\ndatabase.sslmode={sslmode}\n\
+         database.user=postgres\ndatabase.password=unused\ndatabase.dbname=bench\nplugin.name=pgoutput\n\
+         slot.name={slot}\n\
          publication.name={FULL_PUBLICATION}\npublication.autocreate.mode=disabled\n\
          table.include.list=public.outbox_messages\nsnapshot.mode=no_data\ntransforms=outbox\n\
          transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\
@@ -198,20 +259,24 @@ fn debezium(servers: &Servers, peer: Peer, slot: &str) -> Command {
     fs::write(work.join("worker.properties"), worker).expect("the worker's properties");
     fs::write(work.join("connector.properties"), connector).expect("the connector's properties");
     let mut command = Command::new("java");
-    match peer {
+    match spec.peer {
         Peer::DebeziumBest => command.args(["-Xms2g", "-Xmx2g", "-XX:+UseParallelGC"]),
         _ => command.args(["-Xms256m", "-Xmx2g"]),
     };
     command
         .arg(format!("-Dlog4j2.configurationFile={}", repository().join("scripts/kafka/log4j2.properties").display()));
-    command.args(["-cp", &debezium_classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
+    command.args(["-cp", debezium_classpath(), "org.apache.kafka.connect.cli.ConnectStandalone"]);
     command.arg(work.join("worker.properties")).arg(work.join("connector.properties"));
     command
 }
 
-fn debezium_classpath() -> String {
-    let fetch = repository().join("benches/debezium/fetch");
-    let output = Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash, for benches/debezium/fetch");
-    assert!(output.status.success(), "{} failed; it says why above", fetch.display());
-    String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
+/// Downloads Debezium on first use.
+pub fn debezium_classpath() -> &'static str {
+    static CLASSPATH: LazyLock<String> = LazyLock::new(|| {
+        let fetch = repository().join("benches/debezium/fetch");
+        let output = Command::new(&fetch).stderr(Stdio::inherit()).output().expect("bash, for benches/debezium/fetch");
+        assert!(output.status.success(), "{} failed, as reported above", fetch.display());
+        String::from_utf8(output.stdout).expect("a class path").trim().to_owned()
+    });
+    &CLASSPATH
 }

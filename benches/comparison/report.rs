@@ -1,49 +1,77 @@
-//! Writes the results to docs/performance/results.csv, with plots beside it. docs/performance.md repeats the headline figures.
+//! Publishes the results in the repository: all figures, the goals, the plots, and the tables of the manual and the
+//! README. Figures that this run did not measure stay as they are.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::error::Error;
 use std::fmt::Write;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use super::kit::{MAJOR, postgres_bindir, repository};
-use super::plot;
+use super::meter::processor;
 use super::results::{Results, Spread};
+use super::{goals, markdown, plot, tables};
 
-/// One line for each figure of each measurement. A figure's name ends in its unit.
+const RESULTS_PAGE: &str = "docs/performance/results.md";
+
 pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
+    if results.all.is_empty() {
+        return Err("there are no results to report; run the plan first, or pass --results".into());
+    }
     let folder = repository().join("docs/performance");
-    let mut text = "measurement,peer,figure,runs,median,lowest,highest\n".to_owned();
-    let mut written = HashSet::new();
-    for outcome in results.all.iter().filter(|outcome| written.insert(&outcome.spec)) {
-        let (title, peer) = (outcome.spec.title(), outcome.spec.peer.name());
-        for figure in outcome.figures.keys() {
-            let Spread { median, low, high, runs } = results.spread(&outcome.spec, figure).expect("it was measured");
-            writeln!(text, "{title},{peer},{figure},{runs},{median:.2},{low:.2},{high:.2}")?;
+    update_csv(results, &folder.join("results.csv"))?;
+    update_block(RESULTS_PAGE, "versions", &versions())?;
+    update_block(RESULTS_PAGE, "goals", &goals::table(results))?;
+    for (page, name, render) in tables::BLOCKS {
+        let Some(content) = render(results) else {
+            eprintln!("bench: {page}: the table `{name}` is unchanged, because the results lack some of its figures");
+            continue;
+        };
+        update_block(page, name, &content)?;
+        // The plots show the same loads.
+        if name == "single-broker" {
+            let plots = plot::all(results, &folder)?;
+            let images: Vec<String> = plots.iter().map(|(file, title)| format!("![{title}]({file})\n")).collect();
+            update_block(RESULTS_PAGE, "plots", &images.join("\n"))?;
         }
     }
-    fs::write(folder.join("results.csv"), text)?;
-    let mut page = format!(
-        "# Results\n\n[All figures](results.csv), [the method](../performance.md#method).\n\n{}",
-        machine(results)
-    );
-    for (file, title) in plot::all(results, &folder)? {
-        writeln!(page, "\n![{title}]({file})")?;
-    }
-    fs::write(folder.join("results.md"), page)?;
-    eprintln!("bench: {} results are written to {}", results.all.len(), folder.display());
+    eprintln!("bench: {} results were written to {}", results.all.len(), folder.display());
     Ok(())
 }
 
-fn machine(results: &Results) -> String {
-    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpuinfo.lines().find(|line| line.starts_with("model name")).and_then(|line| line.split_once(": "));
-    let model = model.map_or("unknown processor", |(_, model)| model);
+fn update_block(page: &str, name: &str, content: &str) -> Result<(), Box<dyn Error>> {
+    let path = repository().join(page);
+    let text = markdown::replace_block(&fs::read_to_string(&path)?, name, content);
+    Ok(fs::write(path, text.ok_or_else(|| format!("{page} lacks the block `<!-- bench: {name} -->`"))?)?)
+}
+
+/// Writes one line for each figure of each measurement. Experiments with additional variables are not published.
+fn update_csv(results: &Results, path: &Path) -> Result<(), Box<dyn Error>> {
+    let mut text = "measurement,peer,figure,runs,median,lowest,highest,commit\n".to_owned();
+    let mut measured = HashSet::new();
+    for spec in results.specs().filter(|spec| spec.variables.is_empty()) {
+        let key = format!("{},{},", spec.title(), spec.peer.name());
+        let last = results.all.iter().rfind(|outcome| outcome.spec == *spec).expect("a run of the measurement");
+        for figure in last.figures.keys() {
+            let Spread { median, low, high, runs } = results.spread(spec, figure).expect("a measured figure");
+            writeln!(text, "{key}{figure},{runs},{median:.2},{low:.2},{high:.2},{}", last.revision)?;
+        }
+        measured.insert(key);
+    }
+    for line in fs::read_to_string(path)?.lines().skip(1) {
+        if !measured.iter().any(|key| line.starts_with(key)) {
+            writeln!(text, "{line}")?;
+        }
+    }
+    Ok(fs::write(path, text)?)
+}
+
+fn versions() -> String {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let memory_kib = meminfo.split_whitespace().nth(1).and_then(|kib| kib.parse::<f64>().ok()).unwrap_or(0.0);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let version = |program: &std::path::Path| {
+    let version = |program: &Path| {
         let output = Command::new(program).arg("--version").output();
         let text = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         text.unwrap_or_else(|_| "not found".to_owned())
@@ -53,18 +81,12 @@ fn machine(results: &Results) -> String {
         let version = text.split_once(&format!("<{name}.version>")).and_then(|(_, rest)| rest.split_once('<'));
         version.map_or("unknown".to_owned(), |(version, _)| version.to_owned())
     };
-    let revisions: BTreeSet<&str> = results.all.iter().map(|outcome| outcome.revision.as_str()).collect();
-    let revisions = revisions.into_iter().collect::<Vec<_>>().join(", ");
-    format!(
-        "| part | what |\n|---|---|\n| machine | {cores} cores ({model}), {:.0} GiB, Linux {} |\n\
-         | walpost | {} at {revisions}, `run` with its defaults |\n| Postgres | {} |\n| Kafka | {}, one broker, heap 1 GiB |\n\
-         | Debezium | {} in Kafka Connect standalone |\n| pg_recvlogical | {} |\n",
-        memory_kib / 1024.0 / 1024.0,
-        kernel.trim(),
-        env!("CARGO_PKG_VERSION"),
-        version(&postgres_bindir(MAJOR).join("postgres")),
-        pom("kafka", "scripts/kafka/pom.xml"),
-        pom("debezium", "benches/debezium/pom.xml"),
-        version(std::path::Path::new("pg_recvlogical")),
-    )
+    let rows = [
+        ("Machine", format!("{}, {:.0} GiB, Linux {}", processor(), memory_kib / 1024.0 / 1024.0, kernel.trim())),
+        ("Postgres", version(&postgres_bindir(MAJOR).join("postgres"))),
+        ("Kafka", format!("{}, with a heap of 1 GiB for each broker", pom("kafka", "scripts/kafka/pom.xml"))),
+        ("Debezium", format!("{} in Kafka Connect standalone", pom("debezium", "benches/debezium/pom.xml"))),
+        ("pg_recvlogical", version(Path::new("pg_recvlogical"))),
+    ];
+    markdown::table(2, &["Component", "Version"], &rows.map(|(name, version)| vec![name.to_owned(), version]))
 }

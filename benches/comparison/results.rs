@@ -1,14 +1,14 @@
-//! Results as JSON lines in the target directory, appended as each run ends: what was measured stays, whatever happens then.
+//! Results as JSON lines in the target directory, appended as each run ends: what was measured stays, whatever happens
+//! then.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
 use super::drain::Figures;
-use super::kit::repository;
 use super::spec::Spec;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -16,16 +16,9 @@ pub struct Outcome {
     pub spec: Spec,
     /// Seconds since 1970.
     pub at_s: u64,
-    /// The commit that was measured, `-dirty` where the tree was not as committed.
+    /// The commit from which the measured binary of walpost was built.
     pub revision: String,
     pub figures: Figures,
-}
-
-/// Of the tree as it is now.
-pub fn revision() -> String {
-    let described = Command::new("git").args(["describe", "--always", "--dirty"]).current_dir(repository()).output();
-    let text = described.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default();
-    if text.is_empty() { "an unknown commit".to_owned() } else { text }
 }
 
 pub struct Results {
@@ -51,6 +44,37 @@ impl Results {
         let mut file = fs::OpenOptions::new().create(true).append(true).open(&self.path).expect("the file of results");
         writeln!(file, "{}", serde_json::to_string(&outcome).expect("JSON")).expect("room for a result");
         self.all.push(outcome);
+    }
+
+    /// Deletes all runs of some measurements from the file.
+    pub fn remove(&mut self, is_obsolete: impl Fn(&Spec) -> bool) {
+        self.all.retain(|outcome| !is_obsolete(&outcome.spec));
+        let lines = self.all.iter().map(|outcome| serde_json::to_string(outcome).expect("JSON") + "\n");
+        fs::write(&self.path, lines.collect::<String>()).expect("a writable file of results");
+    }
+
+    /// Returns each measurement once, in the order of the first runs.
+    pub fn specs(&self) -> impl Iterator<Item = &Spec> {
+        let mut seen = HashSet::new();
+        self.all.iter().map(|outcome| &outcome.spec).filter(move |spec| seen.insert(*spec))
+    }
+
+    /// Returns the most recent measurement of a load, whatever its length.
+    pub fn latest_spec(&self, load: &Spec) -> Option<&Spec> {
+        self.all.iter().map(|outcome| &outcome.spec).rfind(|spec| spec.is_like(load))
+    }
+
+    /// Returns a median of that measurement.
+    pub fn latest(&self, load: &Spec, figure: &str) -> Option<f64> {
+        self.median(self.latest_spec(load)?, figure)
+    }
+
+    pub fn median(&self, spec: &Spec, figure: &str) -> Option<f64> {
+        self.spread(spec, figure).map(|spread| spread.median)
+    }
+
+    pub fn revisions(&self, spec: &Spec) -> Vec<&str> {
+        self.all.iter().filter(|outcome| outcome.spec == *spec).map(|outcome| outcome.revision.as_str()).collect()
     }
 
     /// How many runs there are of a measurement.

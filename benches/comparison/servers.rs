@@ -1,14 +1,10 @@
-//! The servers of all measurements: one Postgres and one broker, with the disk's guarantees on, and what is asked of them:
-//! tables, slots, topics, offsets. A slot that is made here is dropped here.
+//! The servers of a measurement, which are one Postgres with `fsync` enabled and a Kafka cluster, and the tables and
+//! slots in that Postgres. A slot that is created here is also dropped here.
 
-use std::time::Duration;
-
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
-use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::{Message, Offset, TopicPartitionList};
-
-use super::kit::{Jvm, Kafka, MAJOR, Postgres, Sql, block_on, seconds, unique, wait_for, wait_some, walpost};
+use super::cluster::Cluster;
+use super::kit::{CertificateAuthority, MAJOR, Postgres, Sql, WalpostCommand, seconds, unique, wait_for, walpost};
+use super::link::{LOCAL, Link, REMOTE};
+use super::relay::Binaries;
 use super::spec::{Peer, Spec};
 
 /// Of both tables.
@@ -16,44 +12,61 @@ const COLUMNS: &str = "id bigint generated always as identity primary key, \
     message_id uuid not null default gen_random_uuid(), aggregate_type text not null, aggregate_id text not null, \
     event_type text not null, payload jsonb not null, created_at timestamptz not null default now()";
 
-/// Kafka maps two index files for each partition, of 10 MB unless it is told otherwise, and the first write to each has the
-/// kernel read ahead in it. On a disk with a read-ahead of 8 MB that is 40 ms of CPU for each partition, whoever writes to it:
-/// with a thousand topics, most of what would be measured.
-const INDEX_FILES: &str = "log.index.size.max.bytes=131072";
-
 /// Of the table with all its columns, for everybody but walpost.
 pub const FULL_PUBLICATION: &str = "bench_full";
 
 pub struct Servers {
     pub postgres: Postgres,
-    pub kafka: Kafka,
+    pub cluster: Cluster,
+    pub binaries: Binaries,
     pub sql: Sql,
+    /// Reaches Postgres over loopback, without TLS.
     pub url: String,
-    reader: BaseConsumer,
+    _link: Option<Link>,
 }
 
 impl Servers {
-    pub fn start() -> Servers {
-        eprintln!("bench: starting Postgres {MAJOR} and Kafka");
-        let postgres = Postgres::builder(MAJOR)
+    /// With a link, Postgres also accepts connections across it, but only with TLS.
+    pub fn start(cluster: Cluster, link: Option<Link>, binaries: Binaries) -> Servers {
+        eprintln!("bench: starting Postgres {MAJOR}");
+        let mut postgres = Postgres::builder(MAJOR)
             .conf("fsync = on")
             .conf("shared_buffers = 512MB")
             .conf("max_wal_size = 8GB")
             .conf("log_min_messages = warning")
             .conf("log_replication_commands = off")
-            .conf("shared_preload_libraries = 'pg_stat_statements'")
-            .start();
-        let kafka = Kafka::builder().heap("1g").jvm(Jvm::Lasting).property(INDEX_FILES).start();
+            .conf("shared_preload_libraries = 'pg_stat_statements'");
+        if link.is_some() {
+            postgres = postgres
+                .tls(CertificateAuthority::new("bench").issue(&[REMOTE]))
+                .conf(&format!("listen_addresses = '127.0.0.1, {LOCAL}'"))
+                .hba(&format!("hostssl all all {REMOTE}/32 trust"));
+        }
+        let postgres = postgres.start();
         let sql = postgres.create_database("bench");
         sql.execute("create extension pg_stat_statements");
-        let url = postgres.url("bench");
-        let mut config = kafka.client_config();
-        config.set("group.id", "bench").set("enable.auto.commit", "false").set("fetch.wait.max.ms", "50");
-        let reader = config.create().expect("a consumer");
-        Servers { postgres, kafka, sql, url, reader }
+        let url = format!("{}?sslmode=disable", postgres.url("bench"));
+        Servers { postgres, cluster, binaries, sql, url, _link: link }
     }
 
-    // --- the table ---
+    /// Returns the host and the `sslmode` with which the measured peer connects to Postgres.
+    pub fn route(spec: &Spec) -> (&'static str, &'static str) {
+        if spec.link { (REMOTE, "require") } else { ("127.0.0.1", "disable") }
+    }
+
+    pub fn peer_url(&self, spec: &Spec) -> String {
+        let (host, sslmode) = Servers::route(spec);
+        format!("postgres://postgres@{host}:{}/bench?sslmode={sslmode}", self.postgres.port)
+    }
+
+    /// Returns a command of the measured binary for these servers.
+    pub fn walpost(&self, arguments: &str, slot: &str) -> WalpostCommand {
+        walpost(arguments)
+            .installed_at(&self.binaries.walpost)
+            .env("WALPOST_DATABASE_URL", &self.url)
+            .env("WALPOST_BROKERS", self.cluster.bootstrap())
+            .slot(slot)
+    }
 
     /// An empty table of the readers of the log; its old slots, publications and records are gone with it.
     pub fn fresh_table(&self) {
@@ -92,7 +105,7 @@ impl Servers {
 
     /// walpost's publication, where it is missing, and a slot; one that exists already is taken over.
     pub fn set_up_walpost(&self, slot: &str) {
-        walpost("setup").postgres(&self.postgres, "bench").kafka(&self.kafka).slot(slot).succeeds(seconds(60));
+        self.walpost("setup", slot).succeeds(seconds(60));
     }
 
     /// A slot for the peer, made now.
@@ -139,13 +152,12 @@ impl Servers {
 
     /// An outbox that is divided among so many slots; every row from now on is in theirs.
     pub fn divide(&self, outbox: &str, shards: u64) {
-        let setup = walpost(&format!("setup --shards {shards}")).postgres(&self.postgres, "bench").slot(outbox);
-        setup.kafka(&self.kafka).succeeds(seconds(60));
+        self.walpost(&format!("setup --shards {shards}"), outbox).succeeds(seconds(60));
     }
 
     /// The end of all its slots.
     pub fn unite(&self, outbox: &str) {
-        walpost("teardown --yes").postgres(&self.postgres, "bench").slot(outbox).succeeds(seconds(60));
+        self.walpost("teardown --yes", outbox).succeeds(seconds(60));
     }
 
     /// The walsenders that serve the slots of an outbox.
@@ -159,90 +171,5 @@ impl Servers {
     pub fn walsender(&self, slot: &str) -> Option<i32> {
         let active = format!("select active_pid from pg_replication_slots where slot_name = '{slot}'");
         self.sql.optional(&active)?.parse().ok()
-    }
-
-    // --- Kafka ---
-
-    /// The topics of a measurement, empty, stamped by the broker as records are appended.
-    pub fn fresh_topics(&self, spec: &Spec) {
-        let admin: AdminClient<DefaultClientContext> = self.kafka.client_config().create().expect("an admin client");
-        let options = AdminOptions::new().operation_timeout(Some(seconds(60))).request_timeout(Some(seconds(60)));
-        let old = self.kafka.topics();
-        let old: Vec<&str> = old.iter().map(String::as_str).collect();
-        if !old.is_empty() {
-            block_on(admin.delete_topics(&old, &options)).expect("an answer from Kafka");
-            wait_for(seconds(120), "the old topics to be gone", || self.kafka.topics().is_empty());
-        }
-        let names = spec.topic_names();
-        wait_for(seconds(120), "the new topics to be made", || {
-            let there = self.kafka.topics();
-            let absent = names.iter().filter(|name| !there.contains(name));
-            let missing: Vec<NewTopic<'_>> = absent
-                .map(|name| {
-                    NewTopic::new(name, spec.partitions(), TopicReplication::Fixed(1))
-                        .set("message.timestamp.type", "LogAppendTime")
-                })
-                .collect();
-            if !missing.is_empty() {
-                block_on(admin.create_topics(&missing, &options)).expect("an answer from Kafka");
-            }
-            missing.is_empty()
-        });
-        wait_for(seconds(120), "leaders of all partitions", || self.try_ends(spec).is_some());
-    }
-
-    /// The end offset of each partition, which is the number of its records.
-    pub fn ends(&self, spec: &Spec) -> Vec<(String, i32, i64)> {
-        wait_some(seconds(60), "the topics' ends", || self.try_ends(spec))
-    }
-
-    /// Records in all.
-    pub fn delivered(&self, spec: &Spec) -> u64 {
-        self.ends(spec).iter().map(|&(_, _, end)| end as u64).sum()
-    }
-
-    fn try_ends(&self, spec: &Spec) -> Option<Vec<(String, i32, i64)>> {
-        let mut asked = TopicPartitionList::new();
-        for topic in spec.topic_names() {
-            for partition in 0..spec.partitions() {
-                // Where a time is wanted, librdkafka hands this to the broker as "the latest".
-                asked.add_partition_offset(&topic, partition, Offset::End).ok()?;
-            }
-        }
-        let answer = self.reader.offsets_for_times(asked, seconds(10)).ok()?;
-        let end = |offset| match offset {
-            Offset::Offset(end) => Some(end),
-            _ => None,
-        };
-        answer.elements().iter().map(|e| Some((e.topic().to_owned(), e.partition(), end(e.offset())?))).collect()
-    }
-
-    /// When the broker appended the first and the last record, in seconds since 1970.
-    pub fn append_times(&self, ends: &[(String, i32, i64)]) -> (f64, f64) {
-        let (mut first, mut last) = (f64::MAX, 0.0_f64);
-        for (topic, partition, end) in ends.iter().filter(|(_, _, end)| *end > 0) {
-            for offset in [0, end - 1] {
-                let time = self.append_time(topic, *partition, offset);
-                (first, last) = (first.min(time), last.max(time));
-            }
-        }
-        (first, last)
-    }
-
-    fn append_time(&self, topic: &str, partition: i32, offset: i64) -> f64 {
-        let mut one = TopicPartitionList::new();
-        one.add_partition_offset(topic, partition, Offset::Offset(offset)).expect("an offset");
-        self.reader.assign(&one).expect("an assignment");
-        let time = wait_some(seconds(20), "a record", || {
-            let message = self.reader.poll(Duration::from_millis(200))?.ok()?;
-            (message.topic() == topic && message.partition() == partition && message.offset() == offset)
-                .then(|| message.timestamp().to_millis())?
-        });
-        time as f64 / 1000.0
-    }
-
-    /// Lets go of what [`Servers::append_times`] reads, so that nothing is fetched during a measurement.
-    pub fn rest(&self) {
-        self.reader.unassign().expect("an assignment that can be ended");
     }
 }

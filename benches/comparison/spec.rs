@@ -1,5 +1,5 @@
-//! What one measurement is: a workload with its sizes, and the peer that is measured. Results are kept under it, so that an
-//! interrupted plan goes on where it was.
+//! What one measurement is: a workload with its sizes, and the peer that is measured. Results are kept under it, so
+//! that an interrupted plan goes on where it was.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -9,16 +9,24 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum Peer {
     Walpost,
-    /// Another build of walpost: the binary that WALPOST_TEST_BASELINE names.
+    /// walpost without the streaming of transactions that are in progress.
+    #[serde(rename = "walpost-protocol-1")]
+    #[value(name = "walpost-protocol-1")]
+    WalpostProtocol1,
+    /// Another build of walpost: the binary that --baseline names.
     Baseline,
     /// The walsender alone, with walpost's columns; for a drain.
     Walsender,
     /// librdkafka alone, with walpost's settings.
     Producer,
-    /// Postgres' own client, to the null device.
+    /// Postgres' own client, with protocol 1.
     #[serde(rename = "pg_recvlogical")]
     #[value(name = "pg_recvlogical")]
     PgRecvlogical,
+    /// The same client with protocol 2 and streaming.
+    #[serde(rename = "pg_recvlogical-streaming")]
+    #[value(name = "pg_recvlogical-streaming")]
+    PgRecvlogicalStreaming,
     Polling,
     DebeziumDefault,
     DebeziumTuned,
@@ -34,7 +42,11 @@ impl Peer {
     }
 
     pub fn is_walpost(self) -> bool {
-        matches!(self, Peer::Walpost | Peer::Baseline)
+        matches!(self, Peer::Walpost | Peer::WalpostProtocol1 | Peer::Baseline)
+    }
+
+    pub fn is_debezium(self) -> bool {
+        matches!(self, Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest)
     }
 
     pub fn reads_slot(self) -> bool {
@@ -42,7 +54,7 @@ impl Peer {
     }
 
     pub fn writes_kafka(self) -> bool {
-        !matches!(self, Peer::PgRecvlogical | Peer::Walsender | Peer::None)
+        !matches!(self, Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming | Peer::Walsender | Peer::None)
     }
 
     /// A table that is polled has a column and an index more.
@@ -58,6 +70,8 @@ pub enum Workload {
     Drain,
     /// One-row commits at a rate.
     Steady,
+    /// One-row commits at a rate, beside one large transaction on another table.
+    Transaction,
     /// An empty outbox.
     Idle,
     /// Load while Kafka is stopped.
@@ -72,6 +86,9 @@ pub enum Workload {
 
 /// The size of a payload that is like an application's, in bytes; others are padded.
 pub const USUAL_PAYLOAD: u64 = 250;
+
+/// The partitions of each topic on the replicated cluster.
+const REPLICATED_PARTITIONS: u64 = 12;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Spec {
@@ -95,6 +112,18 @@ pub struct Spec {
     pub warm_up: u64,
     /// A reader keeps its snapshot open all the while.
     pub old_snapshot: bool,
+    /// Kafka has three brokers behind the delayed link, instead of one on loopback.
+    #[serde(default)]
+    pub replicated: bool,
+    /// The peer reaches Postgres across the delayed link, with TLS.
+    #[serde(default)]
+    pub link: bool,
+    /// The size of the pool of librdkafka alone.
+    #[serde(default = "one")]
+    pub producers: u64,
+    /// Additional environment variables for walpost.
+    #[serde(default)]
+    pub variables: Vec<(String, String)>,
 }
 
 fn one() -> u64 {
@@ -117,6 +146,10 @@ impl Spec {
             seconds: 0,
             warm_up: 0,
             old_snapshot: false,
+            replicated: false,
+            link: false,
+            producers: 1,
+            variables: Vec::new(),
         }
     }
 
@@ -124,8 +157,27 @@ impl Spec {
         Spec { rows, per_commit: per_commit.min(rows), ..Spec::new(Workload::Drain, peer) }
     }
 
-    pub fn steady(peer: Peer, rate: u64, seconds: u64, warm_up: u64, old_snapshot: bool) -> Spec {
-        Spec { rate, seconds, warm_up, old_snapshot, ..Spec::new(Workload::Steady, peer) }
+    pub fn steady(peer: Peer, rate: u64, seconds: u64, warm_up: u64) -> Spec {
+        Spec { rate, seconds, warm_up, ..Spec::new(Workload::Steady, peer) }
+    }
+
+    pub fn transaction(peer: Peer, rows: u64) -> Spec {
+        Spec { rows, rate: 50, warm_up: 3, ..Spec::new(Workload::Transaction, peer) }
+    }
+
+    /// Moves the load to the replicated cluster, and spreads it over this many partitions in total.
+    pub fn replicated(self, partitions: u64) -> Spec {
+        Spec { replicated: true, topics: partitions / REPLICATED_PARTITIONS, ..self }
+    }
+
+    /// Returns the same load for another peer.
+    pub fn with(&self, peer: Peer) -> Spec {
+        Spec { peer, ..self.clone() }
+    }
+
+    /// Whether the two differ at most in their length, as the forms of the plan do.
+    pub fn is_like(&self, other: &Spec) -> bool {
+        *other == Spec { rows: other.rows, seconds: other.seconds, warm_up: other.warm_up, ..self.clone() }
     }
 
     /// Whether both can read the same backlog.
@@ -147,7 +199,15 @@ impl Spec {
 
     /// Of each topic.
     pub fn partitions(&self) -> i32 {
-        if self.topics == 1 { 8 } else { 1 }
+        match self.topics {
+            _ if self.replicated => REPLICATED_PARTITIONS as i32,
+            1 => 8,
+            _ => 1,
+        }
+    }
+
+    pub fn all_partitions(&self) -> u64 {
+        self.topics * self.partitions() as u64
     }
 
     pub fn title(&self) -> String {
@@ -157,12 +217,16 @@ impl Spec {
                 title += &format!(" {value} {unit}");
             }
         }
+        if self.workload == Workload::Steady {
+            title += &format!(" for {} s", self.seconds);
+        }
         for (value, usual, unit) in [
             (self.payload, USUAL_PAYLOAD, "B payload"),
             (self.topics, 1, "topics"),
             (self.keys, 10_000, "keys"),
             (self.shards, 1, "shards"),
             (self.window, 1, "times the window"),
+            (self.producers, 1, "producers"),
         ] {
             if value != usual {
                 title += &format!(" {value} {unit}");
@@ -170,6 +234,15 @@ impl Spec {
         }
         if self.old_snapshot {
             title += " with an old snapshot";
+        }
+        if self.replicated {
+            title += &format!(" on {} replicated partitions", self.all_partitions());
+        }
+        if self.link {
+            title += " across the link";
+        }
+        for (name, value) in &self.variables {
+            title += &format!(" {name}={value}");
         }
         title
     }

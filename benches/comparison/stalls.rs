@@ -1,5 +1,5 @@
-//! What the machine itself takes away. A virtual core that its host gives to somebody else stands still, and with it everything that
-//! a row passes through: no relay can be quicker than that, so each latency is shown beside it.
+//! What the machine itself takes away. A virtual core that its host gives to somebody else stands still, and with it
+//! everything that a row passes through: no relay can be quicker than that, so each latency is shown beside it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,13 +53,18 @@ impl Stalls {
     }
 }
 
-/// Without the right to it the thread stays an ordinary one, and also notes what other processes take.
 fn stay_ahead_on(core: usize) {
-    // SAFETY: both calls read what they are given here, and touch this thread alone (0).
+    // SAFETY: The call only reads `cores`, and affects only this thread.
     unsafe {
         let mut cores: libc::cpu_set_t = std::mem::zeroed();
         libc::CPU_SET(core, &mut cores);
         libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &cores);
-        libc::sched_setscheduler(0, libc::SCHED_FIFO, &libc::sched_param { sched_priority: 1 });
     }
+    take_priority();
+}
+
+/// Lets the calling thread run ahead of all ordinary ones. Without the privilege to do so, this has no effect.
+pub fn take_priority() {
+    // SAFETY: The call only reads its parameter, and affects only this thread.
+    unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &libc::sched_param { sched_priority: 1 }) };
 }

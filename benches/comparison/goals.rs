@@ -1,0 +1,169 @@
+//! The performance goals. Each is a ratio between figures of the same run, so it depends little on the machine.
+
+use super::markdown::{self, integer, number};
+use super::plan::{self, BACKLOG_PARTITIONS, Group, LINK_COMMITS, PARTITIONS, POOLS, RATES};
+use super::results::Results;
+use super::spec::{Peer, Spec, Workload};
+
+/// A difference from the baseline counts as noise if it is within this fraction, or if the ranges of the runs overlap.
+const NOISE: f64 = 0.1;
+/// Debezium was still warming up if the median of its second half is below this fraction of its overall median.
+const SETTLED: f64 = 0.75;
+
+#[derive(Clone, Copy)]
+enum Bound {
+    AtMost(f64),
+    AtLeast(f64),
+}
+
+struct Goal {
+    load: String,
+    ratio: String,
+    ours: f64,
+    reference: Option<f64>,
+    bound: Bound,
+    is_within_noise: bool,
+}
+
+impl Goal {
+    fn row(self) -> Vec<String> {
+        let (bound, ratio) = (self.bound, self.reference.map(|reference| self.ours / reference));
+        let verdict = match (ratio.filter(|ratio| !ratio.is_nan()), bound) {
+            (None, _) => "no reference",
+            (Some(ratio), Bound::AtMost(limit)) if ratio <= limit => "met",
+            (Some(ratio), Bound::AtLeast(limit)) if ratio >= limit => "met",
+            _ if self.is_within_noise => "within noise",
+            _ => "**missed**",
+        };
+        vec![
+            self.load,
+            self.ratio,
+            format!("{} / {}", number(self.ours), self.reference.map_or("?".to_owned(), number)),
+            ratio.map_or("?".to_owned(), |ratio| format!("{ratio:.2}")),
+            match bound {
+                Bound::AtMost(limit) => format!("≤ {limit}"),
+                Bound::AtLeast(limit) => format!("≥ {limit}"),
+            },
+            verdict.to_owned(),
+        ]
+    }
+}
+
+#[derive(Default)]
+struct Goals(Vec<Goal>);
+
+impl Goals {
+    /// Omits a goal whose load walpost has not run.
+    fn add(&mut self, load: &str, ratio: &str, ours: Option<f64>, reference: Option<f64>, bound: Bound) {
+        let (load, ratio) = (load.to_owned(), ratio.to_owned());
+        self.0.extend(ours.map(|ours| Goal { load, ratio, ours, reference, bound, is_within_noise: false }));
+    }
+}
+
+/// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
+pub fn table(results: &Results) -> String {
+    let mut goals = Goals::default();
+    for add in [latency, backlog, transaction, link, baseline, memory] {
+        add(results, &mut goals);
+    }
+    if goals.0.is_empty() {
+        return String::new();
+    }
+    let rows: Vec<Vec<String>> = goals.0.into_iter().map(Goal::row).collect();
+    markdown::table(2, &["Load", "Ratio", "Figures", "Value", "Goal", "Result"], &rows)
+}
+
+/// Returns the lowest figure that any pool of librdkafka alone has reached under the load of `spec`.
+pub fn best_pool(results: &Results, spec: &Spec, figure: &str) -> Option<f64> {
+    let of_pool = |producers| results.latest(&Spec { producers, ..spec.with(Peer::Producer) }, figure);
+    POOLS.into_iter().filter_map(of_pool).min_by(f64::total_cmp)
+}
+
+/// Returns the rate of a backlog. Debezium's JVM starts cold, so its second half counts if that was faster.
+pub fn backlog_rate(results: &Results, spec: &Spec) -> Option<f64> {
+    let second_half = results.latest(spec, "rate_second_half").filter(|_| spec.peer.is_debezium());
+    Some(results.latest(spec, "rate")?.max(second_half.unwrap_or(0.0)))
+}
+
+fn latency(results: &Results, goals: &mut Goals) {
+    for (partitions, rate) in PARTITIONS.into_iter().flat_map(|partitions| RATES.map(|rate| (partitions, rate))) {
+        let spec = Spec::steady(Peer::Walpost, rate, 0, 0).replicated(partitions);
+        let load = format!("{} commits/s, {partitions} partitions", integer(rate));
+        let medians =
+            ["p50_ms", "p50_second_half_ms"].map(|name| results.latest(&spec.with(Peer::DebeziumTuned), name));
+        let caveat = match medians {
+            [Some(whole), Some(second_half)] if second_half < SETTLED * whole => " (**still warming up**)",
+            _ => "",
+        };
+        for (name, share_of_debezium) in [("p50", 0.5), ("p99", 1.0)] {
+            let figure = format!("{name}_ms");
+            let ours = results.latest(&spec, &figure);
+            let debezium = results.latest(&spec.with(Peer::DebeziumTuned), &figure);
+            goals.add(&load, &format!("{name} / Debezium{caveat}"), ours, debezium, Bound::AtMost(share_of_debezium));
+            let postgres = results.latest(&spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]), &figure);
+            let limit = best_pool(results, &spec, &figure).zip(postgres).map(|(pool, postgres)| 2.0 * pool + postgres);
+            goals.add(&load, &format!("{name} / (2 × best pool + Postgres)"), ours, limit, Bound::AtMost(1.0));
+        }
+    }
+}
+
+fn backlog(results: &Results, goals: &mut Goals) {
+    let [few, many] = BACKLOG_PARTITIONS;
+    let rate = |peer, partitions| backlog_rate(results, &plan::replicated_backlog(u64::MAX, partitions).with(peer));
+    let (load, ours) = (format!("Backlog, {many} partitions"), rate(Peer::Walpost, many));
+    goals.add(&load, &format!("rate / rate with {few}"), ours, rate(Peer::Walpost, few), Bound::AtLeast(0.7));
+    goals.add(&load, "rate / Debezium", ours, rate(Peer::DebeziumTuned, many), Bound::AtLeast(3.0));
+}
+
+fn transaction(results: &Results, goals: &mut Goals) {
+    for (ratio, figure) in [("longest delay / protocol 1", "max_ms"), ("spilled MB / protocol 1", "spilled_mb")] {
+        let of = |peer| results.latest(&Spec::transaction(peer, 0), figure);
+        goals.add("Large transaction", ratio, of(Peer::Walpost), of(Peer::WalpostProtocol1), Bound::AtMost(0.1));
+    }
+}
+
+fn link(results: &Results, goals: &mut Goals) {
+    for per_commit in LINK_COMMITS {
+        let of = |peer| results.latest(&plan::link_backlog(per_commit).with(peer), "rate");
+        let load = format!("Backlog across the link, {} per commit", integer(per_commit));
+        goals.add(&load, "rate / `pg_recvlogical`", of(Peer::Walpost), of(Peer::PgRecvlogical), Bound::AtLeast(1.0));
+    }
+}
+
+fn baseline(results: &Results, goals: &mut Goals) {
+    for spec in with_defaults(results).filter(|spec| Group::of(spec) == Group::SingleBroker) {
+        let figures: &[&str] = match spec.workload {
+            Workload::Drain => &["rate"],
+            Workload::Steady => &["p50_ms", "p99_ms", "relay_cores"],
+            _ => &["start_s", "takeover_s", "restart_s", "caught_up_s"],
+        };
+        for &figure in figures {
+            let Some(ours) = results.spread(spec, figure) else { continue };
+            let baseline = results.spread(&spec.with(Peer::Baseline), figure);
+            goals.0.push(Goal {
+                load: format!("One broker, {}", spec.title()),
+                ratio: format!("`{figure}` / baseline"),
+                ours: ours.median,
+                reference: baseline.map(|baseline| baseline.median),
+                bound: if figure == "rate" { Bound::AtLeast(1.0) } else { Bound::AtMost(1.0) },
+                is_within_noise: baseline.is_some_and(|baseline| {
+                    let overlap = ours.low <= baseline.high && baseline.low <= ours.high;
+                    overlap || (ours.median / baseline.median - 1.0).abs() <= NOISE
+                }),
+            });
+        }
+    }
+}
+
+fn memory(results: &Results, goals: &mut Goals) {
+    for (load, replicated, limit) in [("One broker, any load", false, 64.0), ("Replicated, any load", true, 80.0)] {
+        let specs = with_defaults(results).filter(|spec| spec.replicated == replicated);
+        let peak = specs.filter_map(|spec| Some(results.spread(spec, "peak_rss_mb")?.high)).max_by(f64::total_cmp);
+        goals.add(load, &format!("peak memory / {limit} MB"), peak, Some(limit), Bound::AtMost(1.0));
+    }
+}
+
+/// Returns the measurements of walpost with its default settings.
+fn with_defaults(results: &Results) -> impl Iterator<Item = &Spec> {
+    results.specs().filter(|spec| spec.peer == Peer::Walpost && spec.window == 1 && spec.variables.is_empty())
+}

@@ -1,0 +1,255 @@
+//! The tables of the manual and the README. Each function returns `None` if the results lack a figure that its table
+//! requires, so that a partial run leaves the published table as it is.
+
+use std::collections::BTreeSet;
+
+use super::goals::{backlog_rate, best_pool};
+use super::markdown::{integer, number, paragraph, table};
+use super::meter::processor;
+use super::plan::{self, BACKLOG_PARTITIONS, LINK_COMMITS, PARTITIONS, RATES};
+use super::results::Results;
+use super::spec::{Peer, Spec, USUAL_PAYLOAD};
+
+type Render = fn(&Results) -> Option<String>;
+
+/// The page, the name of the block in that page, and the function that renders the block.
+pub const BLOCKS: [(&str, &str, Render); 9] = [
+    ("README.md", "replicated", readme_replicated),
+    ("README.md", "single-broker", readme_single_broker),
+    ("docs/performance.md", "latency", latency),
+    ("docs/performance.md", "cost", cost),
+    ("docs/performance.md", "backlog", backlog),
+    ("docs/performance.md", "link", link),
+    ("docs/performance.md", "transaction", transaction),
+    ("docs/performance.md", "single-broker-backlog", single_broker_backlog),
+    ("docs/performance.md", "single-broker-rate", single_broker_rate),
+];
+
+const RELAYS: [Peer; 3] = [Peer::Walpost, Peer::Polling, Peer::DebeziumTuned];
+const PERCENTILES: [&str; 2] = ["p50_ms", "p99_ms"];
+
+/// Joins the figures of one cell, or returns `None` if one is missing.
+fn cell(figures: impl IntoIterator<Item = Option<f64>>) -> Option<String> {
+    Some(figures.into_iter().map(|figure| figure.map(number)).collect::<Option<Vec<_>>>()?.join(" / "))
+}
+
+fn optional(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "not measured".to_owned())
+}
+
+/// Returns a row with one required cell for each peer.
+fn row(label: &str, peers: &[Peer], of_peer: impl Fn(Peer) -> Option<String>) -> Option<Vec<String>> {
+    [Some(label.to_owned())].into_iter().chain(peers.iter().map(|&peer| of_peer(peer))).collect()
+}
+
+/// Appends the conditions, and the commits at which the given measurements of walpost ran.
+fn with_caption<'a>(
+    table: String,
+    conditions: &str,
+    results: &Results,
+    specs: impl Iterator<Item = &'a Spec>,
+) -> String {
+    let commits: BTreeSet<&str> = specs.flat_map(|spec| results.revisions(spec)).collect();
+    let commits = commits.into_iter().collect::<Vec<_>>().join(" and ");
+    format!("{table}\n{}", paragraph(&format!("{conditions} Measured at commit {commits} on {}.", processor())))
+}
+
+/// Returns walpost's measurements at a steady rate on the replicated cluster, if there are any.
+fn replicated_rates(results: &Results) -> Option<Vec<&Spec>> {
+    let loads = PARTITIONS.map(|count| RATES.map(|rate| Spec::steady(Peer::Walpost, rate, 0, 0).replicated(count)));
+    let specs: Vec<&Spec> = loads.iter().flatten().filter_map(|load| results.latest_spec(load)).collect();
+    (!specs.is_empty()).then_some(specs)
+}
+
+fn replicated_backlogs(results: &Results) -> Option<Vec<&Spec>> {
+    BACKLOG_PARTITIONS.iter().map(|&count| results.latest_spec(&plan::replicated_backlog(u64::MAX, count))).collect()
+}
+
+fn rate_label(spec: &Spec) -> String {
+    format!("{} commits/s, {} partitions", integer(spec.rate), spec.all_partitions())
+}
+
+fn backlog_label(spec: &Spec) -> String {
+    match spec {
+        Spec { replicated: true, .. } => format!("{} partitions", spec.all_partitions()),
+        Spec { topics: 2.., .. } => format!("{} topics", integer(spec.topics)),
+        Spec { payload: USUAL_PAYLOAD, per_commit: 1, .. } => "1 row per commit".to_owned(),
+        Spec { payload: USUAL_PAYLOAD, .. } => format!("{} rows per commit", integer(spec.per_commit)),
+        _ => format!("{} kB payloads", spec.payload / 1000),
+    }
+}
+
+fn producers(results: &Results, spec: &Spec) -> String {
+    optional(results.latest(spec, "producers").map(|count| count.to_string()))
+}
+
+fn latency(results: &Results) -> Option<String> {
+    let specs = replicated_rates(results)?;
+    let mut rows = Vec::new();
+    for spec in &specs {
+        let of = |spec: Spec| cell(PERCENTILES.map(|figure| results.latest(&spec, figure)));
+        rows.push(vec![
+            rate_label(spec),
+            of(spec.with(Peer::Walpost))?,
+            optional(of(spec.with(Peer::Baseline))),
+            optional(of(spec.with(Peer::Polling))),
+            of(spec.with(Peer::DebeziumTuned))?,
+            optional(cell(PERCENTILES.map(|figure| best_pool(results, spec, figure)))),
+            optional(of(spec.with(Peer::PgRecvlogical).replicated(PARTITIONS[0]))),
+        ]);
+    }
+    let header =
+        ["Load", "walpost", "Previous release", "Polling relay", "Debezium", "librdkafka alone", "`pg_recvlogical`"];
+    let conditions = format!("Each cell shows p50 / p99 in milliseconds, over {} seconds.", specs[0].seconds);
+    Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))
+}
+
+fn cost(results: &Results) -> Option<String> {
+    let specs = replicated_rates(results)?;
+    let mut rows = Vec::new();
+    for spec in &specs {
+        let figures = ["relay_cores", "kafka_cores", "peak_rss_mb"];
+        let of = |peer| cell(figures.map(|figure| results.latest(&spec.with(peer), figure)));
+        rows.push(vec![
+            rate_label(spec),
+            of(Peer::Walpost)?,
+            optional(of(Peer::Baseline)),
+            optional(of(Peer::Polling)),
+            of(Peer::DebeziumTuned)?,
+            producers(results, spec),
+        ]);
+    }
+    let header = ["Load", "walpost", "Previous release", "Polling relay", "Debezium", "Producers of walpost"];
+    let conditions = "Each cell shows the cores that the relay uses / the cores that the three brokers use / the peak \
+                      memory of the relay in MB.";
+    Some(with_caption(table(1, &header, &rows), conditions, results, specs.into_iter()))
+}
+
+fn backlog(results: &Results) -> Option<String> {
+    let specs = replicated_backlogs(results)?;
+    let mut rows = Vec::new();
+    for spec in &specs {
+        let of = |peer| {
+            let spec = spec.with(peer);
+            let [cpu, memory] = ["relay_cpu_us", "peak_rss_mb"].map(|figure| results.latest(&spec, figure));
+            cell([backlog_rate(results, &spec), cpu, memory])
+        };
+        rows.push(vec![
+            backlog_label(spec),
+            of(Peer::Walpost)?,
+            optional(of(Peer::Baseline)),
+            optional(of(Peer::Polling)),
+            of(Peer::DebeziumTuned)?,
+            producers(results, spec),
+        ]);
+    }
+    let header = ["Backlog", "walpost", "Previous release", "Polling relay", "Debezium", "Producers of walpost"];
+    let conditions = format!(
+        "Each cell shows rows per second / the relay's CPU time per row in µs / its peak memory in MB. \
+         The backlog has {} rows, with {} per commit.",
+        integer(specs[0].rows),
+        specs[0].per_commit
+    );
+    Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))
+}
+
+fn link(results: &Results) -> Option<String> {
+    let specs = LINK_COMMITS.map(|per_commit| results.latest_spec(&plan::link_backlog(per_commit)));
+    let specs: Vec<&Spec> = specs.into_iter().collect::<Option<_>>()?;
+    let rates = |spec: &&Spec| {
+        let of = |peer| cell([results.latest(&spec.with(peer), "rate")]);
+        row(&backlog_label(spec), &[Peer::Walpost, Peer::PgRecvlogical], of)
+    };
+    let rows: Vec<Vec<String>> = specs.iter().map(rates).collect::<Option<_>>()?;
+    let table = table(1, &["Backlog", "walpost", "`pg_recvlogical`"], &rows);
+    Some(with_caption(table, "Each cell shows rows per second.", results, specs.into_iter()))
+}
+
+fn transaction(results: &Results) -> Option<String> {
+    let spec = results.latest_spec(&Spec::transaction(Peer::Walpost, 0))?;
+    let of = |label: &str, peer| {
+        let cells = ["max_ms", "spilled_mb"].map(|figure| cell([results.latest(&spec.with(peer), figure)]));
+        [Some(label.to_owned())].into_iter().chain(cells).collect::<Option<Vec<String>>>()
+    };
+    let mut rows = vec![of("walpost", Peer::Walpost)?, of("walpost without streaming", Peer::WalpostProtocol1)?];
+    rows.extend(of("`pg_recvlogical` with streaming", Peer::PgRecvlogicalStreaming));
+    rows.extend(of("`pg_recvlogical` without streaming", Peer::PgRecvlogical));
+    let table = table(1, &["Reader", "Longest delay of an event, ms", "Spilled by Postgres, MB"], &rows);
+    let conditions =
+        format!("The transaction inserts {} rows, beside {} events per second.", integer(spec.rows), spec.rate);
+    Some(with_caption(table, &conditions, results, [spec].into_iter()))
+}
+
+fn single_broker_backlog(results: &Results) -> Option<String> {
+    let specs = plan::compared_backlogs();
+    let peers = [&RELAYS[..], &[Peer::PgRecvlogical, Peer::Walsender, Peer::Producer]].concat();
+    let rates =
+        |spec: &Spec| row(&backlog_label(spec), &peers, |peer| cell([results.median(&spec.with(peer), "rate")]));
+    let rates: Vec<Vec<String>> = specs.iter().map(rates).collect::<Option<_>>()?;
+    let costs = |spec: &Spec| {
+        let figures = ["walsender_cpu_us", "relay_cpu_us", "kafka_cpu_us", "peak_rss_mb"];
+        [Some(backlog_label(spec))].into_iter().chain(figures.map(|name| cell([results.median(spec, name)]))).collect()
+    };
+    let costs: Vec<Vec<String>> = specs.iter().chain([&plan::many_topics(1000)]).map(costs).collect::<Option<_>>()?;
+    let header =
+        ["Load", "walpost", "Polling relay", "Debezium", "`pg_recvlogical`", "walsender alone", "librdkafka alone"];
+    let cost_header = ["Load", "walsender, µs", "walpost, µs", "Kafka, µs", "Peak memory of walpost, MB"];
+    let tables = format!("{}\n{}", table(1, &header, &rates), table(1, &cost_header, &costs));
+    Some(with_caption(tables, "", results, specs.iter()))
+}
+
+fn single_broker_rate(results: &Results) -> Option<String> {
+    let [low, high] = [1000, 5000].map(plan::single_broker_rate);
+    let of = |label: &str, spec: &Spec, figures: &[&str]| {
+        row(label, &RELAYS, |peer| cell(figures.iter().map(|figure| results.median(&spec.with(peer), figure))))
+    };
+    let rows = [
+        of("1,000 commits/s: p50 / p99, ms", &low, &PERCENTILES)?,
+        of("5,000 commits/s: p50 / p99, ms", &high, &PERCENTILES)?,
+        of("1,000 commits/s: CPU of the relay, cores", &low, &["relay_cores"])?,
+        of("1,000 commits/s: peak memory, MB", &low, &["peak_rss_mb"])?,
+    ];
+    let table = table(1, &["Load", "walpost", "Polling relay", "Debezium"], &rows);
+    Some(with_caption(table, "", results, [&low, &high].into_iter()))
+}
+
+fn readme_replicated(results: &Results) -> Option<String> {
+    let steady = |count| results.latest_spec(&Spec::steady(Peer::Walpost, RATES[0], 0, 0).replicated(count));
+    let (few, many) = (steady(PARTITIONS[0])?, steady(PARTITIONS[1])?);
+    let backlogs = replicated_backlogs(results)?;
+    let of = |title: &str, spec: &Spec, figures: &[&str]| {
+        let of_peer = |peer| cell(figures.iter().map(|figure| results.latest(&spec.with(peer), figure)));
+        row(&format!("{}: {title}", rate_label(spec)), &RELAYS, of_peer)
+    };
+    let mut rows = vec![
+        of("p50 / p99, ms", few, &PERCENTILES)?,
+        of("p50 / p99, ms", many, &PERCENTILES)?,
+        of("CPU of the relay, cores", many, &["relay_cores"])?,
+        of("CPU of the brokers, cores", many, &["kafka_cores"])?,
+        of("peak memory, MB", many, &["peak_rss_mb"])?,
+    ];
+    for spec in &backlogs {
+        let label = format!("Backlog, {}: rows/s", backlog_label(spec));
+        rows.push(row(&label, &RELAYS, |peer| cell([backlog_rate(results, &spec.with(peer))]))?);
+    }
+    let table = table(1, &["Three brokers, replication factor 3", "walpost", "Polling relay", "Debezium"], &rows);
+    let conditions = "Every connection to a broker is delayed by 1 ms in each direction.";
+    Some(with_caption(table, conditions, results, backlogs.into_iter().chain([few, many])))
+}
+
+fn readme_single_broker(results: &Results) -> Option<String> {
+    let [one_per_commit, _, thousand_per_commit, ..] = plan::compared_backlogs();
+    let steady = plan::single_broker_rate(1000);
+    let of = |label: &str, spec: &Spec, figures: &[&str]| {
+        row(label, &RELAYS, |peer| cell(figures.iter().map(|figure| results.median(&spec.with(peer), figure))))
+    };
+    let rows = [
+        of("1,000 commits/s: p50 / p99, ms", &steady, &PERCENTILES)?,
+        of("1,000 commits/s: CPU of the relay, cores", &steady, &["relay_cores"])?,
+        of("1,000 commits/s: peak memory, MB", &steady, &["peak_rss_mb"])?,
+        of("Backlog, 1 row per commit: rows/s", &one_per_commit, &["rate"])?,
+        of("Backlog, 1,000 rows per commit: rows/s", &thousand_per_commit, &["rate"])?,
+    ];
+    let table = table(1, &["One broker on loopback", "walpost", "Polling relay", "Debezium"], &rows);
+    Some(with_caption(table, "", results, [&steady, &one_per_commit, &thousand_per_commit].into_iter()))
+}

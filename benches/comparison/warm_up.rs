@@ -1,0 +1,52 @@
+//! Loads new brokers until their JVMs have compiled the code that the measurements use. Otherwise the first peer would
+//! pay for that. None of these figures is recorded.
+
+use super::drain;
+use super::meter::{compiler_cpu_s, now_s};
+use super::servers::Servers;
+use super::spec::{Peer, Spec};
+use super::steady;
+
+const BACKLOG_ROWS: u64 = 300_000;
+const ROUND_S: u64 = 15;
+
+/// A round has improved if its median latency is below this fraction of the best earlier one.
+const IMPROVEMENT: f64 = 0.9;
+/// Cold brokers can be equally slow for several rounds. They count as cold while their compilers use this many cores.
+const COMPILING_CORES: f64 = 0.1;
+const STABLE_ROUNDS: usize = 2;
+const GIVE_UP_S: f64 = 480.0;
+
+pub fn single(servers: &Servers) {
+    eprintln!("bench: warming up the broker");
+    for (peer, per_commit) in [(Peer::Polling, 1000), (Peer::Walpost, 1)] {
+        drain::run(servers, &Spec::drain(peer, BACKLOG_ROWS, per_commit), &mut None);
+    }
+}
+
+/// Repeats a load of librdkafka alone until its latency stops improving.
+pub fn replicated(servers: &Servers) {
+    eprintln!("bench: warming up the brokers");
+    let began = now_s();
+    // The polling relay compresses its batches, as Debezium does.
+    drain::run(servers, &Spec::drain(Peer::Polling, BACKLOG_ROWS / 3, 1000).replicated(12), &mut None);
+    let round = Spec { producers: 4, ..Spec::steady(Peer::Producer, 2000, ROUND_S, 1).replicated(12) };
+    let compiled_s = || servers.cluster.pids().into_iter().map(compiler_cpu_s).sum::<f64>();
+    let (mut best_ms, mut stable) = (f64::MAX, 0);
+    while stable < STABLE_ROUNDS {
+        if now_s() - began > GIVE_UP_S {
+            return eprintln!("bench: warning: the brokers are still not warm after {GIVE_UP_S} s; continuing anyway");
+        }
+        let (round_began, compiled_before) = (now_s(), compiled_s());
+        let figures = steady::run(servers, &round);
+        let compiling = (compiled_s() - compiled_before) / (now_s() - round_began);
+        let median_ms = figures["p50_ms"];
+        eprintln!(
+            "bench:   after {:.0} s: p50 {median_ms:.1} ms, p99 {:.1} ms, compilers {compiling:.2} cores",
+            now_s() - began,
+            figures["p99_ms"]
+        );
+        stable = if median_ms < best_ms * IMPROVEMENT || compiling > COMPILING_CORES { 0 } else { stable + 1 };
+        best_ms = best_ms.min(median_ms);
+    }
+}
