@@ -143,7 +143,7 @@ impl Postgres {
 pub struct Kafka {
     /// The comma-separated bootstrap brokers. They can be `None` if the command does not need Kafka.
     pub brokers: Option<String>,
-    /// The librdkafka properties, by the names that [`kafka::canonical`] returns. Secrets such as `sasl.password` have
+    /// The librdkafka properties, by the names that `kafka::canonical` returns. Secrets such as `sasl.password` have
     /// the values that they had at startup.
     pub properties: BTreeMap<String, Secret>,
     /// The files that secret properties were read from, by property.

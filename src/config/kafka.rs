@@ -329,8 +329,8 @@ mod tests {
             ("group.id", "x", "consumer property"),
             ("isolation.level", "read_committed", "consumer property"),
             ("enable.auto.commit", "false", "consumer property"),
-            ("dr_msg_cb", "x", "program"),
-            ("opaque", "x", "program"),
+            ("dr_msg_cb", "x", "API"),
+            ("opaque", "x", "API"),
         ];
         for (name, value, reason) in refused {
             let canonical = canonical(name).unwrap();

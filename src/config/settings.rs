@@ -2,7 +2,7 @@
 //! that stores its value in `Config`.
 //!
 //! The loaders, `--help`, `config show` and `config template` all use this table. librdkafka's properties are passed
-//! through by name, and are handled in [`super::kafka`].
+//! through by name, and are handled in `config::kafka`.
 
 use std::time::Duration;
 
