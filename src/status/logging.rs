@@ -32,6 +32,7 @@ const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("ack", "relay::ack"),
     ("cli", "commands::cli"),
+    ("kafka::tail", "kafka::read_back"),
     ("outbox", "message::outbox"),
     ("parking", "store::parking"),
     ("postgres::control", "relay::control"),
@@ -40,6 +41,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("sink::kafka::healing", "kafka::sink::failures"),
     ("sink::desk", "kafka::admin_client"),
     ("sink::kafka", "kafka::sink"),
+    ("sink::tail", "kafka::read_back"),
     ("sink::topics", "kafka::sink::topics"),
     ("sink", "kafka"),
     ("source", "postgres::replication"),
@@ -345,6 +347,21 @@ mod tests {
         assert_eq!(enabled("walpost::source::stream"), [false, true, false]);
         assert_eq!(enabled("debug,walpost::telemetry=off"), [true, true, false]);
         assert_eq!(enabled("walpost::kafka=debug"), [true, false, false]);
+    }
+
+    #[test]
+    fn both_former_paths_of_the_read_back_select_it() {
+        for former in ["walpost::kafka::tail", "walpost::sink::tail"] {
+            assert_eq!(with_current_path(&format!("{former}=debug")), "walpost::kafka::read_back=debug");
+            assert_eq!(with_current_path(&format!("{former}::backwards")), "walpost::kafka::read_back::backwards");
+        }
+    }
+
+    #[test]
+    fn no_moved_module_is_hidden_by_an_earlier_entry() {
+        for (former, current) in MOVED_MODULES {
+            assert_eq!(with_current_path(&format!("walpost::{former}=debug")), format!("walpost::{current}=debug"));
+        }
     }
 
     #[test]
