@@ -139,7 +139,7 @@ impl Connector {
     }
 
     /// Opens an SQL session.
-    pub async fn sql(&self, application_name: &str) -> Result<Session, ConnectError> {
+    pub async fn sql(&self, application_name: &str) -> Result<SqlSession, ConnectError> {
         let address = self.address()?;
         dial::connect(&address, &SqlLogin { application_name }).await
     }
@@ -151,7 +151,7 @@ fn read(source: Option<&SecretSource>, what: &'static str) -> Result<Option<Secr
 }
 
 /// An open SQL connection. Dropping it closes the connection gracefully.
-pub struct Session {
+pub struct SqlSession {
     pub client: Client,
     server_version: u32,
     target: String,
@@ -159,7 +159,7 @@ pub struct Session {
     closed: Option<CloseReason>,
 }
 
-impl Session {
+impl SqlSession {
     /// Waits until the connection has closed, and returns the reason. This is cancel safe, and may be called again.
     pub async fn closed(&mut self) -> CloseReason {
         if self.closed.is_none() {
@@ -183,7 +183,7 @@ impl Session {
     }
 }
 
-impl Deref for Session {
+impl Deref for SqlSession {
     type Target = Client;
 
     fn deref(&self) -> &Client {
@@ -191,9 +191,9 @@ impl Deref for Session {
     }
 }
 
-impl std::fmt::Debug for Session {
+impl std::fmt::Debug for SqlSession {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Session({})", self.target)
+        write!(f, "SqlSession({})", self.target)
     }
 }
 
@@ -203,9 +203,9 @@ struct SqlLogin<'a> {
 }
 
 impl Login for SqlLogin<'_> {
-    type Session = Session;
+    type Session = SqlSession;
 
-    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Session, ConnectionFailure> {
+    async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<SqlSession, ConnectionFailure> {
         let address = entry.address;
         let mut config = tokio_postgres::Config::new();
         config
@@ -246,7 +246,7 @@ impl Login for SqlLogin<'_> {
             // The session may already have been dropped.
             let _ = report.send(closed);
         });
-        let session = Session { client, server_version, target: entry.target.clone(), ending, closed: None };
+        let session = SqlSession { client, server_version, target: entry.target.clone(), ending, closed: None };
         let begun = session.batch_execute(after_login(server_version)).await;
         begun.map_err(|error| options_lost(ConnectionFailure::from_client(&error)))?;
         Ok(session)

@@ -12,4 +12,4 @@ pub mod leader;
 pub mod parked;
 pub mod shards;
 pub mod steps;
-pub mod parking;
+pub mod parked_queues;

@@ -325,7 +325,7 @@ fn at_risk(confirmed: Option<Lsn>) -> String {
 /// before, and `found` is the one that it holds now.
 ///
 /// A standby server, whose timeline is unknown, passes this check, because it rejects writes with its own error.
-pub fn is_streamed_log(
+pub fn is_streamed_wal(
     streamed: &DatabaseIdentity,
     now: &DatabaseIdentity,
     told: Lsn,

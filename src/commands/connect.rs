@@ -8,10 +8,10 @@ use super::{CommandError, CommandResult};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::KafkaSink;
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 
 /// Opens a SQL session, and also returns the connector for opening more.
-pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<(Connector, Session)> {
+pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<(Connector, SqlSession)> {
     let connector = Connector::new(&config.postgres)?;
     let session = connector.sql(application_name).await?;
     Ok((connector, session))

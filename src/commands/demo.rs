@@ -17,7 +17,7 @@ use crate::commands::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{self, SecretSource};
 use crate::kafka::reader::{ConsumedRecord, ReadError, TopicReader};
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
 
 mod child;
@@ -129,7 +129,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     conclude(screen, &scenario.ledger.verdict(), broker.is_kafka())
 }
 
-async fn connect(postgres: &Postgres) -> CommandResult<Session> {
+async fn connect(postgres: &Postgres) -> CommandResult<SqlSession> {
     let connector = Connector::new(&config::Postgres {
         url: Some(SecretSource::Value(config::Secret::new(format!("{}?sslmode=disable", postgres.url)))),
         password: Some(SecretSource::Value(postgres.password.clone())),
@@ -187,7 +187,7 @@ impl Outage {
 
 impl Scenario<'_> {
     /// Runs the first transaction, and shows both its SQL and its message.
-    async fn first(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
+    async fn first(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> CommandResult {
         self.screen.title(
             "One transaction, and the record that a Kafka consumer receives (the first message creates the topic)",
         )?;
@@ -202,7 +202,7 @@ impl Scenario<'_> {
 
     /// Runs the remaining transactions and kills the relay once. It returns when all messages have arrived or the wait
     /// times out.
-    async fn write_orders(&mut self, orders: &mut OrderWriter, session: &Session) -> CommandResult {
+    async fn write_orders(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> CommandResult {
         self.screen
             .title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);

@@ -14,7 +14,7 @@ use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::message::outbox::Mapping;
-use crate::postgres::{Connector, QueryError, Session};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
 
 mod after_publish;
@@ -102,7 +102,7 @@ pub async fn postgres(config: &Config, is_shard: bool) -> Findings {
 }
 
 async fn inspect(
-    session: &Session,
+    session: &SqlSession,
     connector: &Connector,
     config: &Config,
     is_shard: bool,
@@ -202,7 +202,7 @@ async fn inspect(
 
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
 /// reason.
-async fn unpublished(session: &Session, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
+async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
     let mut checks = Vec::new();
     let slot = &config.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {

@@ -19,7 +19,7 @@ use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::pgoutput::{Column, Relation};
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
@@ -83,7 +83,7 @@ impl HandBackArgs {
 
     async fn publish_and_mark(
         &self,
-        session: &Session,
+        session: &SqlSession,
         config: &Config,
         relayed: &Config,
         console: &mut Console<'_>,
@@ -176,7 +176,7 @@ impl HandBackArgs {
     }
 }
 
-async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult<u64> {
+async fn mark_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> CommandResult<u64> {
     let mut pass = ReceiptScan::default();
     let mut marked = 0;
     while !pass.is_over() {
@@ -186,7 +186,7 @@ async fn mark_by_receipts(session: &Session, cleaner: &Cleaner) -> CommandResult
 }
 
 /// Returns the settings of the outbox's only slot. Several shards have no common LSN up to which rows are published.
-async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config> {
+async fn only_shard(session: &SqlSession, config: &Config) -> CommandResult<Config> {
     let layout = shard_layout::read(session, &config.postgres.slot).await?;
     match layout.whole(config) {
         Some(config) if layout.in_state(ShardState::Closing).next().is_none() => Ok(config),
@@ -198,7 +198,7 @@ async fn only_shard(session: &Session, config: &Config) -> CommandResult<Config>
 }
 
 /// Fails if a relay is streaming, or if messages are parked, because the polling relay would not know about them.
-async fn require_idle(session: &Session, config: &Config) -> CommandResult {
+async fn require_idle(session: &SqlSession, config: &Config) -> CommandResult {
     let name = &only_shard(session, config).await?.postgres.slot;
     match slot::facts(session, name).await? {
         None => return refuse(format!("there is no slot {name}"), "see `walpost status`"),
@@ -210,7 +210,13 @@ async fn require_idle(session: &Session, config: &Config) -> CommandResult {
 }
 
 /// Relays exactly the rows that committed before `end`.
-async fn relay_until(session: &Session, config: &Config, outbox: &str, end: Lsn, shutdown: Shutdown) -> CommandResult {
+async fn relay_until(
+    session: &SqlSession,
+    config: &Config,
+    outbox: &str,
+    end: Lsn,
+    shutdown: Shutdown,
+) -> CommandResult {
     tracing::info!("publishing the rows that committed before {end}; later rows are left to the polling relay");
     let telemetry = Telemetry::new(env!("CARGO_PKG_VERSION"), &[]);
     // A message that was parked now would be published by neither relay, so it must stop this one.

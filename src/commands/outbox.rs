@@ -4,20 +4,20 @@ use super::{CommandError, CommandResult, exit};
 use crate::catalog::{self, PublicationFacts, RowAccess, TableFacts, columns};
 use crate::config::{Config, OnPoison};
 use crate::names::TableName;
-use crate::postgres::Session;
+use crate::postgres::SqlSession;
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
-use crate::table::evidence::{HorizonScope, Outbox, PublishedUnknown, SlotPublication};
+use crate::table::evidence::{HorizonScope, HorizonUnavailable, Outbox, SlotPublication};
 
 /// Returns the configured table.
-pub(super) async fn find_table(session: &Session, config: &Config) -> CommandResult<TableFacts> {
+pub(super) async fn find_table(session: &SqlSession, config: &Config) -> CommandResult<TableFacts> {
     let name = TableName::parse(&config.postgres.table)?;
     Ok(catalog::usable(&name, &catalog::table(session, &name).await?)?.clone())
 }
 
 /// Returns a cleaner for the table, if the session can see all of its rows.
-pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+pub(super) async fn cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
     require_id_header(config)?;
     let outbox = find(session, config).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
@@ -31,7 +31,7 @@ pub(super) async fn cleaner(session: &Session, config: &Config, mode: CleanupMod
 }
 
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub(super) async fn usable_cleaner(session: &Session, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
+pub(super) async fn usable_cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
     let Outbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
@@ -56,14 +56,14 @@ pub(super) fn require_id_header(config: &Config) -> CommandResult {
     Ok(())
 }
 
-pub(super) async fn require_all_rows(session: &Session, table: &TableFacts, access: RowAccess) -> CommandResult {
+pub(super) async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccess) -> CommandResult {
     let hidden = catalog::hidden_rows(session, table, access).await?;
     hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
 }
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
-pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Outbox> {
+pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult<Outbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
     let table = find_table(session, config).await?;
@@ -82,7 +82,7 @@ pub(super) async fn find(session: &Session, config: &Config) -> CommandResult<Ou
         let fingerprint = read_fingerprint().await?;
         let facts = catalog::publication(session, version, name, Some(&table)).await?;
         if read_fingerprint().await? != fingerprint {
-            return Err(PublishedUnknown::PublicationChanged.into());
+            return Err(HorizonUnavailable::PublicationChanged.into());
         }
         publications.push(SlotPublication { slot: shard.postgres.slot, fingerprint, facts });
     }
@@ -107,9 +107,9 @@ impl From<CleanupUnsupported> for CommandError {
     }
 }
 
-impl From<PublishedUnknown> for CommandError {
-    fn from(error: PublishedUnknown) -> CommandError {
-        let needs_setup = matches!(error, PublishedUnknown::NoCheckpoint(_));
+impl From<HorizonUnavailable> for CommandError {
+    fn from(error: HorizonUnavailable) -> CommandError {
+        let needs_setup = matches!(error, HorizonUnavailable::NoCheckpoint(_));
         let code = if needs_setup { exit::CONFIGURATION } else { exit::TEMPORARY };
         CommandError::caused_by(code, error).context("cannot determine which rows are in Kafka")
     }

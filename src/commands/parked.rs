@@ -9,7 +9,7 @@ use crate::commands::{CommandError, CommandResult, Console, connect, exit, shard
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{PoisonReason, Printable, QuotedBytes};
-use crate::postgres::{QueryError, Session};
+use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::{counted, human_bytes, human_seconds};
 
@@ -100,7 +100,7 @@ impl ParkedCommand {
     }
 }
 
-async fn find(session: &Session, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {
+async fn find(session: &SqlSession, slots: &[String], id: i64) -> CommandResult<ParkedDetails> {
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
     let details = parked::show(session, slots, id).await.map_err(missing)?;
     details.ok_or(CommandError::new(exit::CHECK_FAILED, reason, "see `walpost parked list`"))
@@ -194,7 +194,7 @@ fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> CommandRe
 }
 
 async fn resolve(
-    session: &Session,
+    session: &SqlSession,
     slots: &[String],
     resolution: &str,
     which: &ParkedSelection,

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, exit, outbox};
 use crate::config::Config;
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 use crate::store::definition;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRows};
 use crate::table::days;
@@ -139,7 +139,7 @@ impl PruneArgs {
     /// Drops the old daily partitions, and creates those for the coming days.
     async fn prune_days(
         &self,
-        session: &Session,
+        session: &SqlSession,
         cleaner: &Cleaner,
         evidence: &HorizonEvidence,
         older_than: Duration,

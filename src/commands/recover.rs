@@ -12,7 +12,7 @@ use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::KafkaSink;
 use crate::message::router::Origin;
-use crate::postgres::{ConnectError, Connector, Session};
+use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{TablePublisher, TableSource};
@@ -130,7 +130,7 @@ struct Recovery<'a> {
     args: &'a RecoverArgs,
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
-    control: Session,
+    control: SqlSession,
     cluster_id: Option<String>,
 }
 

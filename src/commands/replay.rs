@@ -20,7 +20,7 @@ use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbo
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
 use crate::message::router::{Origin, check_topic_name};
-use crate::postgres::Session;
+use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{RowCounts, TablePublisher, TableSource};
@@ -241,7 +241,7 @@ fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -
     Ok(())
 }
 
-async fn choose(args: &ReplayArgs, session: &Session, outbox: &Outbox) -> CommandResult<ReplayedRows> {
+async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &Outbox) -> CommandResult<ReplayedRows> {
     let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
     let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));

@@ -16,7 +16,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::{KafkaSink, SettingsRefused};
 use crate::message::router::Router;
-use crate::postgres::{Connector, ErrorKind, Session};
+use crate::postgres::{Connector, ErrorKind, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::relay::{Relay, RunOptions};
@@ -165,7 +165,7 @@ struct StartupSetup {
 }
 
 impl SetupHook for StartupSetup {
-    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>> {
+    fn prepare<'a>(&'a self, session: &'a SqlSession) -> BoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
             let mut setup = setup::Setup {
                 client: session,

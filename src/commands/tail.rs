@@ -18,7 +18,7 @@ use crate::pgoutput::decoder::Decoder;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{self, Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::store::definition;
 use crate::store::shard_layout::{self, ShardState};
@@ -152,7 +152,7 @@ fn describe(end: &StopReason, args: &TailArgs) -> String {
 }
 
 /// Returns the publications that a relay with these settings reads. A sharded outbox has one for each shard.
-async fn publications(control: &Session, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
+async fn publications(control: &SqlSession, config: &Config, table: &TableFacts) -> CommandResult<Vec<String>> {
     let layout = shard_layout::read(control, &config.postgres.slot).await?;
     let open = layout.in_state(ShardState::Open).filter(|place| config.shard.is_none_or(|shard| place.index == shard));
     let mut names: Vec<String> = open.map(|place| place.publication.clone()).collect();
@@ -211,7 +211,7 @@ struct TailSession {
 impl TailSession {
     async fn follow(
         &mut self,
-        control: &Session,
+        control: &SqlSession,
         slot: &str,
         args: &TailArgs,
         shutdown: &mut Shutdown,
@@ -290,7 +290,7 @@ impl TailSession {
         }
     }
 
-    async fn give_feedback(&mut self, control: &Session) -> CommandResult {
+    async fn give_feedback(&mut self, control: &SqlSession) -> CommandResult {
         let update = StandbyStatusUpdate::new(self.stream.received(), self.confirmed);
         self.stream.send_status(&update).await?;
         if synchronous::standbys(control).await?.count(APPLICATION_NAME) {
@@ -300,7 +300,7 @@ impl TailSession {
     }
 
     /// Prints the results of the comparisons. Returns false if one has found a difference.
-    async fn compare(&mut self, control: &Session, args: &TailArgs) -> CommandResult<bool> {
+    async fn compare(&mut self, control: &SqlSession, args: &TailArgs) -> CommandResult<bool> {
         let marks = self.compare_marks(control, args).await?;
         let records = match self.records.take() {
             Some(records) => Some(records.report().await?),
@@ -319,7 +319,7 @@ impl TailSession {
     }
 
     /// Reads the polling relay's marks, reads the WAL up to that moment, and compares the two.
-    async fn compare_marks(&mut self, control: &Session, args: &TailArgs) -> CommandResult<Option<MarkReport>> {
+    async fn compare_marks(&mut self, control: &SqlSession, args: &TailArgs) -> CommandResult<Option<MarkReport>> {
         let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();
         let reached = comparison.read_marks(control).await?;

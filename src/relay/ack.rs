@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
 
 use crate::kafka::Ticket;
-use crate::store::parking::StreamPosition;
+use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
 mod remembered;

@@ -15,10 +15,10 @@ use crate::catalog::synchronous::SynchronousStandbys;
 use crate::catalog::{DatabaseIdentity, slot};
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 use crate::store::checkpoint::CheckpointWriter;
 use crate::store::parked::{ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
-use crate::store::parking::{OrderingScope, ParkedMessage};
+use crate::store::parked_queues::{OrderingScope, ParkedMessage};
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
@@ -128,7 +128,7 @@ pub struct ControlConnection {
 
 impl ControlConnection {
     /// Takes over an open session.
-    pub fn start(connector: Connector, session: Session, duties: ControlDuties) -> ControlConnection {
+    pub fn start(connector: Connector, session: SqlSession, duties: ControlDuties) -> ControlConnection {
         ControlConnection::over(|requests, events| ControlWorker::new(connector, duties, requests, events).run(session))
     }
 

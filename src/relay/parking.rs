@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use crate::kafka::Ticket;
 use crate::message::outbox::QuotedBytes;
 use crate::store::parked::ParkedSize;
-use crate::store::parking::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
+use crate::store::parked_queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
 use crate::units::Lsn;
 
 /// What one statement writes at most; the first message always fits.
@@ -118,7 +118,7 @@ impl Parking {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::parking::{ParkedState, StreamPosition};
+    use crate::store::parked_queues::{ParkedState, StreamPosition};
 
     const ONE: ParkedSize = ParkedSize { messages: 1, bytes: 5 };
 

@@ -20,8 +20,8 @@ use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
 use crate::relay::continuity::{Admission, TopicGate};
 use crate::relay::parking::Parking;
 use crate::relay::receipts::ReceiptIssuer;
-use crate::store::parking::reference::LargeRow;
-use crate::store::parking::{ParkedState, StreamPosition};
+use crate::store::parked_queues::reference::LargeRow;
+use crate::store::parked_queues::{ParkedState, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
-use crate::store::parking::StreamPosition;
+use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
 /// A lost control connection must not delay rows for longer.

@@ -24,7 +24,7 @@ use crate::relay::read_gate::{PUBLICATION_CHECK_WITHIN, ReadGate};
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
-use crate::store::parking::StreamPosition;
+use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
 mod lifecycle;

@@ -19,7 +19,7 @@ use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{Connector, QueryError, Session};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, StatusWriter, TableWatch};
@@ -54,7 +54,7 @@ const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Creates what is missing in Postgres before the first inspection: `run --setup`.
 pub trait SetupHook: Send + Sync {
-    fn prepare<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<(), StartBlocked>>;
+    fn prepare<'a>(&'a self, session: &'a SqlSession) -> BoxFuture<'a, Result<(), StartBlocked>>;
 }
 
 /// Begins sessions, and remembers between them.
@@ -232,7 +232,7 @@ impl SessionStarter {
     }
 
     /// Requires a primary, and runs `--setup` on it until that has succeeded once.
-    async fn prepare(&mut self, client: &Session) -> Result<(), StartBlocked> {
+    async fn prepare(&mut self, client: &SqlSession) -> Result<(), StartBlocked> {
         self.version = Some(client.server_version());
         if catalog::identity(client).await?.timeline.is_none() {
             let reason = format!("{} is a standby in recovery", self.connector.describe());
@@ -247,7 +247,7 @@ impl SessionStarter {
         Ok(())
     }
 
-    async fn plan(&mut self, client: &Session, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
+    async fn plan(&mut self, client: &SqlSession, kafka_cluster: Option<&str>) -> Result<StartPlan, StartBlocked> {
         self.config = Arc::new(definition::apply(client, &self.config).await?);
         let config = &self.config.clone();
         let division = shard_layout::read(client, &self.outbox).await?;
@@ -289,7 +289,11 @@ impl SessionStarter {
     }
 
     /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
-    async fn complete_checkpoint(&mut self, client: &Session, inspection: &mut Inspection) -> Result<(), QueryError> {
+    async fn complete_checkpoint(
+        &mut self,
+        client: &SqlSession,
+        inspection: &mut Inspection,
+    ) -> Result<(), QueryError> {
         let slot = &self.config.postgres.slot;
         inspection.checkpoint_error.take_if(|error| !error.is_absent()).map_or(Ok(()), Err)?;
         match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
@@ -329,7 +333,7 @@ impl SessionStarter {
     /// Continues the epoch or begins a new one. Returns it, and the confirmed position.
     async fn enter_epoch(
         &mut self,
-        control: &Session,
+        control: &SqlSession,
         plan: &StartPlan,
         kafka_cluster_id: Option<&str>,
     ) -> Result<(i64, Lsn), QueryError> {
@@ -385,7 +389,7 @@ impl SessionStarter {
 
     async fn begin(
         &mut self,
-        control: Session,
+        control: SqlSession,
         stream: Stream,
         plan: StartPlan,
         kafka_cluster: Option<&str>,

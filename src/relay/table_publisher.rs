@@ -25,7 +25,7 @@ use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publi
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::checkpoint;
 use crate::store::parked::{self, ParkedIds, ParkedStore};
-use crate::store::parking::{OrderingScope, ParkedQueues, ParkedState, StreamPosition, reroute};
+use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkedState, StreamPosition, reroute};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};

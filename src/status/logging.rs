@@ -34,7 +34,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("cli", "commands::cli"),
     ("kafka::tail", "kafka::read_back"),
     ("outbox", "message::outbox"),
-    ("parking", "store::parking"),
+    ("parking", "store::parked_queues"),
     ("postgres::control", "relay::control"),
     ("relay::republish", "relay::table_publisher"),
     ("router", "message::router"),
@@ -45,6 +45,7 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("sink::topics", "kafka::sink::topics"),
     ("sink", "kafka"),
     ("source", "postgres::replication"),
+    ("store::parking", "store::parked_queues"),
     ("telemetry", "status"),
 ];
 

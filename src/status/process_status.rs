@@ -26,7 +26,7 @@ pub struct ProcessStatus {
     /// This list is never empty.
     relays: RwLock<Vec<Arc<Telemetry>>>,
     /// The cleanup metrics, which all relays share.
-    pub swept: CleanupMetrics,
+    pub cleanup: CleanupMetrics,
     pub certificates: Certificates,
     /// Holds `walpost_relay_info`, whose labels identify the outbox.
     info: Registry,
@@ -62,11 +62,11 @@ impl ProcessStatus {
         relay.report_to(&events);
         let relays = RwLock::new(vec![relay]);
         let samples = Mutex::default();
-        let swept = CleanupMetrics::default();
+        let cleanup = CleanupMetrics::default();
         let certificates = Certificates::default();
         let database = (!database.is_empty()).then(|| database.to_owned());
         let latencies = Mutex::default();
-        Arc::new(ProcessStatus { outbox, database, relays, swept, certificates, info, samples, latencies, events })
+        Arc::new(ProcessStatus { outbox, database, relays, cleanup, certificates, info, samples, latencies, events })
     }
 
     /// Replaces the list of relays. An empty list is ignored.
@@ -139,7 +139,7 @@ impl ProcessStatus {
             [_] => each.remove(0),
             _ => aggregate(&self.outbox, each),
         };
-        Status { cleanup_error: self.swept.failure(), ..status }
+        Status { cleanup_error: self.cleanup.failure(), ..status }
     }
 
     /// Returns whether the main loop of every relay has started.
@@ -158,7 +158,7 @@ impl ProcessStatus {
         let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
         // The process metrics are the same for every relay.
         let common = relays.first().map(|relay| relay.metrics.process.gather()).unwrap_or_default();
-        let common = [common, self.info.gather(), self.swept.registry.gather(), self.certificates.gather()]
+        let common = [common, self.info.gather(), self.cleanup.registry.gather(), self.certificates.gather()]
             .into_iter()
             .flatten();
         for mut family in common.chain(relays.iter().flat_map(|relay| relay.families())) {

@@ -8,7 +8,7 @@ use tokio_postgres::{Client, Row};
 use crate::message::router::Header;
 use crate::postgres::query::{self, FromRow, Params, Query};
 use crate::postgres::{QueryError, SqlError};
-use crate::store::parking::{
+use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedQueues, ParkedState, StreamPosition, headers_from_json, headers_to_json,
 };
 use crate::store::receipts::ReceiptStore;

@@ -87,7 +87,7 @@ pub struct HorizonEvidence {
 
 /// The reasons why the checkpoints currently provide no horizon.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PublishedUnknown {
+pub enum HorizonUnavailable {
     #[error("slot {0} has no checkpoint yet")]
     NoCheckpoint(String),
     #[error("slot {0} is being recovered, or its recovery was interrupted")]
@@ -236,7 +236,7 @@ impl Outbox {
         &self,
         client: &Client,
         include_earlier: bool,
-    ) -> Result<Result<HorizonEvidence, PublishedUnknown>, QueryError> {
+    ) -> Result<Result<HorizonEvidence, HorizonUnavailable>, QueryError> {
         // All shards are read in one snapshot, because a new generation may take over at any time.
         let query = query::read(client, "walpost.checkpoint");
         query.batch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
@@ -250,7 +250,7 @@ impl Outbox {
         Ok(horizon.map(|horizon| HorizonEvidence { horizon, covers, exceptions }))
     }
 
-    async fn read_checkpoints(&self, client: &Client) -> Result<Result<u64, PublishedUnknown>, QueryError> {
+    async fn read_checkpoints(&self, client: &Client) -> Result<Result<u64, HorizonUnavailable>, QueryError> {
         let identity = catalog::identity(client).await?;
         let division = shard_layout::read(client, &self.name).await?;
         let in_use = division.in_state(ShardState::Open).chain(division.in_state(ShardState::Closing));
@@ -262,23 +262,23 @@ impl Outbox {
         let mut oldest = u64::MAX;
         for (slot, state) in slots {
             let Some(checkpoint) = checkpoint::read(client, &slot).await? else {
-                return Ok(Err(PublishedUnknown::NoCheckpoint(slot)));
+                return Ok(Err(HorizonUnavailable::NoCheckpoint(slot)));
             };
             if checkpoint.state == CheckpointState::Recovering {
-                return Ok(Err(PublishedUnknown::Recovering(slot)));
+                return Ok(Err(HorizonUnavailable::Recovering(slot)));
             }
             let origin = (&checkpoint.system_identifier, checkpoint.database_oid, checkpoint.table_oid);
             if origin != (&identity.system_identifier, identity.database_oid, self.recorded_oid) {
-                return Ok(Err(PublishedUnknown::OtherDatabase(slot)));
+                return Ok(Err(HorizonUnavailable::OtherDatabase(slot)));
             }
             // A closing shard has another publication.
             let is_unchanged = |seen: &SlotPublication| seen.slot == slot && seen.fingerprint == checkpoint.fingerprint;
             if state == ShardState::Open && !self.publications.iter().any(is_unchanged) {
-                return Ok(Err(PublishedUnknown::PublicationChanged));
+                return Ok(Err(HorizonUnavailable::PublicationChanged));
             }
-            let Some(horizon) = checkpoint.horizon else { return Ok(Err(PublishedUnknown::NoCheckpoint(slot))) };
+            let Some(horizon) = checkpoint.horizon else { return Ok(Err(HorizonUnavailable::NoCheckpoint(slot))) };
             if next.checked_sub(horizon).is_none_or(|age| age >= COMPARABLE) {
-                return Ok(Err(PublishedUnknown::TooOld { slot, horizon, next }));
+                return Ok(Err(HorizonUnavailable::TooOld { slot, horizon, next }));
             }
             oldest = oldest.min(horizon);
         }

@@ -9,7 +9,7 @@ use walpost::catalog::history;
 use walpost::relay::control::{ControlConnection, ControlEvent, ControlRequest};
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryOutcome;
-use walpost::store::parking::ParkedMessage;
+use walpost::store::parked_queues::ParkedMessage;
 use walpost::units::Lsn;
 
 use std::collections::VecDeque;
@@ -147,7 +147,7 @@ impl Worker {
         let look =
             |state: &mut State| (state.identity(), state.postgres.record.as_ref().map(|record| record.confirmed_lsn));
         let (now, found) = self.commit(look).await?;
-        Ok(history::is_streamed_log(&self.streamed, &now, self.told, self.recorded, found))
+        Ok(history::is_streamed_wal(&self.streamed, &now, self.told, self.recorded, found))
     }
 
     fn take(&mut self, order: ControlRequest) {

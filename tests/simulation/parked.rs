@@ -7,7 +7,7 @@ use std::sync::Arc;
 use walpost::config::Config;
 use walpost::message::router::Router;
 use walpost::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
+use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
 use walpost::units::Lsn;
 
 use crate::log::{Kind, RowId};
@@ -96,7 +96,7 @@ impl ParkedTable {
                 (aside.topic, aside.key) = (Some(topic), Some(key));
             }
         }
-        let mut heads: Vec<(OrderingScope, Option<walpost::store::parking::StreamPosition>)> = Vec::new();
+        let mut heads: Vec<(OrderingScope, Option<walpost::store::parked_queues::StreamPosition>)> = Vec::new();
         for message in &self.messages {
             let Some(unit) = message.aside.scope() else { continue };
             let position = message.aside.position;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use walpost::message::router::Header;
 use walpost::store::parked::{self, ParkedStore, Resolution, RetryOutcome};
-use walpost::store::parking::reference::{self, ValueReference};
-use walpost::store::parking::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
+use walpost::store::parked_queues::reference::{self, ValueReference};
+use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
 use walpost::units::Lsn;
 
 use super::database::*;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use walpost::postgres::replication::stream::Stream;
-use walpost::postgres::{ConnectError, ErrorKind, Session, StreamError};
+use walpost::postgres::{ConnectError, ErrorKind, SqlSession, StreamError};
 use walpost::units::Lsn;
 
 mod server;
@@ -201,7 +201,7 @@ async fn sessions_are_set_up_the_same_whatever_the_role_says() {
     assert_eq!(connection.simple_query("SELECT 1; SELECT NULL").await.unwrap(), [[Some("1".to_owned())], [None]]);
 }
 
-async fn prepare(server: &Server, publication: &str) -> Session {
+async fn prepare(server: &Server, publication: &str) -> SqlSession {
     let session = server.session("user=super").await.unwrap();
     let sql = format!(
         "CREATE TABLE outbox (id bigint PRIMARY KEY, payload text);

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use walpost::config::{self, Secret, SecretSource};
 use walpost::postgres::replication::connection::Connection;
-use walpost::postgres::{ConnectError, Connector, Session};
+use walpost::postgres::{ConnectError, Connector, SqlSession};
 
 use super::WITHIN;
 
@@ -127,7 +127,7 @@ impl Server {
         connector(&format!("{} {port} {settings}", missing.join(" ")))
     }
 
-    pub async fn session(&self, settings: &str) -> Result<Session, ConnectError> {
+    pub async fn session(&self, settings: &str) -> Result<SqlSession, ConnectError> {
         self.connector(settings).sql("wire-test").await
     }
 

@@ -380,7 +380,7 @@ fn a_connection_made_anew_is_believed_only_on_the_log_that_is_streamed() {
     let streamed = identity();
     let at = |flush: u64| DatabaseIdentity { flush_lsn: Lsn(flush), ..identity() };
     let is =
-        |now: &DatabaseIdentity, found: u64| is_streamed_log(&streamed, now, Lsn(0x300), Lsn(0x200), Some(Lsn(found)));
+        |now: &DatabaseIdentity, found: u64| is_streamed_wal(&streamed, now, Lsn(0x300), Lsn(0x200), Some(Lsn(found)));
     assert!(is(&at(0x300), 0x200) && is(&at(0x900), 0x250));
     assert!(!is(&at(0x2ff), 0x200), "what the stream told does not exist any more");
     assert!(!is(&at(0x900), 0x1ff), "what was recorded does not exist any more");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 use crate::commands::CommandResult;
-use crate::postgres::{Session, SqlError};
+use crate::postgres::{SqlError, SqlSession};
 
 use super::ledger::WrittenRow;
 use super::screen::Screen;
@@ -125,7 +125,7 @@ impl OrderWriter {
     }
 
     /// Runs one transaction as a user would type it, and prints its SQL.
-    pub async fn example(&mut self, session: &Session, screen: &Screen) -> CommandResult<WrittenRow> {
+    pub async fn example(&mut self, session: &SqlSession, screen: &Screen) -> CommandResult<WrittenRow> {
         let step = self.next();
         let sql = format!(
             "BEGIN;\n\
@@ -154,7 +154,7 @@ impl OrderWriter {
     /// announced on `endings` before it ends, so that the receiver knows a message before it can arrive.
     pub async fn write_orders(
         &mut self,
-        session: &Session,
+        session: &SqlSession,
         transactions: usize,
         endings: mpsc::Sender<TransactionEnd>,
     ) -> Result<(), SqlError> {

@@ -4,14 +4,14 @@ use super::Check;
 use crate::commands::outbox;
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
-use crate::postgres::Session;
+use crate::postgres::SqlSession;
 use crate::status::client::{TIMEOUT, request_status};
 use crate::table::cleanup::CleanupMode;
 
 const NAME: &str = "after_publish";
 
 /// Returns the check, or `None` if no cleanup is configured.
-pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
+pub(super) async fn check(session: &SqlSession, config: &Config) -> Option<Check> {
     let modes = CleanupMode::asked_for(config);
     if modes.is_empty() {
         return None;
@@ -29,7 +29,7 @@ pub(super) async fn check(session: &Session, config: &Config) -> Option<Check> {
 }
 
 /// Returns the name of the table, or the problem that prevents cleanup.
-async fn check_modes(session: &Session, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
+async fn check_modes(session: &SqlSession, config: &Config, modes: &[CleanupMode]) -> Result<String, String> {
     let mut table = String::new();
     for mode in modes {
         let cleaner = outbox::usable_cleaner(session, config, *mode).await.map_err(|error| error.to_string())?;

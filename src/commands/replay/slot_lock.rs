@@ -11,7 +11,7 @@ use crate::commands::{CommandError, CommandResult, exit, shards};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
-use crate::postgres::{Connector, ErrorKind, Session};
+use crate::postgres::{Connector, ErrorKind, SqlSession};
 use crate::store::checkpoint::{self, CheckpointState, CheckpointWriter};
 use crate::store::parked;
 use crate::units::Lsn;
@@ -38,7 +38,7 @@ impl SlotLock {
     pub async fn acquire(
         config: &Config,
         connector: &Connector,
-        session: &Session,
+        session: &SqlSession,
         table: &TableFacts,
     ) -> CommandResult<SlotLock> {
         let mut held = Vec::new();
@@ -93,7 +93,7 @@ impl SlotLock {
     }
 
     /// Records that nothing is in flight, so that the next relay can start immediately.
-    pub async fn sign_off(&self, session: &Session) {
+    pub async fn sign_off(&self, session: &SqlSession) {
         for record in &self.recorders {
             if let Err(error) = record.sign_off(session).await {
                 tracing::warn!(

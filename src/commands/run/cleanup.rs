@@ -15,13 +15,13 @@ use crate::catalog::RelationKind;
 use crate::commands::{CommandError, CommandResult, background, outbox};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
-use crate::postgres::{Connector, QueryError, Session};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 use crate::store::definition;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{self, Cleaner, CleanupMode};
-use crate::table::evidence::{Outbox, PublishedUnknown};
+use crate::table::evidence::{HorizonUnavailable, Outbox};
 use crate::table::{days, receipts};
 
 mod jobs;
@@ -62,7 +62,7 @@ impl CleanupThreads {
         for config in &config.tables() {
             let modes = CleanupMode::asked_for(config);
             if modes.iter().any(|mode| *mode != CleanupMode::Mark) {
-                status.swept.pruned(&config.postgres.table);
+                status.cleanup.pruned(&config.postgres.table);
             }
             let has_after_publish = modes.iter().any(|mode| mode.is_immediate());
             let worker = CleanupWorker {
@@ -129,7 +129,7 @@ impl CleanupWorker {
         loop {
             let is_last_pass = self.last_pass.is_asked();
             let error = match self.session(&mut jobs).await {
-                Ok(WorkerEnd::Done) => return self.status.swept.forget(&self.config.postgres.table),
+                Ok(WorkerEnd::Done) => return self.status.cleanup.forget(&self.config.postgres.table),
                 Ok(WorkerEnd::Idle) => {
                     sleep(IDLE_INSPECT_EVERY).await;
                     continue;
@@ -137,10 +137,10 @@ impl CleanupWorker {
                 Err(error) => error,
             };
             // If the slot was created with SQL, the first relay is about to write the checkpoint.
-            let is_starting = matches!(error.cause(), Some(PublishedUnknown::NoCheckpoint(_)));
+            let is_starting = matches!(error.cause(), Some(HorizonUnavailable::NoCheckpoint(_)));
             // Setup and resharding change the publication, and a migration can rename columns. One retry resolves these
             // cases.
-            let is_outdated = error.cause() == Some(&PublishedUnknown::PublicationChanged)
+            let is_outdated = error.cause() == Some(&HorizonUnavailable::PublicationChanged)
                 || error.cause().and_then(QueryError::sqlstate) == Some(UNDEFINED_COLUMN);
             retry_quietly = !retry_quietly && (is_starting || is_outdated);
             if (!retry_quietly || is_last_pass) && !self.modes.is_empty() {
@@ -172,7 +172,7 @@ impl CleanupWorker {
         // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
         let mut text = error.to_string();
         text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
-        self.status.swept.set_failure(&self.config.postgres.table, Some(text.clone()));
+        self.status.cleanup.set_failure(&self.config.postgres.table, Some(text.clone()));
         if self.warned.is_none_or(|(code, at)| code != error.exit_code() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("cannot mark or delete published rows (retrying): {text}");
             self.warned = Some((error.exit_code(), Instant::now()));
@@ -182,7 +182,7 @@ impl CleanupWorker {
     /// Runs passes until an error occurs. It returns immediately if the table needs no cleanup.
     async fn clean(
         &mut self,
-        session: &Session,
+        session: &SqlSession,
         (after_publish, prune): &mut (AfterPublishJob, PruneJob),
         progress: &Cell<Instant>,
     ) -> CommandResult<WorkerEnd> {
@@ -205,7 +205,7 @@ impl CleanupWorker {
             if self.last_pass.is_asked() {
                 return Ok(WorkerEnd::Done);
             }
-            self.status.swept.forget_failure(&self.config.postgres.table);
+            self.status.cleanup.forget_failure(&self.config.postgres.table);
             self.pause(RETRY_EVERY).await;
             progress.set(Instant::now());
         }
@@ -224,9 +224,11 @@ impl CleanupWorker {
             let name = &self.config.postgres.table;
             if self.modes.contains(&CleanupMode::Mark) {
                 let unconfirmed = self.status.now().oldest_unconfirmed_seconds.unwrap_or(0.0);
-                self.status.swept.oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
+                self.status
+                    .cleanup
+                    .oldest_unmarked(name, receipts::oldest_wait(session, outbox).await?.max(unconfirmed));
             }
-            let context = JobContext { session, outbox, metrics: &self.status.swept, name, is_by_day };
+            let context = JobContext { session, outbox, metrics: &self.status.cleanup, name, is_by_day };
             if let Some(cleaner) = &table.after_publish {
                 after_publish.run(&context, cleaner).await.map_err(outbox::with_grant_hint)?;
             }
@@ -234,7 +236,7 @@ impl CleanupWorker {
                 prune.run(&context, table.prune.as_ref()).await.map_err(outbox::with_grant_hint)?;
             }
             if !self.modes.is_empty() {
-                self.status.swept.set_failure(name, None);
+                self.status.cleanup.set_failure(name, None);
             }
             if self.warned.take().is_some() {
                 tracing::info!("marking or deleting published rows has resumed");
@@ -248,7 +250,7 @@ impl CleanupWorker {
         }
     }
 
-    async fn inspect(&mut self, session: &Session, is_by_day: bool) -> CommandResult<InspectedTable> {
+    async fn inspect(&mut self, session: &SqlSession, is_by_day: bool) -> CommandResult<InspectedTable> {
         self.config = definition::apply(session, &self.config).await?;
         let mut modes = self.modes.clone();
         let at = Instant::now();
@@ -266,7 +268,7 @@ impl CleanupWorker {
     }
 
     /// Creates the partitions for the coming days, and returns the time until the next check.
-    async fn create_partitions(&self, session: &Session) -> CommandResult<Duration> {
+    async fn create_partitions(&self, session: &SqlSession) -> CommandResult<Duration> {
         let table = outbox::find_table(session, &self.config).await?;
         if !days::is_by_day(session, &table).await? {
             return Ok(PRUNE_EVERY);

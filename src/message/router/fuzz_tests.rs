@@ -11,7 +11,7 @@ use super::template::Template;
 use super::{Header, headers, topic};
 use crate::message::outbox::Poison;
 use crate::pgoutput::Row;
-use crate::store::parking;
+use crate::store::parked_queues;
 
 /// Generates valid JSON, nearly valid JSON and arbitrary text.
 fn nearly_json() -> impl Strategy<Value = String> {
@@ -68,7 +68,7 @@ proptest! {
             let _ = append(beginning);
         }
         if let Ok(written) = whole {
-            prop_assert_eq!(parking::headers_from_json(&parking::headers_to_json(&written)), Some(written));
+            prop_assert_eq!(parked_queues::headers_from_json(&parked_queues::headers_to_json(&written)), Some(written));
         }
     }
 
@@ -88,7 +88,7 @@ proptest! {
             if let Some(row) = Row::from_json(&text) {
                 prop_assert_eq!(Row::from_json(&row.to_json()).map(|again| again.to_json()), Some(row.to_json()));
             }
-            let _ = parking::headers_from_json(&text);
+            let _ = parked_queues::headers_from_json(&text);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
-use crate::postgres::{Connector, QueryError, Session};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore};
@@ -98,7 +98,7 @@ impl ControlWorker {
         }
     }
 
-    pub(super) async fn run(mut self, mut session: Session) {
+    pub(super) async fn run(mut self, mut session: SqlSession) {
         let mut pause = RECONNECT.0;
         loop {
             let began = Instant::now();
@@ -134,7 +134,7 @@ impl ControlWorker {
         let _ = self.events.send(event);
     }
 
-    async fn serve(&mut self, mut session: Session) -> Result<(), ConnectionEnd> {
+    async fn serve(&mut self, mut session: SqlSession) -> Result<(), ConnectionEnd> {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         if let Checkpointing::Enabled(_) = &self.checkpointing {
@@ -165,15 +165,15 @@ impl ControlWorker {
         }
     }
 
-    /// See [`history::is_streamed_log`].
-    async fn is_same_server(&self, session: &Session) -> Result<(), ConnectionEnd> {
+    /// See [`history::is_streamed_wal`].
+    async fn is_same_server(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         let now = within(catalog::identity(session)).await?;
         let record = match self.checkpointing {
             Checkpointing::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
             Checkpointing::Disabled { .. } => None,
         };
         let found = record.map(|record| record.confirmed_lsn);
-        if history::is_streamed_log(&self.server, &now, self.received, self.recorded, found) {
+        if history::is_streamed_wal(&self.server, &now, self.received, self.recorded, found) {
             return Ok(());
         }
         self.emit(ControlEvent::CheckpointLost(
@@ -197,12 +197,12 @@ impl ControlWorker {
     }
 
     /// Before anything is committed: where the relay counts as a standby, the commit would wait for a confirmation that waits for it.
-    async fn poll_standbys(&self, session: &Session) -> Result<(), ConnectionEnd> {
+    async fn poll_standbys(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
     }
 
-    async fn run_pending(&mut self, session: &Session) -> Result<(), ConnectionEnd> {
+    async fn run_pending(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.poll_standbys(session).await?;
         if let Some(lsn) = self.wanted {
             self.write_receipts(session).await?;
@@ -263,7 +263,7 @@ impl ControlWorker {
         Ok(())
     }
 
-    async fn write_receipts(&self, session: &Session) -> Result<(), ConnectionEnd> {
+    async fn write_receipts(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         let Some(receipts) = &self.receipts else { return Ok(()) };
         Ok(within(receipts.flush(session)).await?)
     }
@@ -271,7 +271,7 @@ impl ControlWorker {
     /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped tables differ.
     async fn unless_tables_were_dropped<F>(
         &self,
-        session: &Session,
+        session: &SqlSession,
         compare: impl Fn() -> F,
     ) -> Result<CheckpointOutcome, QueryError>
     where
@@ -286,7 +286,7 @@ impl ControlWorker {
         }
     }
 
-    async fn write_checkpoint(&mut self, session: &Session, lsn: Lsn) -> Result<(), ConnectionEnd> {
+    async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let event = match &self.checkpointing {
             Checkpointing::Enabled(recorder) => {
                 let answer = self.unless_tables_were_dropped(session, || recorder.record(session, lsn)).await?;
@@ -303,7 +303,7 @@ impl ControlWorker {
     }
 
     /// What an answer means to the loop.
-    async fn event_for(&self, session: &Session, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
+    async fn event_for(&self, session: &SqlSession, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
         match answer {
             CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
             CheckpointOutcome::FingerprintChanged { recorded, now } => {
@@ -323,7 +323,7 @@ impl ControlWorker {
     }
 
     /// Whether the checkpoint belongs to another process now, or the publication no longer matches it. None: neither.
-    async fn changed(&self, session: &Session) -> Result<Option<ControlEvent>, ConnectionEnd> {
+    async fn changed(&self, session: &SqlSession) -> Result<Option<ControlEvent>, ConnectionEnd> {
         match &self.checkpointing {
             Checkpointing::Enabled(recorder) => {
                 match self.unless_tables_were_dropped(session, || recorder.look(session)).await? {
@@ -338,7 +338,7 @@ impl ControlWorker {
         }
     }
 
-    async fn poll(&mut self, session: &Session) -> Result<(), ConnectionEnd> {
+    async fn poll(&mut self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.poll_standbys(session).await?;
         // An idle relay writes no checkpoint for a minute, too long for a command that waits for it to notice a change.
         if let Some(event) = self.changed(session).await? {

@@ -14,7 +14,7 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
-use crate::store::parking::{ParkedLimits, ParkedState, StreamPosition};
+use crate::store::parked_queues::{ParkedLimits, ParkedState, StreamPosition};
 use crate::store::receipts::UnsentOutcome;
 
 /// Why a row cannot become a record.

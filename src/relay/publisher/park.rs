@@ -12,8 +12,10 @@ use crate::message::outbox::Mapping;
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
-use crate::store::parking::reference::{KEPT_BYTES_MAX, LargeRow, ValueLocator, row_of_table_to_json, row_to_json};
-use crate::store::parking::{
+use crate::store::parked_queues::reference::{
+    KEPT_BYTES_MAX, LargeRow, ValueLocator, row_of_table_to_json, row_to_json,
+};
+use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes, stored_partition_hash,
 };
 use crate::store::receipts::ReceiptOutcome;

@@ -16,7 +16,7 @@ use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
-use crate::store::parking::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
+use crate::store::parked_queues::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A full table is counted at this interval, because the slot's previous holder may have removed messages late.

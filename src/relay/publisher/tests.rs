@@ -5,7 +5,7 @@ use crate::config::OnPoison;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{Poison, PoisonReason};
 use crate::relay::table_publisher::RowCounts;
-use crate::store::parking::ParkedQueues;
+use crate::store::parked_queues::ParkedQueues;
 
 type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
@@ -31,7 +31,7 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
         let columns = [("message_id", "1"), ("aggregate_type", "order"), ("aggregate_id", &key), ("payload", "{}")];
         let json = serde_json::json!(columns.map(|(name, text)| (name, 25, text))).to_string();
         let (row, mapping) =
-            crate::store::parking::reroute::read(&json, publisher.config, publisher.router, |_| None).unwrap();
+            crate::store::parked_queues::reroute::read(&json, publisher.config, publisher.router, |_| None).unwrap();
         let (message, position) = (mapping.message(&row).unwrap(), StreamPosition { commit_lsn: Lsn(9), ordinal });
         let routed = match letter.is_lowercase() {
             true => Ok(publisher.router.route(&message, &row, position.token(1)).unwrap()),

@@ -16,7 +16,7 @@ use crate::relay::control::ControlConnection;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
-use crate::store::parking::ParkedQueues;
+use crate::store::parked_queues::ParkedQueues;
 use crate::units::Lsn;
 
 /// What a session borrows from the relay, which outlives it.

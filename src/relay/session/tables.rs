@@ -16,7 +16,7 @@ use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{IgnoredChange, Relation, Row, Value};
 use crate::relay::publisher::{PoisonRow, PublishObserver as _};
-use crate::store::parking::{OrderingScope, ParkedState, StreamPosition};
+use crate::store::parked_queues::{OrderingScope, ParkedState, StreamPosition};
 
 /// Rows may alternate between this many relations at no cost.
 const MAPPED_MAX: usize = 65;

@@ -5,7 +5,7 @@ use crate::message::router::Router;
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::relay::session::KnownTables;
 use crate::store::parked::{self, ParkedStore};
-use crate::store::parking::{ParkedQueues, reroute};
+use crate::store::parked_queues::{ParkedQueues, reroute};
 
 impl SessionStarter {
     /// None: `walpost.parked_messages` is missing or forbidden.

@@ -11,7 +11,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
 use crate::sql::fill;
-use crate::store::parking::reference::{self, ValueReference};
+use crate::store::parked_queues::reference::{self, ValueReference};
 
 /// This is below the control connection's statement timeout, so that a slow value fails only its own message.
 const READ_WITHIN: Duration = Duration::from_secs(8);

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalog::ColumnFacts;
 use crate::commands::CommandResult;
-use crate::postgres::Session;
+use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{Cleaner, CleanupMode};
@@ -28,7 +28,7 @@ const ROTATING_BATCHES: u32 = 10;
 
 /// The session, table and metrics that a cleanup job uses.
 pub(super) struct JobContext<'a> {
-    pub session: &'a Session,
+    pub session: &'a SqlSession,
     pub outbox: &'a Outbox,
     pub metrics: &'a CleanupMetrics,
     /// The table's name in the settings.

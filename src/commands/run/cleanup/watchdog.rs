@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::APPLICATION_NAME;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::postgres::query::{self, within};
-use crate::postgres::{Connector, Session};
+use crate::postgres::{Connector, SqlSession};
 
 /// This is longer than any pause of a working session.
 const SILENCE: Duration = Duration::from_secs(15);
@@ -21,7 +21,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// Returns when `session` is dead. `progress` is the time of its last completed pass.
 pub(super) async fn dead_connection(
     connector: &Connector,
-    session: &Session,
+    session: &SqlSession,
     progress: &Cell<Instant>,
 ) -> CommandError {
     let pid = match within(query::read(session, "the session's process id").one("SELECT pg_backend_pid()", &[])).await {
