@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{repository, said};
 
+/// A Kubernetes control plane without nodes.
 struct Cluster {
     programs: PathBuf,
     kubeconfig: PathBuf,

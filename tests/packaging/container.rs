@@ -67,6 +67,7 @@ mount --make-rshared /
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin "$(command -v /lib/systemd/systemd)" --unit=basic.target
 "#;
 
+/// A disposable copy of this host that runs systemd in its own namespaces.
 pub struct Container {
     keeper: Child,
     first: String,

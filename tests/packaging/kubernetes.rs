@@ -154,7 +154,7 @@ fn each_shard_gets_its_own_pods_and_every_value_is_admitted() {
     }
 }
 
-/// walpost with the variables and the volumes of a pod, below a folder. It is killed when this is dropped.
+/// A walpost process with the variables and volumes of a pod. It is killed when this is dropped.
 struct RunningPod(Child);
 
 impl RunningPod {

@@ -32,7 +32,7 @@ pub async fn connect(config: &Config) -> Client {
     client
 }
 
-/// A database of its own, and a slot name that nobody else uses.
+/// A database and a slot name that belong to one test.
 pub struct TestDatabase {
     pub config: Config,
     pub client: Client,

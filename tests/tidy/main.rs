@@ -23,7 +23,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A file of the repository: its path from the root, with slashes, and its text.
+/// A file of the repository, with its path relative to the root and its contents.
 struct File {
     path: String,
     text: String,

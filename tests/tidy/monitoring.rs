@@ -20,7 +20,7 @@ const GIVEN: &[&str] = &["cluster", "namespace", "job", "instance", "alertname",
 /// Labels whose values are words of the code, all of which a relay shows from its start.
 const CLOSED: &[&str] = &["state", "status", "target", "doing", "kind", "reason"];
 
-/// Of each metric its labels, with the values that a relay shows from its start.
+/// The labels of each metric, with the values that a relay exports from its start.
 type Metrics = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 fn metrics() -> Metrics {

@@ -50,6 +50,7 @@ ALTER ROLE relay SET default_transaction_read_only = on;
 CREATE DATABASE shop;
 ";
 
+/// A Postgres server with certificates, and with one role for each authentication method.
 pub struct Server {
     pub process: Child,
     pub port: u16,
@@ -207,8 +208,8 @@ fn give(path: &Path) {
     }
 }
 
-/// An authority, the server's certificate for `localhost`, a client's, a list that revokes the server's, and an
-/// authority that nobody trusts.
+/// The certificates of the TLS tests: a CA, a server certificate for `localhost`, a client certificate, a list that
+/// revokes the server's, and an untrusted CA.
 struct Certificates;
 
 impl Certificates {

@@ -9,8 +9,9 @@ use crate::kit::*;
 
 const STEPS: usize = 10;
 
+/// The primary key of the outbox table.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Key {
+enum KeyType {
     Integer,
     Uuid,
     Text,
@@ -18,26 +19,28 @@ enum Key {
     None,
 }
 
+/// The kind of cleanup that the settings enable.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Cleanup {
+enum CleanupSetting {
     Mark,
     Delete,
     Prune,
 }
 
-/// What a seed decides before the first step.
+/// The features of the outbox, which the seed chooses before the first step.
 #[derive(Clone, Copy, Debug)]
-struct Features {
-    key: Key,
-    cleanup: Cleanup,
+struct OutboxFeatures {
+    key: KeyType,
+    cleanup: CleanupSetting,
     is_partitioned: bool,
     has_filter: bool,
     shards: u64,
     has_earlier_rows: bool,
 }
 
+/// An action that a run can take next.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Step {
+enum RandomStep {
     Insert,
     /// The polling relay counts an attempt on some rows.
     CountAttempts,
@@ -55,33 +58,41 @@ enum Step {
     Settle,
 }
 
-const ALL_STEPS: [Step; 12] = [
-    Step::Insert,
-    Step::CountAttempts,
-    Step::ReleaseDrafts,
-    Step::ReuseIds,
-    Step::ParkAndDiscard,
-    Step::Kill,
-    Step::AcceptGap,
-    Step::Recover,
-    Step::Backfill,
-    Step::AddRelative,
-    Step::Settle,
-    Step::Settle,
+const ALL_STEPS: [RandomStep; 12] = [
+    RandomStep::Insert,
+    RandomStep::CountAttempts,
+    RandomStep::ReleaseDrafts,
+    RandomStep::ReuseIds,
+    RandomStep::ParkAndDiscard,
+    RandomStep::Kill,
+    RandomStep::AcceptGap,
+    RandomStep::Recover,
+    RandomStep::Backfill,
+    RandomStep::AddRelative,
+    RandomStep::Settle,
+    RandomStep::Settle,
 ];
 
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize]
 }
 
-impl Features {
-    fn draw(random: &mut Random) -> Features {
-        Features {
+impl OutboxFeatures {
+    fn draw(random: &mut Random) -> OutboxFeatures {
+        OutboxFeatures {
             key: pick(
                 random,
-                &[Key::Integer, Key::Integer, Key::Integer, Key::Uuid, Key::Text, Key::Composite, Key::None],
+                &[
+                    KeyType::Integer,
+                    KeyType::Integer,
+                    KeyType::Integer,
+                    KeyType::Uuid,
+                    KeyType::Text,
+                    KeyType::Composite,
+                    KeyType::None,
+                ],
             ),
-            cleanup: pick(random, &[Cleanup::Mark, Cleanup::Delete, Cleanup::Prune]),
+            cleanup: pick(random, &[CleanupSetting::Mark, CleanupSetting::Delete, CleanupSetting::Prune]),
             is_partitioned: random.below(4) == 0,
             has_filter: random.below(2) == 0,
             shards: pick(random, &[1, 1, 2]),
@@ -91,11 +102,11 @@ impl Features {
 
     fn table(self) -> String {
         let (id, key) = match self.key {
-            Key::Integer => ("bigint default nextval('ids')", "id"),
-            Key::Uuid => ("uuid default md5(nextval('ids')::text)::uuid", "id"),
-            Key::Text => ("text default 'id-' || nextval('ids')", "id"),
-            Key::Composite => ("integer default nextval('ids')", "tenant, id"),
-            Key::None => ("bigint default nextval('ids')", ""),
+            KeyType::Integer => ("bigint default nextval('ids')", "id"),
+            KeyType::Uuid => ("uuid default md5(nextval('ids')::text)::uuid", "id"),
+            KeyType::Text => ("text default 'id-' || nextval('ids')", "id"),
+            KeyType::Composite => ("integer default nextval('ids')", "tenant, id"),
+            KeyType::None => ("bigint default nextval('ids')", ""),
         };
         let partition_key = if self.is_partitioned { ", day" } else { "" };
         let key = if key.is_empty() { String::new() } else { format!(", primary key ({key}{partition_key})") };
@@ -112,11 +123,12 @@ impl Features {
     }
 }
 
-struct Trial {
+/// One run with one seed, and the rows that it has written so far.
+struct CombinationRun {
     outbox: TextOutbox,
-    features: Features,
+    features: OutboxFeatures,
     relay: Option<Walpost>,
-    history: Vec<Step>,
+    history: Vec<RandomStep>,
     seed: u64,
     /// The payload of every row that was committed. It begins with what kind of row it is.
     committed: BTreeSet<String>,
@@ -126,20 +138,20 @@ struct Trial {
     may_stay: BTreeSet<String>,
 }
 
-impl Trial {
-    fn new(postgres: &Postgres, seed: u64, features: Features) -> Trial {
+impl CombinationRun {
+    fn new(postgres: &Postgres, seed: u64, features: OutboxFeatures) -> CombinationRun {
         let mut outbox = TextOutbox::with(postgres, &features.table());
         outbox.use_program(std::env::var_os("WALPOST_TEST_BINARY").map(Into::into));
         if features.has_filter {
             outbox.set("ROUTE_ROW_FILTER", "status = 'READY'");
         }
         match features.cleanup {
-            Cleanup::Mark => _ = outbox.set("AFTER_PUBLISH", "mark"),
-            Cleanup::Delete => _ = outbox.set("AFTER_PUBLISH", "delete"),
-            Cleanup::Prune => {}
+            CleanupSetting::Mark => _ = outbox.set("AFTER_PUBLISH", "mark"),
+            CleanupSetting::Delete => _ = outbox.set("AFTER_PUBLISH", "delete"),
+            CleanupSetting::Prune => {}
         }
         let (history, committed, waived, may_stay) = Default::default();
-        let mut trial = Trial { outbox, features, relay: None, history, seed, committed, waived, may_stay };
+        let mut trial = CombinationRun { outbox, features, relay: None, history, seed, committed, waived, may_stay };
         if features.has_earlier_rows {
             trial.insert("outbox_messages", "earlier", 1);
         }
@@ -181,7 +193,7 @@ impl Trial {
 
     /// The horizon of a plain table covers no row from before this moment any more. Receipts stay valid.
     fn give_up_horizon(&mut self) {
-        if self.features.cleanup == Cleanup::Prune {
+        if self.features.cleanup == CleanupSetting::Prune {
             self.may_stay.extend(self.committed.iter().cloned());
         }
     }
@@ -196,47 +208,47 @@ impl Trial {
         }
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: RandomStep) {
         self.history.push(step);
         let number = self.history.len();
         match step {
-            Step::Insert => self.insert("outbox_messages", "new", 1),
-            Step::CountAttempts => {
+            RandomStep::Insert => self.insert("outbox_messages", "new", 1),
+            RandomStep::CountAttempts => {
                 self.outbox.sql.execute("update outbox_messages set attempts = attempts + 1 where aggregate_id < 'k2'");
             }
-            Step::ReleaseDrafts => {
+            RandomStep::ReleaseDrafts => {
                 self.insert("outbox_messages", "released", 1);
                 self.outbox
                     .sql
                     .execute("update outbox_messages set status = 'READY' where payload like 'filtered-released%'");
             }
-            Step::ReuseIds => {
+            RandomStep::ReuseIds => {
                 self.stop();
                 self.check();
                 self.outbox.sql.execute("truncate outbox_messages; alter sequence ids restart");
                 self.waived.extend(self.committed.iter().cloned());
                 self.insert("outbox_messages", "reused", 1);
             }
-            Step::ParkAndDiscard => self.park_and_discard(number),
-            Step::Kill => {
+            RandomStep::ParkAndDiscard => self.park_and_discard(number),
+            RandomStep::Kill => {
                 self.start();
                 self.insert("outbox_messages", "new", 1);
                 self.relay.take().inspect(|relay| relay.kill9());
             }
-            Step::AcceptGap => {
+            RandomStep::AcceptGap => {
                 self.stop();
                 self.outbox.lose_slots();
                 self.insert("outbox_messages", "gap", 1);
                 self.outbox.run("setup --accept-gap");
                 self.give_up_horizon();
             }
-            Step::Recover => {
+            RandomStep::Recover => {
                 self.stop();
                 self.outbox.lose_slots();
                 self.insert("outbox_messages", "recovered", 1);
                 self.recover();
             }
-            Step::Backfill => {
+            RandomStep::Backfill => {
                 if number > 1 {
                     self.stop();
                 }
@@ -244,7 +256,7 @@ impl Trial {
                 let output = self.outbox.walpost("backfill --where-unpublished --yes").output(seconds(60));
                 assert!(matches!(output.code, 0 | 78), "{output:?}");
             }
-            Step::AddRelative if self.features.is_partitioned => {
+            RandomStep::AddRelative if self.features.is_partitioned => {
                 let (table, day) = (format!("day_{}", number + 1), number + 1);
                 self.outbox.sql.execute(&format!("create table {table} (like outbox_messages including defaults)"));
                 self.insert(&table, "attached", day);
@@ -253,8 +265,8 @@ impl Trial {
                     .sql
                     .execute(&format!("alter table outbox_messages attach partition {table} for values {bounds}"));
             }
-            Step::AddRelative if self.features.shards == 1 => self.add_child(number),
-            Step::AddRelative | Step::Settle => self.settle(),
+            RandomStep::AddRelative if self.features.shards == 1 => self.add_child(number),
+            RandomStep::AddRelative | RandomStep::Settle => self.settle(),
         }
         self.check();
     }
@@ -307,7 +319,7 @@ impl Trial {
 
     fn clean_up(&self) {
         self.outbox.sql.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
-        if self.features.cleanup == Cleanup::Prune {
+        if self.features.cleanup == CleanupSetting::Prune {
             let output = self.outbox.walpost("prune --older-than 1d --yes --pause 0s").output(seconds(60));
             assert!(matches!(output.code, 0 | 75), "{output:?}");
         }
@@ -347,7 +359,7 @@ impl Trial {
     }
 }
 
-impl std::fmt::Display for Trial {
+impl std::fmt::Display for CombinationRun {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "seed {} with {:?} after {:?}", self.seed, self.features, self.history)
     }
@@ -357,7 +369,7 @@ fn run_seeds(seeds: impl IntoIterator<Item = u64>) {
     let postgres = Postgres::start_major(MAJOR);
     for seed in seeds {
         let random = &mut Random::new(seed);
-        let mut trial = Trial::new(&postgres, seed, Features::draw(random));
+        let mut trial = CombinationRun::new(&postgres, seed, OutboxFeatures::draw(random));
         for _ in 0..STEPS {
             trial.step(pick(random, &ALL_STEPS));
         }

@@ -10,6 +10,7 @@ use super::proxy::Proxy;
 use super::run::{self, Process, free_port};
 use super::wait::{seconds, wait_for};
 
+/// One Kafka broker process with its ports and its data directory.
 pub struct Broker {
     /// Its `node.id`, from 1 on.
     pub id: usize,

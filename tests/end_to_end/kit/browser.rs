@@ -12,8 +12,8 @@ use super::wait::seconds;
 /// Chromium under the names that distributions give it.
 const NAMES: [&str; 4] = ["chromium", "chromium-browser", "google-chrome-stable", "google-chrome"];
 
-/// A page as a person has it before them.
-pub struct Page {
+/// A page after the browser has run its scripts, with the requests that it made.
+pub struct RenderedPage {
     /// The document after its scripts have run for some seconds.
     pub dom: String,
     /// Every address that the page itself asked for.
@@ -22,6 +22,7 @@ pub struct Page {
     pub console: String,
 }
 
+/// A headless browser that is installed on this host.
 pub struct Browser {
     program: PathBuf,
 }
@@ -36,11 +37,11 @@ impl Browser {
 
     /// Opens a page of 127.0.0.1; no other address can be reached.
     #[track_caller]
-    pub fn open(&self, url: &str) -> Page {
+    pub fn open(&self, url: &str) -> RenderedPage {
         let dir = self.run(url, &["--dump-dom"]);
         let text = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
         let console = text("stderr").lines().filter(|line| line.contains("CONSOLE")).collect::<Vec<_>>().join("\n");
-        Page { dom: text("stdout"), asked: asked(&text("net.json")), console }
+        RenderedPage { dom: text("stdout"), asked: asked(&text("net.json")), console }
     }
 
     /// The upper part of a page as a PNG, so many pixels wide and high.

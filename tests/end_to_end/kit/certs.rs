@@ -7,13 +7,14 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::run::new_dir;
 
+/// A CA that issues certificates for one test.
 pub struct CertificateAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     /// The authority's certificate, for `sslrootcert` and `ssl.ca.location`.
     pub path: PathBuf,
 }
 
-/// A certificate and its key, as PEM (the key as PKCS#8, which Kafka demands).
+/// A certificate and its key in PEM format. The key uses PKCS#8, which Kafka requires.
 #[derive(Clone)]
 pub struct Certificate {
     pub chain_pem: String,

@@ -19,7 +19,7 @@ static IDLE_SAMPLES: AtomicU64 = AtomicU64::new(0);
 /// Servers that this test uses, but that another test's process may have started.
 static SHARED_SERVERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
 
-/// Measures the time since its start during which nothing was working for the test.
+/// Measures the time during which neither the test nor any of its processes was working.
 #[derive(Clone, Copy)]
 pub struct IdleTimer {
     started_at: u64,

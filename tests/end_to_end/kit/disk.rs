@@ -6,6 +6,7 @@ use std::process::Command;
 use super::run::new_dir;
 use super::skip::skip;
 
+/// A small tmpfs that a test can fill up.
 pub struct Disk {
     path: PathBuf,
 }

@@ -13,7 +13,8 @@ use super::wait::{seconds, wait_count, wait_for};
 use super::walpost::{WalpostCommand, walpost};
 use super::workload::Workload;
 
-/// Addresses only: the servers may be stopped and started meanwhile.
+/// The database, outbox table and topics of one test. It holds only their names and addresses, so the servers may be
+/// restarted.
 #[derive(Clone)]
 pub struct OutboxFixture {
     /// The database's name, and the slot's: slots belong to the whole server.

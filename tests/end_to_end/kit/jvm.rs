@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::programs::{kafka_classpath, repository};
 
-/// How Java is set.
+/// The options with which a Java process is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Jvm {
     /// To start quickly rather than to run fast for long.

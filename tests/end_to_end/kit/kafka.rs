@@ -18,6 +18,7 @@ use super::kafka_builder::{KafkaBuilder, REPLICAS_MAX, SCRAM_USER};
 use super::sql::block_on;
 use super::wait::{seconds, wait_for, wait_some};
 
+/// A running Kafka cluster.
 pub struct Kafka {
     pub(super) brokers: Vec<Broker>,
 }

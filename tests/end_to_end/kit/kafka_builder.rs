@@ -28,7 +28,7 @@ pub const OAUTHBEARER: &str = "sasl.enabled.mechanisms=OAUTHBEARER\n\
     listener.name.secure.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule \
     required unsecuredLoginStringClaim_sub=\"broker\";";
 
-/// A Kafka that is described and not yet started.
+/// The configuration of a Kafka cluster that has not yet been started.
 pub struct KafkaBuilder {
     brokers: usize,
     heap: &'static str,

@@ -36,7 +36,7 @@ mod web;
 mod workload;
 
 pub use broker::Broker;
-pub use browser::{Browser, Page};
+pub use browser::{Browser, RenderedPage};
 pub use certs::{Certificate, CertificateAuthority};
 pub use clock::IdleTimer;
 pub use copies::ARCHIVING;

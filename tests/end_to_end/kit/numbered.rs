@@ -12,6 +12,7 @@ use super::run::unique;
 use super::sql::Sql;
 use super::wait::{seconds, wait_count, wait_some};
 
+/// An outbox whose rows are numbered and all go to one partition.
 pub struct NumberedOutbox<'a> {
     pub fixture: OutboxFixture,
     pub topic: String,

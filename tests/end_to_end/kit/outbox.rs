@@ -5,6 +5,7 @@ use std::fs;
 use super::programs::repository;
 use super::sql::Sql;
 
+/// The preset whose outbox table a test uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Table {
     /// walpost's own.
@@ -19,7 +20,7 @@ pub enum Table {
 
 pub const TABLES: [Table; 4] = [Table::Walpost, Table::Laravel, Table::LaravelTopic, Table::Debezium];
 
-/// What an application puts into a row.
+/// The values that an application inserts into an outbox row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// A UUID.

@@ -18,7 +18,7 @@ use super::shared;
 use super::sql::Sql;
 use super::wait::{seconds, wait_count, wait_for};
 
-/// How a Postgres is asked to stop, as `pg_ctl stop -m` names it.
+/// The shutdown mode of Postgres, as in `pg_ctl stop -m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
     Smart,
@@ -26,7 +26,7 @@ pub enum Stop {
     Immediate,
 }
 
-/// A Postgres that is described and not yet started.
+/// The configuration of a Postgres server that has not yet been started.
 pub struct PostgresBuilder {
     major: u32,
     conf: Vec<String>,
@@ -103,6 +103,7 @@ log_min_messages = info
 log_replication_commands = on
 ";
 
+/// A Postgres server that belongs to one test, and that the test can stop and restart.
 pub struct Postgres {
     pub major: u32,
     pub port: u16,

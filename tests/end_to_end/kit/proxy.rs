@@ -16,6 +16,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// A delayed connection holds this many reads in each direction. Beyond that, the sender has to wait.
 const DELAYED_CHUNKS: usize = 256;
 
+/// A TCP proxy that can cut, freeze or delay its connections.
 pub struct Proxy {
     pub port: u16,
     /// The server's port, at first.
@@ -23,14 +24,16 @@ pub struct Proxy {
     shared: Arc<ProxyState>,
 }
 
+/// The state that a proxy shares with its threads, and the signal that it has changed.
 #[derive(Default)]
 struct ProxyState {
-    state: Mutex<State>,
+    state: Mutex<FaultsAndConnections>,
     changed: Condvar,
 }
 
+/// The current faults and the open connections of a proxy.
 #[derive(Default)]
-struct State {
+struct FaultsAndConnections {
     upstream: u16,
     frozen: bool,
     /// One connection that is frozen on its own.
@@ -119,7 +122,7 @@ impl Drop for Proxy {
 }
 
 impl ProxyState {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FaultsAndConnections> {
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 

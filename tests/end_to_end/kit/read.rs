@@ -12,7 +12,7 @@ use super::jvm::java;
 use super::kafka::Kafka;
 use super::wait::{seconds, wait_some};
 
-/// A record as a consumer sees it.
+/// A record that a consumer has read from Kafka.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ConsumedRecord {
     /// Empty where the client does not tell it (the second one).

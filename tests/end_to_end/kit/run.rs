@@ -47,6 +47,7 @@ pub fn free_port() -> u16 {
         .expect("a free port on loopback")
 }
 
+/// The directory of this test process, and the janitor that cleans up after it.
 struct TestProcess {
     dir: PathBuf,
     janitor: Mutex<ChildStdin>,
@@ -99,7 +100,7 @@ pub(super) fn own_session(command: &mut Command) -> &mut Command {
     }
 }
 
-/// A process with a process group of its own, known to the janitor, killed when dropped.
+/// A child process in its own process group. It is registered with the janitor, and is killed when this is dropped.
 pub struct Process {
     child: Mutex<Child>,
     pid: i32,

@@ -17,6 +17,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.block_on(future)
 }
 
+/// A blocking SQL connection for tests.
 pub struct Sql {
     pub client: Client,
     prepared: Mutex<HashMap<String, Statement>>,

@@ -14,6 +14,7 @@ use super::walpost::{Output, WalpostCommand, walpost};
 pub const EVENT_COLUMNS: &str =
     "aggregate_id text default 'k', payload text, created_at timestamptz not null default now() - interval '30 days'";
 
+/// An outbox with a table that the test defines, and with short texts as payloads.
 pub struct TextOutbox {
     /// Of the database, the slot and the topic.
     pub name: String,

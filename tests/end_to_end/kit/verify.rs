@@ -9,7 +9,7 @@ use super::read::ConsumedRecord;
 /// The origin that a polling relay of the tests gives its records.
 pub const POLLER: &str = "poller";
 
-/// A committed row, as its record must look.
+/// The record that a committed row must produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpectedRecord {
     pub id: String,
@@ -26,6 +26,7 @@ pub struct ExpectedRecord {
     pub transaction: u64,
 }
 
+/// The differences between the committed rows and the records in Kafka.
 #[derive(Default)]
 pub struct Report {
     pub expected: usize,
@@ -52,7 +53,7 @@ pub fn verify(expected: &[ExpectedRecord], seen: &[ConsumedRecord], partitions: 
     verifier.finish()
 }
 
-/// What a record turned out to be.
+/// Whether a record is the first copy of a row, a duplicate, or matches no row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
     First,
@@ -60,7 +61,7 @@ pub enum Arrival {
     Invented,
 }
 
-/// [`verify`] for records that are not kept: shown one by one, in offset order within each partition.
+/// A streaming form of [`verify`]. It receives the records one at a time, in offset order within each partition.
 pub struct Verifier<'a, P> {
     expected: &'a [ExpectedRecord],
     by_id: HashMap<&'a str, &'a ExpectedRecord>,
@@ -148,7 +149,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
     }
 }
 
-/// The header `token`, read by the tests' own eyes.
+/// The header `token`, parsed independently of walpost's own code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token {
     pub epoch: u64,

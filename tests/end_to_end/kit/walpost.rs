@@ -19,7 +19,7 @@ use super::postgres::Postgres;
 use super::run::{self, Process, free_port, new_dir};
 use super::wait::{seconds, wait_count, wait_for, wait_some};
 
-/// A command line that is not yet running. Nothing of the caller's environment is passed on but what programs need.
+/// A walpost command line that has not yet been started. It inherits only the essential environment variables.
 #[derive(Clone)]
 pub struct WalpostCommand {
     program: PathBuf,
@@ -41,7 +41,7 @@ pub fn walpost(arguments: &str) -> WalpostCommand {
     }
 }
 
-/// What a command that has ended said.
+/// The exit code and the output of a finished command.
 #[derive(Debug)]
 pub struct Output {
     pub code: i32,
@@ -67,7 +67,7 @@ impl Output {
     }
 }
 
-/// One line of the report of `walpost doctor`.
+/// One check in the report of `walpost doctor`.
 #[derive(Debug)]
 pub struct DoctorCheck {
     /// `ok`, `warn` or `fail`.
@@ -204,7 +204,7 @@ impl WalpostCommand {
     }
 }
 
-/// A running relay, or one that has ended and whose output is still there.
+/// A walpost process. Its output remains available after it has exited.
 pub struct Walpost {
     pub port: u16,
     dir: PathBuf,
@@ -357,13 +357,13 @@ impl Walpost {
     }
 
     /// Resident memory now and at its highest, in bytes.
-    pub fn memory(&self) -> Option<Memory> {
+    pub fn memory(&self) -> Option<MemoryUsage> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
         let kib = |name: &str| {
             let line = status.lines().find(|line| line.starts_with(name))?;
             line.split_whitespace().nth(1)?.parse::<u64>().ok()
         };
-        Some(Memory { now: kib("VmRSS:")? * 1024, peak: kib("VmHWM:")? * 1024 })
+        Some(MemoryUsage { now: kib("VmRSS:")? * 1024, peak: kib("VmHWM:")? * 1024 })
     }
 
     /// Waits until a look at the status sees something.
@@ -384,8 +384,9 @@ fn sum(page: &str, name: &str, label: &str) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum())
 }
 
+/// The current and the peak resident memory of a process.
 #[derive(Clone, Copy, Debug)]
-pub struct Memory {
+pub struct MemoryUsage {
     pub now: u64,
     pub peak: u64,
 }

@@ -8,6 +8,7 @@ use openssl::ssl::{SslAcceptor, SslFiletype, SslMethod};
 
 use super::certs::Certificate;
 
+/// An HTTP request that the test's web server has received.
 pub struct Request {
     /// `POST /path`.
     pub line: String,

@@ -15,7 +15,7 @@ use super::wait::{pace, seconds, wait_some};
 /// A server that was stopped is back by then, or the test is at fault.
 const BACK_WITHIN: Duration = seconds(90);
 
-/// What is to be written; nothing is yet.
+/// A description of the rows that a test is going to write.
 #[derive(Clone)]
 pub struct Workload {
     url: String,
@@ -123,7 +123,7 @@ impl Workload {
     }
 }
 
-/// A workload that is being written.
+/// A workload whose writers are running.
 pub struct RunningWorkload {
     writers: Vec<JoinHandle<Vec<ExpectedRecord>>>,
     stop: Arc<AtomicBool>,
@@ -158,7 +158,7 @@ impl Drop for RunningWorkload {
     }
 }
 
-/// One connection; owns its keys, so that its own commit order is theirs.
+/// One writing connection. It has its own keys, so its commit order is the order of those keys.
 struct Writer {
     workload: Workload,
     number: u64,
@@ -339,7 +339,7 @@ fn key(number: u64) -> String {
     }
 }
 
-/// SplitMix64: small, quick, and the same for the same seed.
+/// A seeded random number generator, which uses SplitMix64.
 pub struct Random(u64);
 
 impl Random {

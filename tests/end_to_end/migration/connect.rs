@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use crate::kit::*;
 
-/// Kafka Connect with connectors of Debezium. Its offsets begin empty each time.
+/// A Kafka Connect worker that runs Debezium connectors. It starts without stored offsets.
 pub struct Connect {
     process: Process,
     log: PathBuf,

@@ -4,10 +4,10 @@
 use super::connect::{BYTES, Connect, STRINGS, connector};
 use crate::kit::*;
 
-/// Aggregate type, aggregate id, type, payload.
-type Row<'a> = (&'a str, Option<&'a str>, Option<&'a str>, Option<&'a str>);
+/// The aggregate type, aggregate id, event type and payload of a row.
+type DebeziumRow<'a> = (&'a str, Option<&'a str>, Option<&'a str>, Option<&'a str>);
 
-const ROWS: [Row<'_>; 16] = [
+const ROWS: [DebeziumRow<'_>; 16] = [
     ("order", Some("plain"), Some("Placed"), Some(r#"{"id": 1}"#)),
     ("order", Some("nested"), Some("Placed"), Some(r#"{"b": {"y": [1, {"z": null}]}, "a":   "s", "aa": 1.50}"#)),
     ("order", Some("twice"), Some("Placed"), Some(r#"{"b":1,"a":2,"b":3}"#)),
@@ -71,7 +71,7 @@ fn the_same_row_through_debezium_and_walpost_is_the_same_record() {
             "insert into outbox_messages (aggregatetype, aggregateid, type, payload, attempt, tenant) \
              values ($1, $2, $3, {cast}, 3, 'a \"b\" ü')"
         );
-        let insert = |(kind, key, event_type, value): Row<'_>| {
+        let insert = |(kind, key, event_type, value): DebeziumRow<'_>| {
             let kind = format!("{kind}-{}", fixture.name);
             let inserted = sql.try_execute_with(&statement, &[&kind, &key, &event_type, &value]);
             inserted.unwrap_or_else(|error| panic!("{payload}, {key:?}: {}", explain(&error)));

@@ -20,17 +20,17 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// One row in so many cannot be published at the first attempt.
 const FAILS_EVERY: u64 = 499;
 
-/// The polling relay that Laravel teams have: it claims a batch of what is unpublished, in the order of the id, publishes it, waits for
-/// the acknowledgements, and marks it. At the first failure it stops, counts the attempt, and puts the row off for a moment; what lies
-/// behind waits, or a key would lose its order.
-struct Poller {
+/// A typical Laravel polling relay. It claims a batch of unpublished rows in id order, publishes them, waits for the
+/// acknowledgements, and marks them. At the first failure, it counts the attempt and postpones the row. Later rows then
+/// wait, which preserves the order of each key.
+struct PollingRelay {
     stop: Arc<AtomicBool>,
     published: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }
 
-impl Poller {
-    fn start(fixture: &OutboxFixture, kafka: &Kafka) -> Poller {
+impl PollingRelay {
+    fn start(fixture: &OutboxFixture, kafka: &Kafka) -> PollingRelay {
         let (stop, published) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&published));
         let (sql, table) = (fixture.sql(), fixture.table);
@@ -46,7 +46,7 @@ impl Poller {
                 }
             }
         });
-        Poller { stop, published, thread }
+        PollingRelay { stop, published, thread }
     }
 
     fn published(&self) -> u64 {
@@ -116,7 +116,7 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         let fixture = OutboxFixture::without_setup(&postgres, kafka, table);
         let workload = fixture.workload().transactions_per_second(30);
         let load = workload.start();
-        let poller = Poller::start(&fixture, kafka);
+        let poller = PollingRelay::start(&fixture, kafka);
         wait_for(seconds(40), "the polling relay to publish", || poller.published() > 500);
 
         // Side by side, and nothing is published twice.
@@ -173,7 +173,7 @@ fn switching_from_a_polling_relay_and_back_publishes_each_row_once() {
         // And back.
         let back = fixture.walpost("hand-back --yes").succeeds(seconds(90));
         assert!(back.stdout.contains("the polling relay can be started"), "{}", back.stdout);
-        let poller = Poller::start(&fixture, kafka);
+        let poller = PollingRelay::start(&fixture, kafka);
         wait_for(seconds(40), "the polling relay to publish", || poller.published() > 300);
         let expected = load.stop();
         let sql = fixture.sql();

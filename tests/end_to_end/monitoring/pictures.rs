@@ -9,22 +9,22 @@ const FULL_SIZE: (u32, u32) = (1000, 800);
 /// The top of the page, with the reason and the remedy.
 const TOP_SIZE: (u32, u32) = (1000, 400);
 
-/// The outbox of a shop on servers of its own, set up, with some rows relayed.
-struct Shop {
+/// The outbox of an example shop on its own servers, with some rows already relayed.
+struct ExampleShop {
     kafka: Kafka,
     postgres: Postgres,
     fixture: OutboxFixture,
 }
 
-impl Shop {
-    fn open() -> Shop {
+impl ExampleShop {
+    fn open() -> ExampleShop {
         let (kafka, postgres) = (Kafka::start_own(), Postgres::start_major(MAJOR));
         let table = Table::Walpost;
         table.create(&postgres.create_database("shop"), "outbox_messages");
         let fixture =
             OutboxFixture { name: "walpost".into(), url: postgres.url("shop"), brokers: kafka.bootstrap(), table };
         fixture.walpost("setup").succeeds(seconds(30));
-        let shop = Shop { kafka, postgres, fixture };
+        let shop = ExampleShop { kafka, postgres, fixture };
         shop.order();
         shop.fixture.catch_up(seconds(60));
         shop
@@ -60,7 +60,7 @@ fn take(relay: &Walpost, state: &str, size: (u32, u32)) {
 #[test]
 #[ignore = "writes into docs/states: `make pictures`"]
 fn the_status_page_is_photographed_for_the_manual() {
-    let mut shop = Shop::open();
+    let mut shop = ExampleShop::open();
 
     let relay = shop.run();
     relay.wait_streaming();

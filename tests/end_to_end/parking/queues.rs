@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::kit::*;
 
-/// A relay whose topic takes no record above 5,000 bytes.
+/// An outbox whose topic rejects records above 5,000 bytes.
 struct ParkingFixture {
     fixture: OutboxFixture,
     topic: String,

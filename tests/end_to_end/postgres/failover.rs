@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use crate::kit::*;
 
-/// A primary with an outbox and a standby that may take over, made as `walpost setup --failover` says.
+/// A primary with an outbox, and a standby server that is configured as `walpost setup --failover` recommends.
 struct FailoverPair {
     old: Postgres,
     new: Postgres,

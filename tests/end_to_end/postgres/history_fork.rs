@@ -9,7 +9,7 @@ use crate::kit::*;
 mod by_hand;
 mod upgrade;
 
-/// How the relay lives through it.
+/// When the relay is running, relative to the fork of the WAL history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayPresence {
     /// It sees the server that is short of log, and the rows as they commit.
@@ -20,7 +20,8 @@ enum RelayPresence {
     Restarted,
 }
 
-/// An outbox behind one address, and what happened to it. Rows 1 to 10 survive, 11 to 20 do not, the others come after.
+/// An outbox whose server is replaced behind one address. Rows 1 to 10 survive the fork, rows 11 to 20 are lost, and
+/// the others are written afterwards.
 struct ForkedHistory<'a> {
     outbox: NumberedOutbox<'a>,
     kafka: &'a Kafka,

@@ -9,9 +9,9 @@ use std::thread;
 
 use crate::kit::*;
 
-/// What the relay does when the change is made.
+/// What the relay is doing when the schema changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum RelayActivity {
     /// Has read everything.
     Idle,
     /// Reads, and others commit rows all the while.
@@ -22,8 +22,10 @@ enum Phase {
     Stopped,
 }
 
-const PHASES: [Phase; 4] = [Phase::Idle, Phase::Busy, Phase::Behind, Phase::Stopped];
+const PHASES: [RelayActivity; 4] =
+    [RelayActivity::Idle, RelayActivity::Busy, RelayActivity::Behind, RelayActivity::Stopped];
 
+/// A change to the publication or the table, and how to revert it.
 struct SchemaChange {
     what: &'static str,
     /// The first version that knows it.
@@ -109,15 +111,15 @@ impl SchemaChange {
     }
 }
 
-/// A committed row, and a position behind its commit.
-struct Row {
+/// The number of a committed row, and a WAL position after its commit.
+struct CommittedRow {
     number: u64,
     behind: String,
 }
 
-fn commit(outbox: &NumberedOutbox, sql: &Sql, number: u64) -> Option<Row> {
+fn commit(outbox: &NumberedOutbox, sql: &Sql, number: u64) -> Option<CommittedRow> {
     sql.try_execute(&outbox.row("k", [number])).ok()?;
-    Some(Row { number, behind: sql.value("select pg_current_wal_insert_lsn()") })
+    Some(CommittedRow { number, behind: sql.value("select pg_current_wal_insert_lsn()") })
 }
 
 fn set_up<'a>(postgres: &Postgres, change: &SchemaChange) -> NumberedOutbox<'a> {
@@ -136,7 +138,7 @@ fn set_up<'a>(postgres: &Postgres, change: &SchemaChange) -> NumberedOutbox<'a> 
     outbox
 }
 
-/// Ends the writer also where the test fails.
+/// Stops the writer when it is dropped, including when the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -146,7 +148,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// One change, once. Panics where a row is lost in silence.
-fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
+fn try_out(postgres: &Postgres, change: &SchemaChange, phase: RelayActivity) {
     let outbox = set_up(postgres, change);
     let start = || outbox.fixture.walpost("run").spawn();
     let mut relay = start();
@@ -155,7 +157,7 @@ fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let stopping = StopOnDrop(&stop);
-        let busy = (phase == Phase::Busy).then(|| {
+        let busy = (phase == RelayActivity::Busy).then(|| {
             scope.spawn(|| {
                 let (sql, mut rows) = (outbox.fixture.sql(), Vec::new());
                 for number in 1000.. {
@@ -169,9 +171,9 @@ fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
             })
         });
         match phase {
-            Phase::Stopped => relay.stop(),
-            Phase::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGSTOP),
-            Phase::Idle | Phase::Busy => {}
+            RelayActivity::Stopped => relay.stop(),
+            RelayActivity::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGSTOP),
+            RelayActivity::Idle | RelayActivity::Busy => {}
         }
         rows.extend(commit(&outbox, &outbox.sql, 2));
         let writer = change.open_writer.then(|| {
@@ -182,7 +184,7 @@ fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
         outbox.sql.execute(change.deed);
         if let Some(writer) = &writer {
             writer.execute("commit");
-            rows.push(Row { number: 3, behind: outbox.end_of_wal() });
+            rows.push(CommittedRow { number: 3, behind: outbox.end_of_wal() });
         }
         rows.extend((4..=5).filter_map(|number| commit(&outbox, &outbox.sql, number)));
         outbox.sql.execute(change.back);
@@ -190,9 +192,9 @@ fn try_out(postgres: &Postgres, change: &SchemaChange, phase: Phase) {
         // What comes after moves an idle slot.
         outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
         match phase {
-            Phase::Stopped => relay = start(),
-            Phase::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGCONT),
-            Phase::Idle | Phase::Busy => {}
+            RelayActivity::Stopped => relay = start(),
+            RelayActivity::Behind => postgres.signal_walsender(&outbox.fixture.name, libc::SIGCONT),
+            RelayActivity::Idle | RelayActivity::Busy => {}
         }
         let mut decided = || {
             let state = relay.state();

@@ -36,6 +36,7 @@ fn a_shutdown_does_not_wait_for_a_blocked_relay_on_any_version() {
     }
 }
 
+/// A streaming relay with a small window, which a test can block by making Kafka unavailable.
 struct BlockedRelay {
     postgres: Postgres,
     workload: Workload,

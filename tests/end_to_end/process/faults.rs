@@ -49,7 +49,7 @@ fn a_full_log_disk_stops_no_row_and_logging_resumes() {
     assert!(text.contains("nothing will repeat"), "its last words are not there");
 }
 
-/// A group of processes that may hold so much memory together, in either version of the kernel's control groups.
+/// A control group with a memory limit, in either version of cgroups.
 struct MemoryCgroup {
     path: PathBuf,
 }

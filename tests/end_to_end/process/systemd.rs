@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use crate::kit::*;
 
-/// systemd's end, and what it was told and nobody has waited for yet.
-struct Supervisor {
+/// A socket that receives a service's notifications in place of systemd, and keeps those that no test has awaited yet.
+struct NotifySocket {
     socket: UnixDatagram,
     path: String,
     told: Vec<String>,
 }
 
-impl Supervisor {
-    fn new() -> Supervisor {
+impl NotifySocket {
+    fn new() -> NotifySocket {
         let path = new_dir("systemd").join("notify");
         let socket = UnixDatagram::bind(&path).expect("a socket");
-        Supervisor { socket, path: path.to_str().expect("a plain path").to_owned(), told: Vec::new() }
+        NotifySocket { socket, path: path.to_str().expect("a plain path").to_owned(), told: Vec::new() }
     }
 
     /// Takes the first line that begins like this, and reads until there is one.
@@ -37,7 +37,7 @@ impl Supervisor {
 
 #[test]
 fn systemd_is_notified_while_both_servers_are_unavailable() {
-    let mut systemd = Supervisor::new();
+    let mut systemd = NotifySocket::new();
     let relay = walpost("run")
         .env("WALPOST_DATABASE_URL", format!("postgres://app@127.0.0.1:{}/app", free_port()))
         .env("WALPOST_BROKERS", format!("127.0.0.1:{}", free_port()))
@@ -58,7 +58,7 @@ fn systemd_is_notified_while_both_servers_are_unavailable() {
 
 #[test]
 fn a_relay_with_wrong_settings_never_reports_ready() {
-    let systemd = Supervisor::new();
+    let systemd = NotifySocket::new();
     let wrong = walpost("run")
         .env("WALPOST_DATABASE_URL", "postgres://app@127.0.0.1/app")
         .env("WALPOST_BROKERS", "127.0.0.1:1")

@@ -29,7 +29,7 @@ fn silent(placement: &str, command: &WalpostCommand) -> Output {
     output
 }
 
-/// Servers that ask for passwords, and a client's key that is locked with one.
+/// Servers that require passwords, and a client key that is encrypted with one.
 struct SecuredServers {
     kafka: Kafka,
     postgres: Postgres,
@@ -84,7 +84,7 @@ fn variable(property: &str) -> String {
     format!("WALPOST_KAFKA_{}", property.to_ascii_uppercase().replace('.', "_"))
 }
 
-/// What it is called, and a command with the secrets in it.
+/// A way of passing secrets to walpost: its name, and a function that builds the command.
 type SecretPlacement<'a> = (&'static str, Box<dyn Fn(&str) -> WalpostCommand + 'a>);
 
 /// Where the secrets are, all of them right.

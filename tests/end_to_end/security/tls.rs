@@ -7,6 +7,7 @@ const PASSWORD: &str = "p@ss wörd/#%";
 /// As it stands in a URL.
 const PASSWORD_IN_URL: &str = "p%40ss%20w%C3%B6rd%2F%23%25";
 
+/// A Postgres server with TLS, and the CA that issued its certificate.
 struct SecuredPostgres {
     postgres: Postgres,
     authority: CertificateAuthority,

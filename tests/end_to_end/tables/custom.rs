@@ -4,20 +4,20 @@ use std::fs;
 
 use crate::kit::*;
 
-/// A table `"Outbox"`, which the settings name without quotes.
-struct OwnTable {
+/// An outbox in a custom table `"Outbox"`, which the settings name without quotes.
+struct CustomOutbox {
     fixture: OutboxFixture,
     sql: Sql,
     settings: String,
 }
 
-impl OwnTable {
-    fn new(postgres: &Postgres, definition: &str, settings: &str) -> OwnTable {
+impl CustomOutbox {
+    fn new(postgres: &Postgres, definition: &str, settings: &str) -> CustomOutbox {
         let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), Table::Walpost);
         let sql = fixture.sql();
         sql.execute(&format!("create table \"Outbox\" {definition}"));
         Kafka::shared().create_topic(&fixture.name, 1, &[]);
-        OwnTable { fixture, sql, settings: settings.to_owned() }
+        CustomOutbox { fixture, sql, settings: settings.to_owned() }
     }
 
     fn walpost(&self, arguments: &str) -> WalpostCommand {
@@ -82,7 +82,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
           body jsonb default jsonb_build_object('uuid', gen_random_uuid(), 'data', 1), {key}) {rest}"
     );
     let settings = format!("columns.published_at = \"status = 'SENT'\"\ncolumns.payload = \"{payload}\"");
-    let table = OwnTable::new(postgres, &definition, &settings);
+    let table = CustomOutbox::new(postgres, &definition, &settings);
     table.insert("values ('early')");
     table.run("setup");
     // From here on, its xmin no longer shows that the row predates the slot.
@@ -123,7 +123,7 @@ fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
     let postgres = Postgres::start_major(MAJOR);
     let definition = "(key text, body text, status text, id uuid primary key default gen_random_uuid())";
     for (backfill, values, unmarked) in [(true, &["2", "3"][..], ""), (false, &["3"], "pending")] {
-        let table = OwnTable::new(&postgres, definition, "columns.published_at = \"status = 'SENT'\"");
+        let table = CustomOutbox::new(&postgres, definition, "columns.published_at = \"status = 'SENT'\"");
         table.insert("values ('sent', '1', 'SENT'), ('pending', '2', 'NEW')");
         let setup = table.run("setup");
         assert!(setup.contains("status: 1.") && setup.contains("backfill --where-unpublished"), "{setup}");
@@ -140,7 +140,7 @@ fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
 #[test]
 fn a_new_primary_key_gives_an_earlier_row_no_evidence() {
     let postgres = Postgres::start_major(MAJOR);
-    let table = OwnTable::new(&postgres, "(key text, body text, created_at date, id text primary key)", "");
+    let table = CustomOutbox::new(&postgres, "(key text, body text, created_at date, id text primary key)", "");
     table.insert("values ('early', '1', '2020-01-01', 'a')");
     table.run("setup");
     table.insert("values ('sent', '2', '2020-01-01', 'b')");
@@ -154,7 +154,7 @@ fn a_new_primary_key_gives_an_earlier_row_no_evidence() {
 #[test]
 fn two_payloads_are_refused_and_the_printed_mapping_works() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut table = OwnTable::new(&postgres, "(body text, data text, id serial)", "");
+    let mut table = CustomOutbox::new(&postgres, "(body text, data text, id serial)", "");
     for command in ["setup", "doctor", "run --until-caught-up"] {
         let output = table.walpost(command).output(seconds(60));
         let text = output.stdout + &output.stderr;
@@ -174,7 +174,7 @@ fn two_payloads_are_refused_and_the_printed_mapping_works() {
 fn two_event_types_are_named_by_every_command() {
     let postgres = Postgres::start_major(MAJOR);
     let table =
-        OwnTable::new(&postgres, "(id serial, aggregate_id text, payload text, type text, event_name text)", "");
+        CustomOutbox::new(&postgres, "(id serial, aggregate_id text, payload text, type text, event_name text)", "");
     for command in ["setup", "doctor", "run --until-caught-up"] {
         let output = table.walpost(command).output(seconds(60));
         let text = output.stdout + &output.stderr;
@@ -193,7 +193,7 @@ fn every_field_can_be_a_member_of_json_in_a_bytea() {
         message_id = "e->>'m'"
         partition = "e->>'p'"
         headers = "e->'h'|base64""#;
-    let table = OwnTable::new(&postgres, "(e bytea)", settings);
+    let table = CustomOutbox::new(&postgres, "(e bytea)", settings);
     let name = &table.fixture.name;
     let topic = format!("{name}_order_placed");
     Kafka::shared().create_topic(&topic, 7, &[]);
@@ -213,7 +213,7 @@ fn every_field_can_be_a_member_of_json_in_a_bytea() {
 #[test]
 fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut table = OwnTable::new(&postgres, "(key text, payload text, id serial)", "");
+    let mut table = CustomOutbox::new(&postgres, "(key text, payload text, id serial)", "");
     table.run("setup");
     table.insert("values ('a', 'old')");
     table.sql.execute("alter table \"Outbox\" add v2 text, add kind text");
@@ -239,7 +239,7 @@ fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
 fn null_headers_mean_none_and_a_reserved_name_in_a_guessed_column_costs_only_itself() {
     let postgres = Postgres::start_major(MAJOR);
     for (column, second) in [("headers", "null"), ("metadata", r#"{"origin": "web", "tenant": "acme"}"#)] {
-        let table = OwnTable::new(&postgres, &format!("(key text, body text, {column} jsonb, id serial)"), "");
+        let table = CustomOutbox::new(&postgres, &format!("(key text, body text, {column} jsonb, id serial)"), "");
         table.run("setup");
         table.insert(&format!(r#"values ('k', '1', '{{"tenant": "acme"}}'), ('k', '2', '{second}')"#));
         table.run("run --until-caught-up");

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::kit::*;
 
+/// The contents of a file in `tests/tables`: a table, its rows, and the expected result.
 #[derive(Deserialize)]
 struct TableCase {
     table: String,
@@ -21,6 +22,7 @@ struct TableCase {
     refused: Option<String>,
 }
 
+/// A record that a file in `tests/tables` expects.
 #[derive(Deserialize)]
 struct DocumentedRecord {
     topic: String,

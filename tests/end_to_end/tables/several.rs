@@ -76,8 +76,8 @@ fn a_second_outbox_does_not_get_the_slot_of_the_first() {
 const ODD: &str = "create table odd (id bigserial primary key, message_id uuid not null default gen_random_uuid(), kind text, \
                    aggregate_id text, payload text)";
 
-/// Three tables through one slot, each with settings of its own.
-struct SharedSlot {
+/// Three tables that are relayed through one slot, each with its own settings.
+struct TablesSharingSlot {
     postgres: Postgres,
     kafka: &'static Kafka,
     sql: Sql,
@@ -85,8 +85,8 @@ struct SharedSlot {
     settings: std::path::PathBuf,
 }
 
-impl SharedSlot {
-    fn new() -> SharedSlot {
+impl TablesSharingSlot {
+    fn new() -> TablesSharingSlot {
         let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
         let name = format!("shared{}", unique());
         let sql = postgres.create_database(&name);
@@ -95,7 +95,7 @@ impl SharedSlot {
         Table::Laravel.create(&sql, "billing.outbox_messages");
         sql.execute(ODD);
         let settings = new_dir("several").join("walpost.toml");
-        let shared = SharedSlot { postgres, kafka, sql, name, settings };
+        let shared = TablesSharingSlot { postgres, kafka, sql, name, settings };
         shared.set("payload");
         shared
     }
@@ -149,7 +149,7 @@ impl SharedSlot {
 
 #[test]
 fn tables_in_one_slot_have_their_own_settings_and_fail_independently() {
-    let shared = SharedSlot::new();
+    let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     sql.execute("alter table odd rename kind to sort");
     let refused = walpost("setup").output(seconds(30));
@@ -199,7 +199,7 @@ fn tables_in_one_slot_have_their_own_settings_and_fail_independently() {
 /// itself before.
 #[test]
 fn a_parked_table_does_not_overtake_parked_messages_of_its_keys() {
-    let shared = SharedSlot::new();
+    let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     let topic = format!("{}.odd", shared.name);
     shared.kafka.create_topic(&topic, 1, &[("max.message.bytes", "20000")]);
@@ -250,7 +250,7 @@ fn a_parked_table_does_not_overtake_parked_messages_of_its_keys() {
 
 #[test]
 fn tables_in_one_slot_are_recovered_together() {
-    let shared = SharedSlot::new();
+    let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     sql.execute("alter table outbox_messages add published_at timestamptz");
     walpost("setup").succeeds(seconds(30));
@@ -296,7 +296,7 @@ fn tables_in_one_slot_are_recovered_together() {
 
 #[test]
 fn a_table_is_added_to_a_slot_while_nobody_reads_it() {
-    let shared = SharedSlot::new();
+    let shared = TablesSharingSlot::new();
     let walpost = |arguments: &str| shared.walpost(arguments);
     let settings = fs::read_to_string(&shared.settings).expect("the settings");
     let (first, _) = settings.split_once("[tables").expect("tables");
@@ -322,7 +322,7 @@ fn a_table_is_added_to_a_slot_while_nobody_reads_it() {
 
 #[test]
 fn a_renamed_or_removed_table_loses_and_misroutes_no_row() {
-    let shared = SharedSlot::new();
+    let shared = TablesSharingSlot::new();
     let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
     let settings = fs::read_to_string(&shared.settings).expect("the settings").replace("mark", "keep");
     fs::write(&shared.settings, &settings).expect("a settings file");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 
-/// When a relay is killed.
+/// The moment at which the test kills a relay.
 #[derive(Clone, Copy, Debug)]
 enum KillMoment {
     Anywhere,
@@ -33,23 +33,25 @@ const KILLS: [KillMoment; 5] = [
 const LAYOUTS: [i32; 3] = [3, 5, 8];
 const ROOM: &str = "3000";
 
-/// What was committed: one writer at a time, so that numbers are in commit order.
-struct Ledger {
+/// Writes numbered rows and remembers the last number of each key. One writer uses it at a time, so the numbers are in
+/// commit order.
+struct NumberedWriter {
     sql: Sql,
     random: Random,
     number: u64,
     last: HashMap<String, u64>,
 }
 
-struct Soak<'a> {
+/// The outbox and the writer that the threads of the soak test share.
+struct SoakFixture<'a> {
     kafka: &'a Kafka,
     fixture: OutboxFixture,
     topic: String,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<NumberedWriter>,
     stop: AtomicBool,
 }
 
-/// Ends the writer also where the test fails.
+/// Stops the writer when it is dropped, including when the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -58,16 +60,16 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-impl<'a> Soak<'a> {
-    fn new(kafka: &'a Kafka, postgres: &Postgres) -> Soak<'a> {
+impl<'a> SoakFixture<'a> {
+    fn new(kafka: &'a Kafka, postgres: &Postgres) -> SoakFixture<'a> {
         let fixture = OutboxFixture::new(postgres, kafka, Table::Walpost);
         let topic = format!("soak-{}", unique());
         kafka.create_topic(&topic, LAYOUTS[0], &[("max.message.bytes", ROOM), ("cleanup.policy", "compact")]);
-        let ledger = Ledger { sql: fixture.sql(), random: Random::new(11), number: 0, last: HashMap::new() };
-        Soak { kafka, fixture, topic, ledger: Mutex::new(ledger), stop: AtomicBool::new(false) }
+        let ledger = NumberedWriter { sql: fixture.sql(), random: Random::new(11), number: 0, last: HashMap::new() };
+        SoakFixture { kafka, fixture, topic, ledger: Mutex::new(ledger), stop: AtomicBool::new(false) }
     }
 
-    fn ledger(&self) -> std::sync::MutexGuard<'_, Ledger> {
+    fn ledger(&self) -> std::sync::MutexGuard<'_, NumberedWriter> {
         self.ledger.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -215,7 +217,7 @@ fn rounds(few: u64) -> u64 {
 #[test]
 fn the_last_write_wins_despite_targeted_kills_and_added_partitions() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let (soak, rounds) = (Soak::new(kafka, &postgres), rounds(5));
+    let (soak, rounds) = (SoakFixture::new(kafka, &postgres), rounds(5));
     thread::scope(|scope| {
         let stopping = StopOnDrop(&soak.stop);
         scope.spawn(|| soak.load());
@@ -252,7 +254,7 @@ fn the_last_write_wins_despite_targeted_kills_and_added_partitions() {
 fn the_largest_token_wins_after_a_frozen_relay_is_replaced() {
     let kafka = Kafka::shared();
     let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = '3s'").start();
-    let (soak, rounds) = (Soak::new(kafka, &postgres), rounds(1).div_ceil(10));
+    let (soak, rounds) = (SoakFixture::new(kafka, &postgres), rounds(1).div_ceil(10));
     thread::scope(|scope| {
         let stopping = StopOnDrop(&soak.stop);
         scope.spawn(|| soak.load());

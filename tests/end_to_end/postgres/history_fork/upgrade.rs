@@ -4,7 +4,7 @@ use super::*;
 
 /// What the operator does with the slot before the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
+enum SlotPreparation {
     /// Nothing: before 17 no logical slot comes along, and nothing minds it.
     Left,
     /// From 17 on it has to be one or the other: pg_upgrade wants a slot that has nothing to read any more, and the record of
@@ -14,7 +14,7 @@ enum Slot {
 }
 
 /// The old one stopped with rows 11 to 20 unpublished, where no relay was there; the new one runs.
-fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: Slot) -> (ForkedHistory<'a>, Postgres) {
+fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: SlotPreparation) -> (ForkedHistory<'a>, Postgres) {
     let mut old = Postgres::start_major(from);
     let mut fork = ForkedHistory::new(&old, how);
     fork.start(&old);
@@ -26,7 +26,7 @@ fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: Slot) -> (ForkedHi
     if how != RelayPresence::Restarted {
         fork.outbox.wait_arrived(&Vec::from_iter(1..=20));
     }
-    if slot != Slot::Left {
+    if slot != SlotPreparation::Left {
         old.stop(Stop::Fast, seconds(30));
         let refused = old.upgrade(to).err().expect("a slot that stands in the way");
         assert!(refused.contains("has not consumed the WAL yet"), "{refused}");
@@ -37,7 +37,7 @@ fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: Slot) -> (ForkedHi
         let name = &fork.outbox.fixture.name;
         wait_for(seconds(30), "a slot that nobody reads", || old.walsender(name).is_none());
         fork.outbox.sql.value(&match slot {
-            Slot::Dropped => format!("select pg_drop_replication_slot('{name}')"),
+            SlotPreparation::Dropped => format!("select pg_drop_replication_slot('{name}')"),
             _ => format!("select pg_replication_slot_advance('{name}', pg_current_wal_lsn())"),
         });
     }
@@ -56,14 +56,14 @@ fn upgraded<'a>(from: u32, to: u32, how: RelayPresence, slot: Slot) -> (ForkedHi
 #[ignore = "for the night: wants complete installations of Postgres 15, 17 and 18, in WALPOST_TEST_PG_UPGRADE"]
 fn a_server_is_recovered_after_pg_upgrade_when_the_operator_says_so() {
     for (from, to, how, slot) in [
-        (15, 17, RelayPresence::Watching, Slot::Left),
-        (15, 18, RelayPresence::Restarted, Slot::Left),
-        (17, 18, RelayPresence::Watching, Slot::Dropped),
-        (17, 18, RelayPresence::Restarted, Slot::Advanced),
+        (15, 17, RelayPresence::Watching, SlotPreparation::Left),
+        (15, 18, RelayPresence::Restarted, SlotPreparation::Left),
+        (17, 18, RelayPresence::Watching, SlotPreparation::Dropped),
+        (17, 18, RelayPresence::Restarted, SlotPreparation::Advanced),
     ] {
         let (fork, new) = upgraded(from, to, how, slot);
         fork.outbox.insert(21..=25);
-        fork.relay().wait_state(if slot == Slot::Advanced { "gap" } else { "lost" }, seconds(60));
+        fork.relay().wait_state(if slot == SlotPreparation::Advanced { "gap" } else { "lost" }, seconds(60));
         let refused = fork.outbox.fixture.walpost("recover --yes").output(seconds(30));
         assert!(refused.code == 100 && refused.stderr.contains("--after-pg-upgrade"), "{}", refused.stderr);
         fork.outbox.fixture.walpost("recover --yes --after-pg-upgrade").succeeds(seconds(60));

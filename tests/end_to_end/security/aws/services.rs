@@ -21,7 +21,7 @@ pub const IDENTITY: &str = "planted-identity";
 /// The container endpoint issues credentials for this long, and the others for an hour.
 const CONTAINER_SECONDS: u64 = 8;
 
-/// The service and the access key of each accepted login. Each source of credentials has an access key of its own.
+/// The service and the access key of each accepted login. Each source of credentials has its own access key.
 pub type Logins = Arc<Mutex<Vec<(&'static str, String)>>>;
 
 fn now() -> u64 {
