@@ -125,6 +125,8 @@ pub struct Postgres {
     pub slot: String,
     /// The name of the publication, without quotes.
     pub publication: String,
+    /// Whether the server sends large transactions before they commit.
+    pub streaming: bool,
     /// If `slot` belongs to a shard, this is the configured slot name.
     pub sharded_slot: Option<String>,
     /// The former OID of an additional table that has been dropped. The WAL may still contain its rows.

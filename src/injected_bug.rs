@@ -76,6 +76,28 @@ bugs! {
     LeavesParkedRowsNowhere,
     /// A message counts as settled before its parking is committed.
     ConfirmsBeforeItIsParked,
+    /// The rows of one streamed transaction are published when another one commits.
+    MixesStreamedTransactions,
+    /// Streamed rows of a subtransaction are held and published, although it may have been rolled back.
+    HoldsRowsOfSubtransactions,
+    /// Streamed logical messages are held and published, although they may have been rolled back.
+    HoldsLogicalMessages,
+    /// Streamed rows are held beyond the budget.
+    HoldsWithoutBound,
+    /// A Relation message in a streamed block applies to other transactions before its own commits.
+    SharesUncommittedRelations,
+    /// The Relation messages of a streamed transaction are forgotten when it commits.
+    ForgetsCommittedRelations,
+    /// The Relation message of a streamed transaction replaces a newer one when it commits.
+    AdoptsAnOutdatedRelation,
+    /// The relay continues to read after it has failed to hold a streamed row.
+    ReadsPastAFallback,
+    /// A server error in a streamed block is treated like one in a committed transaction.
+    FailsAtAnUncommittedRow,
+    /// The relay returns to streaming while the server would still decode the transaction that caused the fallback.
+    ResumesStreamingEarly,
+    /// The relay never returns to streaming after a fallback.
+    NeverResumesStreaming,
     /// The window does not close.
     ReadsWithoutBound,
     /// The state is not asked what the rows do.

@@ -1,9 +1,11 @@
-//! The output of the pgoutput plugin becomes rows. No I/O, and no input causes a panic.
+//! Converts the output of the `pgoutput` plugin to rows. This module performs no I/O, and no input causes a panic.
 //!
 //! ```text
-//!  parser   the messages inside XLogData, protocol version 1
-//!  decoder  messages → SourceEvents, with the relation cache
-//!  logical  logical decoding messages, as rows
+//!  parser     reads the messages inside XLogData, in protocol versions 1 and 2
+//!  decoder    converts messages to SourceEvents
+//!  relations  remembers the table definitions
+//!  streamed   holds the rows of streamed transactions until they commit
+//!  logical    converts logical decoding messages to rows
 //! ```
 
 use std::ops::Range;
@@ -19,6 +21,8 @@ pub mod decoder;
 pub mod logical;
 pub mod oid;
 pub mod parser;
+mod relations;
+pub mod streamed;
 
 /// What the loop sees of the write-ahead log, in the order of the log.
 #[derive(Clone, Debug)]
@@ -29,8 +33,6 @@ pub enum SourceEvent {
     Row(Row),
     /// The transaction ends. Only `end_lsn` may be confirmed for it.
     Commit { commit_lsn: Lsn, end_lsn: Lsn },
-    /// The server has nothing before `wal_end` that it has not sent.
-    Keepalive { wal_end: Lsn, reply_requested: bool },
     /// Anything other than an insert: the loop counts it.
     Ignored(IgnoredChange),
 }

@@ -38,6 +38,7 @@ pub mod dead_letter;
 pub mod repeated_failure;
 mod checkpointer;
 mod parking;
+pub mod protocol;
 mod publisher;
 pub mod read_coalescer;
 mod read_gate;
@@ -174,10 +175,10 @@ impl Relay {
             }
             let leader = self.starter.take_seen_leader();
             self.telemetry.update(|status| status.leader.clone_from(&leader));
+            self.telemetry.metrics.leader.set(started.is_ok().into());
             let pause = match started {
                 Ok(start) => {
                     self.waiting_since = None;
-                    self.telemetry.metrics.leader.set(1);
                     self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
                     let config = self.starter.config();
                     let context = SessionContext {
@@ -190,7 +191,7 @@ impl Relay {
                         unreadable: self.unreadable.as_ref(),
                     };
                     let (end, result) = Session::new(context, start).run().await;
-                    self.telemetry.metrics.leader.set(0);
+                    self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
                     if result.progressed {
                         self.backoff = backoff();
                     }
@@ -285,6 +286,7 @@ impl Relay {
             }
             // The next start finds that all is done, and drops the slot.
             SessionEnd::Closed => Duration::ZERO,
+            SessionEnd::SwitchesProtocol(_) => Duration::ZERO,
             SessionEnd::RoomAgain => {
                 let reason = "parked messages were retried or discarded: there may be room again";
                 self.telemetry.set_state(State::Starting, reason, "");

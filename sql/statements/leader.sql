@@ -15,3 +15,16 @@ WHERE c.slot_name = $1::text AND c.state = 'streaming' AND c.holder IS NOT NULL
 UPDATE walpost.checkpoint
 SET leader_status = jsonb_build_object('holder', $2::text, 'state', $3::text, 'reason', $4::text, 'remedy', $5::text)
 WHERE slot_name = $1::text AND holder = $2::text AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+
+-- name: reserve_slot
+-- The timeout releases the lock even if the relay hangs. The lock is shared so that this never waits. $1 slot.
+SELECT set_config('idle_session_timeout', '10s', false),
+       pg_advisory_lock_shared(hashtextextended('walpost reconnect ' || $1::text, 0))
+
+-- name: is_slot_reserved
+-- $1 slot.
+SELECT EXISTS (
+    SELECT FROM pg_locks l
+    WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
+      AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+      AND (l.classid::int8 << 32) | l.objid::int8 = hashtextextended('walpost reconnect ' || $1::text, 0))

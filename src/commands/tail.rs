@@ -285,7 +285,7 @@ impl TailSession {
                     self.records.iter_mut().for_each(|records| records.add(&view));
                     self.waiting = (!args.compare).then(|| if args.json { view.json() } else { view.line() });
                 }
-                Some(SourceEvent::Keepalive { .. } | SourceEvent::Ignored(_)) | None => {}
+                Some(SourceEvent::Ignored(_)) | None => {}
             }
         }
     }

@@ -215,6 +215,13 @@ pub static SETTINGS: &[Setting] = &[
     .variable_is("WALPOST_PUBLICATION")
     .default("walpost"),
     Setting::new(
+        "postgres.streaming",
+        Kind::Switch(|c, on| c.postgres.streaming = on),
+        "Whether Postgres sends large transactions while they are running, so that they do not delay other events. \
+         In either case, rows are published only after their transaction has committed",
+    )
+    .default("true"),
+    Setting::new(
         "kafka.brokers",
         Kind::Joined(|c, text| {
             let Brokers { list, protocol } = brokers(text)?;

@@ -1,21 +1,26 @@
-//! Turns pgoutput's messages into [`SourceEvent`]s: knows the relations and whether a transaction is open.
+//! Converts the messages of `pgoutput` to [`SourceEvent`]s, without I/O.
 //!
-//! Pure. A decoder lives as long as one replication connection, because the server sends each Relation again on a new
-//! one. It never guesses: a row that cannot be named with certainty is an error, so that the position is held, and
-//! what an insert-only outbox does not relay comes out as [`SourceEvent::Ignored`], so that it is counted.
+//! The events are the same for both protocol versions: a streamed transaction is held, and appears as `Begin`, its rows
+//! and `Commit` when it commits. The decoder never guesses. A row that it cannot identify with certainty is an error,
+//! and a change that an insert-only outbox does not relay is returned as [`SourceEvent::Ignored`], to be counted.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 
 use super::logical::LogicalMessages;
 use super::parser::{self, Message, PgoutputError};
+use super::relations::Relations;
+use super::streamed::{HeldTransactions, HoldError};
 use super::{IgnoredChange, Relation, Row, SourceEvent};
 use crate::units::Lsn;
 
 #[cfg(test)]
 pub(crate) mod recorded_tests;
+#[cfg(test)]
+mod streamed_tests;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +32,12 @@ pub const BYTEA_OID: u32 = 17;
 pub enum DecodeError {
     #[error(transparent)]
     Message(#[from] PgoutputError),
+    #[error(transparent)]
+    Hold(#[from] HoldError),
+    #[error("pgoutput message {message} arrived, but walpost did not ask for streaming")]
+    NotStreaming { message: &'static str },
+    #[error("pgoutput message {message} arrived inside another transaction or streamed block")]
+    InsideTransaction { message: &'static str },
     #[error("a transaction that commits at {inner} begins within the one that commits at {open}")]
     NestedBegin { open: Lsn, inner: Lsn },
     #[error("pgoutput message {message} came outside a transaction")]
@@ -49,46 +60,83 @@ pub enum DecodeError {
     BinaryValue { table: String, column: String },
 }
 
-/// The state of one connection's stream.
+/// How a streamed transaction has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamOutcome {
+    Committed,
+    RolledBack,
+}
+
+/// Decodes the messages of one replication connection. It cannot be reused for another connection, because the server
+/// sends all table definitions and uncommitted changes again.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// By OID. Grows with the tables of the publication; nothing may be forgotten, as the server sends each once.
-    relations: HashMap<u32, Arc<Relation>>,
-    /// Domains over `bytea`, by OID: the server sends a domain as a Type with the name of its base type.
+    relations: Relations,
+    /// The number of Relation messages so far.
+    relation_messages: u64,
+    /// The OIDs of domains over `bytea`. The server sends a domain as a Type message with the name of its base type.
     bytea_domains: HashSet<u32>,
-    /// Begin's final LSN, until the Commit.
+    /// The commit LSN of the current transaction, between Begin and Commit.
     open: Option<Lsn>,
-    /// None: no logical message is an event.
+    /// None if logical messages are not published.
     messages: Option<LogicalMessages>,
     announced: bool,
+    /// None with protocol version 1.
+    held: Option<HeldTransactions>,
+    /// The id of the current transaction, between Stream Start and Stream Stop.
+    block: Option<u32>,
+    /// The remaining rows and the `Commit` of a streamed transaction that has committed.
+    released: Option<(std::vec::IntoIter<Row>, SourceEvent)>,
+    outcome: Option<StreamOutcome>,
 }
 
 impl Decoder {
-    /// A decoder for a new connection.
+    /// Creates a decoder for protocol version 1.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same, where logical messages of this prefix are events. The server has to be asked for them.
+    /// Creates a decoder that also converts the logical messages with this prefix to rows.
     pub fn with_messages(prefix: Option<&str>) -> Self {
         Decoder { messages: prefix.map(LogicalMessages::of), ..Self::default() }
     }
 
-    /// Whether a Relation came since this was asked last. The server sends one before the first row of a table, and again where the
-    /// table or what is published may have changed.
+    /// Accepts streamed transactions, and holds at most `budget` bytes of them. The caller must then exhaust
+    /// [`Decoder::next_released`] before each call of [`Decoder::decode`].
+    pub fn streaming(self, budget: usize) -> Self {
+        Decoder { held: Some(HeldTransactions::new(budget)), ..self }
+    }
+
+    /// Returns whether a table definition has taken effect since the last call. The server sends one before the first
+    /// row of a table, and again whenever the table or the publication may have changed.
     pub fn take_announced(&mut self) -> bool {
         std::mem::take(&mut self.announced)
     }
 
-    /// Reads one XLogData payload. None: it told something about rows to come, or where a transaction came from.
+    /// Returns the outcome of the streamed transaction that has ended since the last call, if there is one.
+    pub fn take_outcome(&mut self) -> Option<StreamOutcome> {
+        self.outcome.take()
+    }
+
+    /// Returns whether the server is sending a block of a transaction that may not have committed.
+    pub fn is_in_block(&self) -> bool {
+        self.block.is_some()
+    }
+
+    /// Returns the next event of the streamed transaction whose `Begin` [`Decoder::decode`] has returned.
+    #[inline]
+    pub fn next_released(&mut self) -> Option<SourceEvent> {
+        let (rows, _) = self.released.as_mut()?;
+        rows.next().map(SourceEvent::Row).or_else(|| self.released.take().map(|(_, commit)| commit))
+    }
+
+    /// Decodes one XLogData payload. Returns None if the message produces no event at this point.
     pub fn decode(&mut self, data: Bytes) -> Result<Option<SourceEvent>, DecodeError> {
-        let message = parser::parse(&data).map_err(|error| self.name_column(error))?;
+        let (xid, message) = parser::parse_in(&data, self.is_in_block()).map_err(|error| self.name_column(error))?;
         let event = match message {
             Message::Insert { relation_oid, values } => {
-                self.inside("Insert")?;
-                let Some(relation) = self.relations.get(&relation_oid) else {
-                    return Err(DecodeError::UnknownRelation { oid: relation_oid });
-                };
+                self.require_transaction("Insert")?;
+                let relation = self.relation(relation_oid).ok_or(DecodeError::UnknownRelation { oid: relation_oid })?;
                 if values.len() != relation.columns.len() {
                     return Err(DecodeError::ColumnCount {
                         table: full_name(relation),
@@ -96,28 +144,25 @@ impl Decoder {
                         found: values.len(),
                     });
                 }
-                SourceEvent::Row(Row { relation: Arc::clone(relation), frame: data, values })
+                return self.on_row(xid, Row { relation: Arc::clone(relation), frame: data, values });
             }
             Message::Begin { final_lsn, commit_time, xid } => {
                 if let Some(open) = self.open {
                     return Err(DecodeError::NestedBegin { open, inner: final_lsn });
                 }
+                self.require_no_transaction("Begin")?;
                 self.open = Some(final_lsn);
                 SourceEvent::Begin { final_lsn, commit_time, xid }
             }
             Message::Commit { commit_lsn, end_lsn, .. } => {
-                let begun = self.inside("Commit")?;
+                let begun = self.open.ok_or(DecodeError::OutsideTransaction { message: "Commit" })?;
                 if begun != commit_lsn {
                     return Err(DecodeError::WrongCommit { begun, committed: commit_lsn });
                 }
                 self.open = None;
                 SourceEvent::Commit { commit_lsn, end_lsn }
             }
-            Message::Relation(relation) => {
-                self.remember(relation);
-                self.announced = true;
-                return Ok(None);
-            }
+            Message::Relation(relation) => return self.on_relation(relation).map(|()| None),
             Message::Type { oid, schema, name } => {
                 if schema == "pg_catalog" && name == "bytea" {
                     self.bytea_domains.insert(oid);
@@ -126,55 +171,141 @@ impl Decoder {
             }
             Message::Origin { .. } => return Ok(None),
             Message::Update { .. } => {
-                self.inside("Update")?;
+                self.require_transaction("Update")?;
                 SourceEvent::Ignored(IgnoredChange::Update)
             }
             Message::Delete { .. } => {
-                self.inside("Delete")?;
+                self.require_transaction("Delete")?;
                 SourceEvent::Ignored(IgnoredChange::Delete)
             }
             Message::Truncate { .. } => {
-                self.inside("Truncate")?;
+                self.require_transaction("Truncate")?;
                 SourceEvent::Ignored(IgnoredChange::Truncate)
             }
             Message::Logical { transactional, prefix, content, .. } => {
-                // One that is not transactional comes when it is written, also from a transaction that rolls back.
+                // The server sends a non-transactional message at once, even if its transaction later rolls back.
                 if transactional {
-                    self.inside("Message")?;
+                    self.require_transaction("Message")?;
                 }
                 match self.messages.as_ref().filter(|messages| messages.has_prefix(&prefix)) {
-                    Some(messages) if transactional => SourceEvent::Row(messages.row(&content)),
+                    Some(messages) if transactional => match self.block {
+                        // A message always names the top-level transaction, even if a subtransaction wrote it.
+                        Some(xid) if !injected_bug!(HoldsLogicalMessages) => Err(HoldError::LogicalMessage { xid })?,
+                        _ => return self.on_row(xid, messages.row(&content)),
+                    },
                     Some(_) => SourceEvent::Ignored(IgnoredChange::UnsafeMessage),
                     None => SourceEvent::Ignored(IgnoredChange::Message),
                 }
             }
-            Message::StreamAbort { .. } => SourceEvent::Ignored(IgnoredChange::StreamAbort),
+            Message::StreamStart { xid, is_first } => {
+                self.held_between_transactions("Stream Start")?.start_block(xid, is_first)?;
+                self.block = Some(xid);
+                return Ok(None);
+            }
+            Message::StreamStop => {
+                self.block.take().ok_or(DecodeError::OutsideTransaction { message: "Stream Stop" })?;
+                return Ok(None);
+            }
+            Message::StreamCommit { xid, commit_lsn, end_lsn, commit_time } => {
+                self.on_stream_commit(xid, commit_lsn, end_lsn, commit_time)?
+            }
+            Message::StreamAbort { xid, subxid } => return Ok(self.on_stream_abort(xid, subxid)),
         };
         Ok(Some(event))
     }
 
-    fn inside(&self, message: &'static str) -> Result<Lsn, DecodeError> {
-        self.open.ok_or(DecodeError::OutsideTransaction { message })
+    /// `written_by` is the transaction or subtransaction that a row in a streamed block names.
+    #[inline]
+    fn on_row(&mut self, written_by: Option<u32>, row: Row) -> Result<Option<SourceEvent>, DecodeError> {
+        let (Some(xid), Some(held)) = (self.block, &mut self.held) else { return Ok(Some(SourceEvent::Row(row))) };
+        if written_by != Some(xid) && !injected_bug!(HoldsRowsOfSubtransactions) {
+            return Err(HoldError::Subtransaction { xid }.into());
+        }
+        held.hold(xid, row)?;
+        Ok(None)
     }
 
-    /// The server repeats a Relation after events that changed nothing in it. Then the known one is kept, so that
-    /// a caller that compares pointers sees no change. A domain over `bytea` becomes `bytea`, as which it is printed.
-    fn remember(&mut self, mut relation: Relation) {
+    /// A domain over `bytea` is treated as `bytea`, because Postgres prints both in the same way.
+    fn on_relation(&mut self, mut relation: Relation) -> Result<(), DecodeError> {
         for column in &mut relation.columns {
             if self.bytea_domains.contains(&column.type_oid) {
                 column.type_oid = BYTEA_OID;
             }
         }
-        let known = self.relations.get(&relation.oid);
-        if known.is_none_or(|known| **known != relation) {
-            self.relations.insert(relation.oid, Arc::new(relation));
+        self.relation_messages += 1;
+        let relation = self.relations.share(relation);
+        let (Some(xid), Some(held)) = (self.block, &mut self.held) else {
+            self.relations.insert(self.relation_messages, relation);
+            self.announced = true;
+            return Ok(());
+        };
+        if injected_bug!(SharesUncommittedRelations) {
+            self.relations.insert(self.relation_messages, relation.clone());
+        }
+        held.make_room_for(xid, &relation)?.insert(self.relation_messages, relation);
+        Ok(())
+    }
+
+    fn on_stream_commit(
+        &mut self,
+        xid: u32,
+        commit_lsn: Lsn,
+        end_lsn: Lsn,
+        commit_time: SystemTime,
+    ) -> Result<SourceEvent, DecodeError> {
+        let held = self.held_between_transactions("Stream Commit")?;
+        let transaction = held.remove(xid).ok_or(HoldError::Incomplete { xid })?;
+        // The publication may have changed at any time before the commit, so it is checked now.
+        self.announced |= !transaction.relations.is_empty();
+        if !injected_bug!(ForgetsCommittedRelations) {
+            self.relations.adopt(transaction.relations);
+        }
+        self.released = Some((transaction.rows.into_iter(), SourceEvent::Commit { commit_lsn, end_lsn }));
+        self.outcome = Some(StreamOutcome::Committed);
+        Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
+    }
+
+    fn on_stream_abort(&mut self, xid: u32, subxid: u32) -> Option<SourceEvent> {
+        let Some(held) = self.held.as_mut().filter(|held| held.relations(xid).is_some()) else {
+            return Some(SourceEvent::Ignored(IgnoredChange::StreamAbort));
+        };
+        // No row of a subtransaction is held, and the server repeats its Relation messages after such an abort.
+        if subxid == xid {
+            held.remove(xid);
+            self.outcome = Some(StreamOutcome::RolledBack);
+        }
+        None
+    }
+
+    #[inline]
+    fn relation(&self, oid: u32) -> Option<&Arc<Relation>> {
+        match self.block {
+            None => self.relations.get(oid),
+            Some(xid) => self.held.as_ref()?.relations(xid)?.get(oid),
         }
     }
 
-    /// Numbers become names where the relation is known.
+    fn is_in_transaction(&self) -> bool {
+        self.open.is_some() || self.is_in_block()
+    }
+
+    fn require_transaction(&self, message: &'static str) -> Result<(), DecodeError> {
+        if self.is_in_transaction() { Ok(()) } else { Err(DecodeError::OutsideTransaction { message }) }
+    }
+
+    fn require_no_transaction(&self, message: &'static str) -> Result<(), DecodeError> {
+        if self.is_in_transaction() { Err(DecodeError::InsideTransaction { message }) } else { Ok(()) }
+    }
+
+    fn held_between_transactions(&mut self, message: &'static str) -> Result<&mut HeldTransactions, DecodeError> {
+        self.require_no_transaction(message)?;
+        self.held.as_mut().ok_or(DecodeError::NotStreaming { message })
+    }
+
+    /// Replaces the numbers in an error with names, if the relation is known.
     fn name_column(&self, error: PgoutputError) -> DecodeError {
         let named = |relation_oid: &u32, column: &usize| {
-            let relation = self.relations.get(relation_oid)?;
+            let relation = self.relation(*relation_oid)?;
             let column = relation.columns.get(column.checked_sub(1)?)?;
             Some((full_name(relation), column.name.clone()))
         };

@@ -1,9 +1,8 @@
-//! The messages of the pgoutput plugin, as they stand inside XLogData: protocol version 1, in the words of the
-//! chapter "Logical Replication Message Formats" of PostgreSQL's documentation.
+//! Parses the `pgoutput` messages inside XLogData, in protocol versions 1 and 2. The names are those of the chapter
+//! "Logical Replication Message Formats" in the PostgreSQL manual.
 //!
-//! Pure: bytes in, one [`Message`] or an error out. Every read is checked, also of what is only skipped, and no
-//! byte may be left: a message that was read wrongly must not look like one that was read. What may come when is not
-//! decided here but in [`super::decoder`].
+//! Every field is checked, even if it is only skipped, and no byte may be left over, so that a misread message cannot
+//! pass for a valid one. [`super::decoder`] decides which message is allowed at which point.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +18,7 @@ mod tests;
 /// From the Unix epoch to PostgreSQL's, 2000-01-01.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 
-/// One message of protocol version 1. Names are the documentation's.
+/// One message of `pgoutput`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// `Begin`: the first message of a transaction that has committed.
@@ -42,11 +41,18 @@ pub enum Message {
     Delete { relation_oid: u32 },
     /// `Truncate`: one or more tables at once.
     Truncate { relation_oids: Vec<u32>, cascade: bool, restart_identity: bool },
-    /// `Stream Abort`: belongs to protocol version 2, but PostgreSQL 18 may send it to a reader of version 1.
+    /// `Stream Start`: a block of changes follows, from a transaction that may not have ended yet.
+    StreamStart { xid: u32, is_first: bool },
+    /// `Stream Stop`: the block ends.
+    StreamStop,
+    /// `Stream Commit`: a transaction whose changes were sent in blocks has committed.
+    StreamCommit { xid: u32, commit_lsn: Lsn, end_lsn: Lsn, commit_time: SystemTime },
+    /// `Stream Abort`: such a transaction, or one of its subtransactions, was rolled back. PostgreSQL 18 may also send
+    /// this message to a reader of protocol version 1.
     StreamAbort { xid: u32, subxid: u32 },
 }
 
-/// Why bytes are no message of protocol version 1.
+/// The reason why a sequence of bytes is not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PgoutputError {
     #[error("the server sent a pgoutput message of no bytes")]
@@ -92,8 +98,16 @@ pub enum PgoutputError {
 
 /// Reads the one message that `data`, an XLogData's payload, consists of.
 pub fn parse(data: &Bytes) -> Result<Message, PgoutputError> {
+    parse_in(data, false).map(|(_, message)| message)
+}
+
+/// Reads a message that may lie between Stream Start and Stream Stop. In such a block, a change also carries the id of
+/// its transaction or subtransaction, which is returned with it.
+#[inline]
+pub(super) fn parse_in(data: &Bytes, in_block: bool) -> Result<(Option<u32>, Message), PgoutputError> {
     let Some(&tag) = data.first() else { return Err(PgoutputError::Empty) };
     let mut reader = Reader { message: name_of(tag)?, bytes: data, at: 1 };
+    let xid = if in_block && b"IRYMUDT".contains(&tag) { Some(reader.u32("transaction id")?) } else { None };
     let message = match tag {
         b'I' => {
             let relation_oid = reader.u32("relation OID")?;
@@ -154,6 +168,18 @@ pub fn parse(data: &Bytes) -> Result<Message, PgoutputError> {
                 restart_identity: options & 2 != 0,
             }
         }
+        b'S' => Message::StreamStart { xid: reader.u32("transaction id")?, is_first: reader.u8("first block")? == 1 },
+        b'E' => Message::StreamStop,
+        b'c' => {
+            let xid = reader.u32("transaction id")?;
+            reader.u8("flags")?;
+            Message::StreamCommit {
+                xid,
+                commit_lsn: reader.lsn("commit LSN")?,
+                end_lsn: reader.lsn("end LSN")?,
+                commit_time: reader.time("commit timestamp")?,
+            }
+        }
         b'A' => {
             let message = Message::StreamAbort { xid: reader.u32("transaction id")?, subxid: reader.u32("subxid")? };
             // The parallel form also tells LSN and time of the abort. Which form a server sends that should send
@@ -166,14 +192,13 @@ pub fn parse(data: &Bytes) -> Result<Message, PgoutputError> {
         _ => return Err(PgoutputError::UnknownTag { tag }),
     };
     match reader.left() {
-        0 => Ok(message),
+        0 => Ok((xid, message)),
         bytes => Err(PgoutputError::Leftover { message: reader.message, bytes }),
     }
 }
 
 /// The documentation's name of the message, or why there is none for us.
 fn name_of(tag: u8) -> Result<&'static str, PgoutputError> {
-    let streaming = |name| Err(PgoutputError::NotAskedFor { tag, name, feature: "streaming of open transactions" });
     let two_phase = |name| Err(PgoutputError::NotAskedFor { tag, name, feature: "two-phase decoding" });
     match tag {
         b'B' => Ok("Begin"),
@@ -187,9 +212,9 @@ fn name_of(tag: u8) -> Result<&'static str, PgoutputError> {
         b'D' => Ok("Delete"),
         b'T' => Ok("Truncate"),
         b'A' => Ok("Stream Abort"),
-        b'S' => streaming("Stream Start"),
-        b'E' => streaming("Stream Stop"),
-        b'c' => streaming("Stream Commit"),
+        b'S' => Ok("Stream Start"),
+        b'E' => Ok("Stream Stop"),
+        b'c' => Ok("Stream Commit"),
         b'b' => two_phase("Begin Prepare"),
         b'P' => two_phase("Prepare"),
         b'K' => two_phase("Commit Prepared"),

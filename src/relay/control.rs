@@ -34,6 +34,8 @@ use worker::ControlWorker;
 pub const APPLICATION_NAME: &str = "walpost control";
 /// A graceful stop waits no longer.
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
+/// After this time, the relay switches the protocol without a reservation.
+const RESERVE_WITHIN: Duration = Duration::from_secs(3);
 
 /// What the loop asks of the control connection.
 pub enum ControlRequest {
@@ -53,6 +55,8 @@ pub enum ControlRequest {
     Settle(RetryOutcome),
     /// Nothing is in flight any more; then the task ends.
     SignOff,
+    /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
+    ReserveSlot,
 }
 
 /// What the control connection reports.
@@ -91,6 +95,8 @@ pub enum ControlEvent {
     Synchronous(SynchronousStandbys),
     /// The planner's estimate of the table's rows; None: never analysed.
     Rows(Option<f64>),
+    /// The answer to [`ControlRequest::ReserveSlot`].
+    SlotReserved,
     Connected,
     Disconnected(String),
 }
@@ -156,6 +162,13 @@ impl ControlConnection {
             Some(event) => event,
             None => std::future::pending().await,
         }
+    }
+
+    /// Reserves the slot until the returned connection is dropped. Returns None if that does not succeed in time.
+    pub(super) async fn reserve_slot(mut self) -> Option<ControlConnection> {
+        self.request(ControlRequest::ReserveSlot);
+        let reserved = async { while !matches!(self.event().await, ControlEvent::SlotReserved) {} };
+        timeout(RESERVE_WITHIN, reserved).await.ok().map(|()| self)
     }
 
     /// Notes in the checkpoint that this relay has nothing in flight any more, and ends.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
+use crate::relay::protocol::ProtocolSwitch;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
@@ -27,6 +28,8 @@ pub(super) struct ReadGate {
     pub(super) checking_until: Option<Instant>,
     /// The deadline of a graceful stop.
     pub(super) draining_until: Option<Instant>,
+    /// The switch for which the session is ending, and its deadline. It is set only between transactions.
+    pub(super) switching: Option<(ProtocolSwitch, Instant)>,
 }
 
 impl ReadGate {
@@ -34,7 +37,7 @@ impl ReadGate {
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
         let drained = self.is_draining() && self.may_stop(parked_passed);
         let at_end = self.next_row.is_none() && self.ends_before.is_some_and(|end| self.read_to >= end);
-        !drained && !at_end && self.quiet_until.is_none() && self.checking_until.is_none()
+        !drained && !at_end && self.switching.is_none() && self.quiet_until.is_none() && self.checking_until.is_none()
     }
 
     /// Whether stopping here repeats nothing, once all that was read is confirmed: not inside a transaction, not before rows
@@ -47,6 +50,11 @@ impl ReadGate {
 
     pub(super) fn is_draining(&self) -> bool {
         self.draining_until.is_some()
+    }
+
+    /// Returns whether the session is about to end, and should begin no new work.
+    pub(super) fn is_ending(&self) -> bool {
+        self.is_draining() || self.switching.is_some()
     }
 
     /// The server has sent everything before `lsn`. Inside a transaction that means nothing.

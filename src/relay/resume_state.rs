@@ -7,7 +7,9 @@ use tokio::time::Instant;
 
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::history::{self, ResumeVerdict, SlotHistory, StreamProgress};
+use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
+use crate::relay::protocol::{self, Protocol};
 use crate::relay::session::SessionResult;
 use crate::store::checkpoint::{Checkpoint, CheckpointState as RecordState};
 use crate::units::Lsn;
@@ -30,6 +32,8 @@ pub struct ResumeState {
     quiet_until: Option<Instant>,
     /// The last session ended to make room for what is to be parked.
     makes_room: bool,
+    /// See [`Protocol::Fallback`].
+    fallback_until: Option<Lsn>,
 }
 
 /// What was found and judged when the slot was taken, before signing on to the checkpoint.
@@ -71,9 +75,14 @@ impl ResumeState {
         if epoch != self.epoch {
             self.memory = None;
         }
+        // An LSN from another history of the WAL has no meaning in this one.
+        self.fallback_until.take_if(|until| epoch != self.epoch || protocol::is_past(seen.slot, *until));
         let verdict = history::judge(&SlotHistory { memory: self.memory.as_ref(), ..seen });
         match verdict {
-            ResumeVerdict::NewEpoch { .. } => self.changed_in = epoch,
+            ResumeVerdict::NewEpoch { .. } => {
+                self.changed_in = epoch;
+                self.fallback_until = None;
+            }
             ResumeVerdict::Resume { .. } if older => {
                 let why = "the checkpoint is from an earlier epoch: the server is on an older copy of its disk";
                 return ResumeVerdict::NewEpoch { why: why.to_owned() };
@@ -107,6 +116,7 @@ impl ResumeState {
     /// Takes over what a session has left. `most`: rows and transactions that are remembered.
     pub fn keep(&mut self, left: SessionResult, most: usize) {
         self.makes_room = left.makes_room;
+        self.fallback_until = left.fallback_until.or(self.fallback_until);
         if let Some(memory) = &mut self.memory {
             memory.confirmed = memory.confirmed.max(left.confirmed);
             memory.received = memory.received.max(left.received);
@@ -150,6 +160,15 @@ impl ResumeState {
         };
         self.memory =
             Some(StreamProgress { confirmed: taken.confirmed, received, recorded, identity: taken.identity.clone() });
+    }
+
+    /// Returns the protocol for the next replication connection.
+    pub fn protocol(&self, config: &Config) -> Protocol {
+        match self.fallback_until {
+            _ if !config.postgres.streaming => Protocol::Plain,
+            Some(until) => Protocol::Fallback { until },
+            None => Protocol::Streaming,
+        }
     }
 
     /// What is parked comes before anything new.
@@ -246,8 +265,19 @@ mod tests {
         });
         let (confirmed, received, recorded) = (Lsn(0x500), Lsn(0x900), Lsn(0x100));
         let remembered = Some(DeliveredRows::default());
-        resume_state
-            .keep(SessionResult { confirmed, received, recorded, remembered, progressed: true, makes_room: false }, 10);
+        resume_state.keep(
+            SessionResult {
+                confirmed,
+                received,
+                recorded,
+                remembered,
+                progressed: true,
+                makes_room: false,
+                fallback_until: None,
+                reservation: None,
+            },
+            10,
+        );
         resume_state
     }
 

@@ -58,9 +58,12 @@ impl ServerWatch {
         self.walsender_gone_since = None;
     }
 
-    pub(super) fn on_data(&mut self, sent: SystemTime, now: Instant) {
+    /// Only a frame of a committed transaction shows how far the stream lags behind.
+    pub(super) fn on_data(&mut self, sent: SystemTime, is_committed: bool, now: Instant) {
         self.clock.on_frame(sent, now);
-        self.data_sent_at = Some(sent);
+        if is_committed {
+            self.data_sent_at = Some(sent);
+        }
         self.reply_requests = None;
     }
 
@@ -245,12 +248,13 @@ mod tests {
     fn a_late_frame_is_reported_once_so_that_an_idle_stream_is_not_paused() {
         let (now, committed, lag) = (Instant::now(), SystemTime::now(), Duration::from_secs(3));
         let mut watch = ServerWatch { commit_time: Some(committed), ..ServerWatch::default() };
-        watch.on_data(committed + lag, now);
+        watch.on_data(committed + lag, true, now);
         assert_eq!(
             watch.take_last_frame(true, now + 2 * lag).map(|frame| (frame.lag, frame.age)),
             Some((lag, 2 * lag))
         );
         watch.on_keepalive(committed + lag, false, now);
+        watch.on_data(committed + lag, false, now);
         assert!(watch.take_last_frame(true, now).is_none());
     }
 }

@@ -10,26 +10,27 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::kafka::Delivery;
 use crate::pgoutput::decoder::Decoder;
-use crate::pgoutput::{IgnoredChange, SourceEvent};
 use crate::postgres::StreamError;
-use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
+use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpointer::Checkpointer;
 use crate::relay::control::{ControlConnection, ControlEvent, ControlRequest};
 use crate::relay::parking::Parking;
+use crate::relay::protocol::{Protocol, ProtocolSwitch};
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
-use crate::relay::read_gate::{PUBLICATION_CHECK_WITHIN, ReadGate};
+use crate::relay::read_gate::ReadGate;
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
-use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
 mod lifecycle;
 mod metrics;
+mod reading;
 mod reporter;
+mod switching;
 mod tables;
 
 use lifecycle::close_gracefully;
@@ -40,14 +41,10 @@ pub use reporter::{show_slot, slot_status};
 pub use tables::KnownTables;
 use tables::RowMapper;
 
-/// Frames handled before the loop turns to its other duties.
-const FRAMES_PER_TURN: usize = 512;
 /// The longest wait for the tasks that share the loop's thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
 /// A status update that is this late means that the loop itself did not run.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
-/// The server fails at an unconvertible row in every session, so the rows before it get this long to be delivered.
-const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
 
@@ -56,6 +53,7 @@ pub struct Session<'a, S = Socket> {
     telemetry: &'a Telemetry,
     shutdown: &'a mut Shutdown,
     stream: Stream<S>,
+    protocol: Protocol,
     control: ControlConnection,
     gate: ReadGate,
     coalescer: ReadCoalescer,
@@ -89,9 +87,10 @@ impl<'a, S: Transport> Session<'a, S> {
             shutdown,
             coalescer: ReadCoalescer::new(start.stream.socket_kind(), Instant::now()),
             stream: start.stream,
+            protocol: start.protocol,
             control: start.control,
             gate: ReadGate { read_to: confirmed, remembered, quiet_until, ends_before, ..ReadGate::default() },
-            decoder: Decoder::with_messages(config.messages.prefix.as_deref()),
+            decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
             checkpointer: Checkpointer::new(confirmed, Instant::now()),
@@ -113,11 +112,15 @@ impl<'a, S: Transport> Session<'a, S> {
         let (confirmed, recorded) = (checkpointer.confirmed, checkpointer.committed);
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking.flushed);
+        let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight, be they ours or those of the previous holder.
             let waited = gate.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
             let sign_off = publisher.sink.nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
+        } else if matches!(end, SessionEnd::SwitchesProtocol(_)) {
+            reservation = control.reserve_slot().await;
+            drop(stream);
         } else {
             // Another relay may take the slot from here on.
             drop((stream, control));
@@ -136,8 +139,17 @@ impl<'a, S: Transport> Session<'a, S> {
         gate.remembered.merge(publisher.tracker.into_remembered());
         gate.remembered.forget_below(confirmed);
         let remembered = (!matches!(end, SessionEnd::Failed(SessionError::Sink(_)))).then_some(gate.remembered);
-        let (progressed, makes_room) = (checkpointer.has_progressed(), matches!(end, SessionEnd::RoomAgain));
-        (end, SessionResult { confirmed, received, recorded, remembered, progressed, makes_room })
+        let result = SessionResult {
+            confirmed,
+            received,
+            recorded,
+            remembered,
+            progressed: checkpointer.has_progressed(),
+            makes_room: matches!(end, SessionEnd::RoomAgain),
+            fallback_until: gate.switching.and_then(|(switch, _)| switch.fallback_until()),
+            reservation,
+        };
+        (end, result)
     }
 
     async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
@@ -215,102 +227,6 @@ impl<'a, S: Transport> Session<'a, S> {
         self.publisher.sink.fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
     }
 
-    fn may_read(&self) -> bool {
-        self.gate.is_open(self.publisher.parking.is_passed(self.stream.received()))
-            && self.publisher.can_send()
-            && self.publisher.stopped.is_none()
-            && self.unconvertible.is_none()
-            // Retries run between transactions, so an open one is read to its end.
-            && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
-    }
-
-    /// Takes frames from the stream's buffer.
-    fn read_frames(&mut self, now: Instant) -> Result<Activity, SessionError> {
-        for _ in 0..FRAMES_PER_TURN {
-            if !self.may_read() {
-                return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
-            }
-            let frame = match self.stream.next() {
-                Err(StreamError::Server(error)) if matches!(&*error.sqlstate, "22021" | "22P05") => {
-                    self.unconvertible = Some((StreamError::Server(error), now + DELIVER_EARLIER_ROWS_WITHIN));
-                    continue;
-                }
-                frame => frame?,
-            };
-            match frame {
-                None => {
-                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
-                        self.coalescer.on_decoded(frame, now);
-                        self.publisher.sink.on_lag(frame.lag);
-                    }
-                    return Ok(Activity::WaitingForPostgres);
-                }
-                Some(Frame::XLogData { data, sent, .. }) => {
-                    self.server.on_data(sent, now);
-                    let event = self.decoder.decode(data)?;
-                    if self.decoder.take_announced() {
-                        // If the publication changed, rows may be missing, and the next ones must not overtake them.
-                        self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
-                        self.control.request(ControlRequest::CheckPublication);
-                    }
-                    if let Some(event) = event {
-                        self.on_event(event, now);
-                    }
-                }
-                Some(Frame::PrimaryKeepalive { wal_end, sent, reply_requested }) => {
-                    self.gate.advance(wal_end);
-                    self.server.on_keepalive(sent, reply_requested, now);
-                    self.publisher.tracker.keepalive(wal_end);
-                }
-            }
-        }
-        Ok(Activity::Work)
-    }
-
-    fn on_event(&mut self, event: SourceEvent, now: Instant) {
-        let tracker = &mut self.publisher.tracker;
-        match event {
-            SourceEvent::Begin { final_lsn, commit_time, .. } => {
-                if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
-                    // Transactions arrive in commit order, so everything before the end has been read.
-                    self.gate.advance(end);
-                    return tracker.keepalive(end);
-                }
-                tracker.begin(final_lsn, commit_time);
-                self.server.commit_time = Some(commit_time);
-                self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
-            }
-            SourceEvent::Row(row) => {
-                let Some(position) = self.gate.next_row else { return };
-                self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
-                if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
-                    self.telemetry.metrics.messages_skipped.inc();
-                    // Delivered but not checkpointed: the checkpoint must not wait for a later row.
-                    self.checkpointer.on_rows_settled();
-                } else {
-                    self.mapper.publish(&row, position, &mut self.publisher, now);
-                }
-            }
-            SourceEvent::Commit { end_lsn, .. } => {
-                self.gate.next_row = None;
-                self.gate.advance(end_lsn);
-                tracker.commit(end_lsn);
-            }
-            SourceEvent::Keepalive { wal_end, .. } => tracker.keepalive(wal_end),
-            SourceEvent::Ignored(kind) => {
-                self.telemetry.metrics.ignored(kind.as_str());
-                if kind == IgnoredChange::UnsafeMessage
-                    && !std::mem::replace(&mut self.reporter.warned_of_message, true)
-                {
-                    tracing::warn!(
-                        "a logical message was not published because it is not transactional: it may come from a transaction that \
-                         rolled back; write pg_logical_emit_message(true, ...)"
-                    );
-                }
-            }
-        }
-    }
-
     fn confirmable(&mut self) -> Lsn {
         self.publisher.parking.confirmable(self.publisher.tracker.watermark(), self.stream.received())
     }
@@ -325,7 +241,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.checkpointer.confirm_if_overdue(confirmable, now);
         }
         let reaches = |end: Lsn| self.checkpointer.confirmed < end && confirmable >= end;
-        let ending = self.gate.is_draining() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
+        let ending = self.gate.is_ending() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker.is_idle() || self.publisher.stopped.is_some();
         if self.checkpointer.begin_if_due(confirmable, urgent, now) {
@@ -367,6 +283,7 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlEvent::Slot(slot) => {
                 show_slot(self.telemetry, slot.as_deref());
                 self.server.on_slot(slot.as_deref(), self.stream.received(), now);
+                self.resume_streaming_if_due(slot.as_deref(), now);
                 self.reporter.slot = slot;
                 // While reading is paused, the socket may still hold rows and the walsender's own error.
                 if self.may_read() && self.server.has_lost_walsender(now) {
@@ -380,7 +297,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 }
             }
             ControlEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
-            ControlEvent::Connected => {}
+            ControlEvent::Connected | ControlEvent::SlotReserved => {}
             ControlEvent::Disconnected(error) => {
                 tracing::warn!(error, "the control connection to Postgres is lost; checkpoints wait, rows do not");
             }
@@ -451,6 +368,8 @@ impl<'a, S: Transport> Session<'a, S> {
             "{why}: the transaction in progress is read to its end and everything is delivered"
         );
         self.gate.draining_until = Some(now + timeout);
+        // A graceful stop may have to read more, which only a fallback rules out.
+        self.gate.switching.take_if(|(switch, _)| matches!(switch, ProtocolSwitch::Resume));
         self.report_state(now);
     }
 
@@ -479,12 +398,15 @@ impl<'a, S: Transport> Session<'a, S> {
         if self.closes_at.is_some_and(|at| confirmed >= at) && settled() && publisher.parking.queues.is_empty() {
             return Some(SessionEnd::Closed);
         }
-        let deadline = self.gate.draining_until?;
+        let Some(deadline) = self.gate.draining_until else {
+            return self.due_switch(checkpointed, now).map(SessionEnd::SwitchesProtocol);
+        };
         if settled() && checkpointed {
             return Some(SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false }));
         }
         let (undelivered, stopped) = (publisher.tracker.in_flight().0, publisher.stopped.is_some());
-        (now >= deadline || stuck).then_some(SessionEnd::Drained(DrainResult {
+        let cannot_read_on = self.gate.switching.is_some() && publisher.is_idle() && checkpointed;
+        (now >= deadline || stuck || cannot_read_on).then_some(SessionEnd::Drained(DrainResult {
             undelivered,
             confirmed: false,
             stopped,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use crate::catalog::fingerprint::{self, NewerThanSlot};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, Inspection, PublicationFacts, RelationKind, TableFacts, columns, publication_age};
+use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age};
 use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::names::TableName;
@@ -23,6 +23,7 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, StatusWriter, TableWatch};
+use crate::relay::protocol::Protocol;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::{AcquiredSlot, ResumeState};
 use crate::relay::session::{KnownTables, SessionResult, SessionStart};
@@ -39,12 +40,14 @@ use crate::store::{backlog, definition, shard_layout};
 use crate::units::Lsn;
 
 mod blocked;
+mod checks;
 mod queues;
 mod shard;
 mod tables;
 
 use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient};
 pub use blocked::{StartBlocked, held};
+use checks::{check_settings, wait_until_released};
 
 /// Shows up in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
@@ -88,6 +91,8 @@ pub struct SessionStarter {
     ends_before: Option<Lsn>,
     /// Set if this is the first run of the slot.
     topic_gate: Option<TopicGate>,
+    /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
+    reservation: Option<ControlConnection>,
 }
 
 /// What is logged only once.
@@ -135,6 +140,7 @@ impl SessionStarter {
             version: None,
             seen_slot: None,
             topic_gate: None,
+            reservation: None,
             seen_leader: None,
             telemetry,
             until: ends_before,
@@ -163,7 +169,8 @@ impl SessionStarter {
     }
 
     /// Takes over what a session has left.
-    pub fn keep(&mut self, left: SessionResult) {
+    pub fn keep(&mut self, mut left: SessionResult) {
+        self.reservation = left.reservation.take();
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
@@ -175,8 +182,12 @@ impl SessionStarter {
     /// Takes the slot, if this relay may stream from it.
     pub async fn start(&mut self, kafka_cluster: Option<&str>) -> Result<SessionStart, StartBlocked> {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
+        let reservation = self.reservation.take();
         let control = self.connector.sql(control::APPLICATION_NAME).await?;
         self.prepare(&control).await?;
+        if reservation.is_some() {
+            wait_until_released(&control, &self.config.postgres.slot).await?;
+        }
         let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
         let postgres = &self.config.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
@@ -186,6 +197,11 @@ impl SessionStarter {
                 self.seen_leader = leader::read(&control, &postgres.slot).await?;
             }
             return Err(held(&postgres.slot, &holder));
+        }
+        // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation only
+        // avoids a needless takeover, so a role that may not read pg_locks continues.
+        if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
+            return Err(held(&postgres.slot, "a relay that is reconnecting"));
         }
         // Rows that a polling relay has left are in no stream.
         if inspection.checkpoint_error.is_none()
@@ -202,7 +218,10 @@ impl SessionStarter {
 
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
         replication.ask_for_messages(self.config.messages.prefix.is_some());
-        let (streamed, judged) = (replication.identify_system().await?, inspection.identity);
+        let protocol = self.resume_state.protocol(&self.config);
+        replication.ask_for_streaming(protocol == Protocol::Streaming);
+        let streamed = replication.identify_system().await?;
+        let judged = inspection.identity;
         if (streamed.system_identifier, Some(streamed.timeline)) != (judged.system_identifier, judged.timeline) {
             let reason = format!("two connections to {} reached two servers", self.connector.describe());
             let remedy = "after a failover walpost retries automatically; otherwise list only hosts of one cluster, with \
@@ -223,7 +242,7 @@ impl SessionStarter {
             if plan.from != from {
                 return Err(transient(ErrorKind::SlotInUse, "the slot was moved during the takeover", RETRIES));
             }
-            self.begin(control, stream, plan, kafka_cluster).await
+            self.begin(control, stream, protocol, plan, kafka_cluster).await
         };
         match timeout(TAKE_OVER_WITHIN, taking_over).await {
             Ok(outcome) => outcome,
@@ -391,6 +410,7 @@ impl SessionStarter {
         &mut self,
         control: SqlSession,
         stream: Stream,
+        protocol: Protocol,
         plan: StartPlan,
         kafka_cluster: Option<&str>,
     ) -> Result<SessionStart, StartBlocked> {
@@ -441,6 +461,7 @@ impl SessionStarter {
         }
         Ok(SessionStart {
             stream,
+            protocol,
             control: ControlConnection::start(self.connector.clone(), control, duties),
             epoch: epoch.unsigned_abs(),
             confirmed,
@@ -455,21 +476,6 @@ impl SessionStarter {
             receipts: issuer.unwrap_or_default(),
             topic_gate: self.topic_gate.clone(),
         })
-    }
-}
-
-/// Checked before the verdict, so that a mistake in the settings is not stored as a change of the publication.
-fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
-    let table = match inspection.table() {
-        // An unlogged table may have been logged when the epoch began, which is for the verdict to say.
-        Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
-        _ => inspection.usable_table().map_err(|problem| StartBlocked::Misconfigured(problem.diagnosis))?,
-    };
-    // Rows in the WAL may have other columns, and are checked when they arrive.
-    let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
-    match columns::mapped_columns(config, table) {
-        Err(error) if config.additional_tables.is_empty() => Err(misconfigured(error.text(), remedy)),
-        _ => Ok(()),
     }
 }
 

@@ -90,6 +90,7 @@ pub struct Metrics {
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
     changes_ignored: IntCounterVec,
+    streamed_transactions: IntCounterVec,
     retries: IntCounterVec,
     /// 1 while this relay holds the slot.
     pub leader: IntGauge,
@@ -226,6 +227,11 @@ impl Metrics {
                 "Changes in the WAL that were skipped because they are not inserted rows, by kind.",
                 &["kind"],
             ),
+            streamed_transactions: counters(
+                "walpost_streamed_transactions_total",
+                "Large transactions that Postgres sent while they were in progress, by outcome.",
+                &["outcome"],
+            ),
             retries: counters(
                 "walpost_retries_total",
                 "Failed attempts that are retried, by target and reason.",
@@ -307,6 +313,9 @@ impl Metrics {
         self.expect_retries(Target::Postgres, POSTGRES_RETRIES);
         for kind in ["update", "delete", "truncate", "message", "message_not_transactional", "stream_abort"] {
             self.changes_ignored.with_label_values(&[kind]);
+        }
+        for outcome in ["committed", "rolled_back", "fallback"] {
+            self.streamed_transactions.with_label_values(&[outcome]);
         }
     }
 
@@ -397,6 +406,11 @@ impl Metrics {
     /// Counts a change in the WAL that was skipped because it is not an inserted row.
     pub fn ignored(&self, kind: &'static str) {
         self.changes_ignored.with_label_values(&[kind]).inc();
+    }
+
+    /// Counts a streamed transaction that has ended, or that is read again with protocol version 1.
+    pub(crate) fn streamed(&self, outcome: &'static str) {
+        self.streamed_transactions.with_label_values(&[outcome]).inc();
     }
 
     /// Copies `pg_stat_replication_slots.spill_bytes`, which an administrator may reset.

@@ -179,6 +179,7 @@ fn every_promised_metric_is_there_from_the_start() {
         ("walpost_connected", "gauge"),
         ("walpost_outbox_rows", "gauge"),
         ("walpost_spill_bytes_total", "counter"),
+        ("walpost_streamed_transactions_total", "counter"),
         ("walpost_clock_skew_seconds", "gauge"),
         ("walpost_build_info", "gauge"),
         ("walpost_relay_info", "gauge"),

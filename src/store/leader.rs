@@ -26,3 +26,14 @@ pub async fn write(client: &Client, slot: &str, holder: &str, report: &LeaderRep
     let params: query::Params<'_> = &[&slot, &holder, state, reason, &remedy.as_deref()];
     query::checkpoint(client, "write").execute(statement!(leader, write), params).await.map(drop)
 }
+
+/// Asks standbys to leave the slot alone while the leader reconnects. The reservation ends with the session, which the
+/// server itself closes after it has been idle for ten seconds.
+pub(crate) async fn reserve_slot(client: &Client, slot: &str) -> Result<(), QueryError> {
+    query::to(client, "reserve", "the slot").execute(statement!(leader, reserve_slot), &[&slot]).await.map(drop)
+}
+
+/// Returns whether another session has called [`reserve_slot`].
+pub(crate) async fn is_slot_reserved(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    query::read(client, "pg_locks").one(statement!(leader, is_slot_reserved), &[&slot]).await
+}

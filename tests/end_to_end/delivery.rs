@@ -9,5 +9,6 @@ mod memory;
 mod ordering;
 mod read_back;
 mod reconnects;
+mod streaming;
 mod tail_reader;
 mod until_caught_up;

@@ -6,6 +6,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::history;
+use walpost::catalog::slot::SlotFacts;
 use walpost::relay::control::{ControlConnection, ControlEvent, ControlRequest};
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryOutcome;
@@ -71,6 +72,7 @@ enum Task {
     FindResolved,
     Settle(Arc<RetryOutcome>),
     SignOff,
+    ReserveSlot,
 }
 
 enum ConnectionEnd {
@@ -159,6 +161,10 @@ impl Worker {
             }
             ControlRequest::Received(lsn) => {
                 self.told = self.told.max(lsn);
+                let state = self.world.lock();
+                if state.streaming.is_some() {
+                    self.tell(ControlEvent::Slot(Some(Box::new(SlotFacts { active: true, ..state.slot() }))));
+                }
                 return;
             }
             ControlRequest::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
@@ -170,6 +176,7 @@ impl Worker {
             }
             ControlRequest::Settle(outcome) => Task::Settle(Arc::new(outcome)),
             ControlRequest::SignOff => Task::SignOff,
+            ControlRequest::ReserveSlot => Task::ReserveSlot,
         });
     }
 
@@ -183,6 +190,11 @@ impl Worker {
                 Task::SignOff => {
                     let holder = self.holder.clone();
                     let _ = statement(&self.world, move |state| state.sign(epoch, &holder, false)).await;
+                    return Err(ConnectionEnd::Finished);
+                }
+                Task::ReserveSlot => {
+                    self.commit(|_| ()).await?;
+                    self.tell(ControlEvent::SlotReserved);
                     return Err(ConnectionEnd::Finished);
                 }
                 Task::Park(asides) => {

@@ -44,7 +44,7 @@ impl Row {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Transaction {
     pub commit_lsn: Lsn,
     pub end_lsn: Lsn,

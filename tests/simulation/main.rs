@@ -8,7 +8,7 @@
 //!  walsender  the server's end of the stream           control   the server's end of the control connection
 //!  kafka/     the brokers and librdkafka               faults    the faults that are injected
 //!  relay      the relay processes                      killable  a process that can die at any await point
-//!  run        one seed from beginning to end
+//!  run        one seed from beginning to end           streaming transactions that are sent before they end
 //! ```
 //!
 //! `WALPOST_SIM_SEED=7` replays one seed and prints each step; `WALPOST_SIM_SEEDS=100000` runs so many, from
@@ -26,6 +26,7 @@ mod postgres;
 mod relay;
 mod run;
 mod parked;
+mod streaming;
 mod walsender;
 mod world;
 

@@ -119,22 +119,23 @@ impl State {
         let postgres = &self.postgres;
         Inspection {
             identity: self.identity(),
-            slot: SlotFacts {
-                name: SLOT.to_owned(),
-                plugin: Some("pgoutput".to_owned()),
-                database: Some("app".to_owned()),
-                active: postgres.holder.is_some(),
-                restart_lsn: Some(BEGINNING),
-                confirmed_flush_lsn: Some(postgres.confirmed),
-                wal_status: Some(WalStatus::Reserved),
-                safe_wal_size: None,
-                failover: false,
-                current_lsn: Some(self.log.end),
-                holder: None,
-                ..SlotFacts::default()
-            },
+            slot: self.slot(),
             record: postgres.record.clone(),
             fingerprint: postgres.fingerprint(),
+        }
+    }
+
+    pub fn slot(&self) -> SlotFacts {
+        SlotFacts {
+            name: SLOT.to_owned(),
+            plugin: Some("pgoutput".to_owned()),
+            database: Some("app".to_owned()),
+            active: self.postgres.holder.is_some(),
+            restart_lsn: Some(self.restart_lsn()),
+            confirmed_flush_lsn: Some(self.postgres.confirmed),
+            wal_status: Some(WalStatus::Reserved),
+            current_lsn: Some(self.log.end),
+            ..SlotFacts::default()
         }
     }
 
@@ -267,6 +268,7 @@ impl State {
         let postgres = &mut self.postgres;
         postgres.confirmed = postgres.on_disk;
         let to = postgres.confirmed;
+        self.relays.iter_mut().for_each(|relay| relay.fell_back_for.clear());
         self.note(|| format!("Postgres: the slot goes back to {to}"));
     }
 

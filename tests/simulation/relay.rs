@@ -14,6 +14,7 @@ use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
+use walpost::relay::protocol::{Protocol, ProtocolSwitch};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
     DrainResult, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
@@ -30,6 +31,7 @@ use crate::kafka::client::ScriptedKafka;
 use crate::killable::KillSwitch;
 use crate::log::RowId;
 use crate::postgres::{Inspection, SLOT};
+use crate::streaming;
 use crate::walsender::{self, WalsenderHandle};
 use crate::world::{Server, Shared};
 
@@ -57,6 +59,12 @@ pub struct Relay {
     /// Its newest session, counted over all processes.
     pub session: u64,
     pub streams: bool,
+    /// The protocol of its newest session.
+    pub protocol: Protocol,
+    /// The epochs and ids of the transactions for which it has fallen back since the slot last moved backwards.
+    pub fell_back_for: Vec<(u64, u32)>,
+    /// The end of the first transaction on its newest connection that was too large for it to hold.
+    pub cannot_confirm: Option<Lsn>,
     pub window: Window,
     pub delivered_at: Instant,
 }
@@ -122,6 +130,9 @@ pub fn new(world: &Shared, kill_switch: &Arc<KillSwitch>) -> (u32, watch::Receiv
         must_wait_until: None,
         session: 0,
         streams: false,
+        protocol: Protocol::Plain,
+        fell_back_for: Vec::new(),
+        cannot_confirm: None,
         window: Window::default(),
         delivered_at: Instant::now(),
     });
@@ -133,6 +144,8 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
     let (config, telemetry) = {
         let state = world.lock();
         let mut config = settings(&state.plan, state.ledger.policy);
+        config.postgres.streaming = state.streaming.is_some();
+        config.messages.prefix = state.streaming.as_ref().map(|_| streaming::PREFIX.to_owned());
         if !state.names_topics {
             // Longer than a name may be.
             config.route.topic = "{event_type}".repeat(32);
@@ -276,6 +289,9 @@ impl Process {
                 SessionEnd::Failed(SessionError::Decode(error)) => {
                     state.violated(format!("relay {number} cannot read: {error}"))
                 }
+                SessionEnd::SwitchesProtocol(ProtocolSwitch::FallBack { cause, .. }) => {
+                    state.check_fallback(number, epoch, cause)
+                }
                 SessionEnd::PublicationChanged { .. } => state.postgres.person = Some(RelayState::PublicationChanged),
                 _ => {}
             }
@@ -289,6 +305,7 @@ impl Process {
             SessionEnd::Failed(_) | SessionEnd::Stopped(_) => Ok(self.next_pause()),
             // No outbox is divided here.
             SessionEnd::RoomAgain | SessionEnd::Closed => Ok(PAUSE.0),
+            SessionEnd::SwitchesProtocol(_) => Ok(Duration::ZERO),
             SessionEnd::ServerStopping(_) => Ok(self.next_pause().max(SERVER_STOPPING)),
             SessionEnd::PublicationChanged { .. } => Ok(BLOCKED_EVERY),
         }
@@ -347,11 +364,17 @@ impl Process {
         if self.world.lock().postgres.holder.is_some() {
             return Err(StartBlocked::Standby);
         }
-        let socket = walsender::start(&self.world, self.number, from);
-        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from)).await.unwrap_or(Err(StartBlocked::Transient))
+        let protocol = self.resume_state.protocol(&self.config);
+        let socket = walsender::start(&self.world, self.number, from, protocol == Protocol::Streaming);
+        timeout(TAKE_OVER_WITHIN, self.take_over(socket, from, protocol)).await.unwrap_or(Err(StartBlocked::Transient))
     }
 
-    async fn take_over(&mut self, socket: DuplexStream, from: Lsn) -> Result<SessionStart<DuplexStream>, StartBlocked> {
+    async fn take_over(
+        &mut self,
+        socket: DuplexStream,
+        from: Lsn,
+        protocol: Protocol,
+    ) -> Result<SessionStart<DuplexStream>, StartBlocked> {
         self.stumble()?;
         let again = self.look().await?;
         let verdict = self.judge(&again);
@@ -388,6 +411,7 @@ impl Process {
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
         (relay.session, relay.streams, relay.window) = (session, true, Window::default());
+        relay.protocol = protocol;
         relay.delivered_at = Instant::now();
         state.postgres.asked_at = None;
         state.postgres.person = None;
@@ -396,6 +420,7 @@ impl Process {
         drop(state);
         Ok(SessionStart {
             topic_gate: None,
+            protocol,
             stream: Stream::new(socket, bytes::BytesMut::new()),
             control: control::start(&self.world, holder, again.identity, epoch),
             epoch: epoch.unsigned_abs(),

@@ -8,6 +8,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
 use walpost::injected_bug::{Bug, inject};
+use walpost::relay::protocol::Protocol;
 use walpost::relay::session::DrainResult;
 use walpost::status::State as Said;
 
@@ -278,6 +279,9 @@ impl State {
         }
         if stands {
             return relay.window.is_empty() || status.in_flight.messages.is_some();
+        }
+        if matches!(relay.protocol, Protocol::Fallback { until } if until < self.restart_lsn()) {
+            return false;
         }
         let lag = self.log.end.bytes_since(self.postgres.confirmed);
         let all = self.log.transactions.last().is_none_or(|last| last.end_lsn <= self.postgres.confirmed);

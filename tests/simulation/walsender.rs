@@ -13,7 +13,8 @@ use walpost::units::Lsn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::log::{Kind, RowId};
+use crate::log::{Kind, RowId, Transaction};
+use crate::streaming::Streamer;
 use crate::world::{Server, Shared, State};
 
 const TABLE: u32 = 16_400;
@@ -39,7 +40,7 @@ pub struct WalsenderHandle {
 
 /// Starts to stream from the slot, which must be free. The start is checked like a confirmation: what lies before it is
 /// never sent.
-pub fn start(world: &Shared, relay: u32, from: Lsn) -> DuplexStream {
+pub fn start(world: &Shared, relay: u32, from: Lsn, streams: bool) -> DuplexStream {
     let mut state = world.lock();
     let begin = from.max(state.postgres.confirmed);
     state.note(|| format!("relay {relay}: streams from {begin}, asked for {from}"));
@@ -50,12 +51,16 @@ pub fn start(world: &Shared, relay: u32, from: Lsn) -> DuplexStream {
     state.postgres.holder = Some(connection);
     let reins = Arc::new(WalsenderHandle::default());
     let held = &mut state.relays[relay as usize];
-    (held.reins, held.said_goodbye) = (Some(reins.clone()), false);
+    held.reins = Some(reins.clone());
+    held.said_goodbye = false;
+    held.cannot_confirm = None;
     // So many bytes pass, if that is how this connection ends.
     let cuts = state.plan.has(crate::plan::Fault::CutStream) && !state.calm && state.rng.percent(30);
     let passes = if cuts { state.rng.within(0..=6_000) } else { u64::MAX };
+    let streamer = state.streaming.as_ref().filter(|_| streams).map(|plan| Streamer::new(plan, relay, connection));
     drop(state);
-    let sender = Sender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new() };
+    let sender =
+        Sender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new(), streamer };
     tokio::spawn(sender.run(theirs, begin, reins));
     ours
 }
@@ -70,6 +75,8 @@ struct Sender {
     sent: Lsn,
     /// The relay wants an answer.
     reply: Notify,
+    /// None with protocol version 1.
+    streamer: Option<Streamer>,
 }
 
 /// Why a connection is over on the server's side.
@@ -167,29 +174,51 @@ impl Sender {
             let says = grown && state.rng.percent(30);
             return says.then(|| (self.keepalive(state, false), Duration::ZERO));
         };
-        let (commit_lsn, end_lsn, rows) = (transaction.commit_lsn, transaction.end_lsn, transaction.rows.clone());
+        let Transaction { commit_lsn, end_lsn, rows } = transaction.clone();
+        let now = clock_micros(state);
+        if self.streamer.as_mut().is_some_and(|streamer| streamer.send_block(state, *next, now, &mut out)) {
+            // This position can be confirmed while the streamed transaction is still open.
+            if state.rng.percent(30) {
+                out.extend(self.keepalive(state, false));
+            }
+            return Some((out, state.rng.delay(0..=600)));
+        }
+        if self.streamer.as_ref().is_some_and(Streamer::has_failed) {
+            return None;
+        }
+        let index = *next;
         *next += 1;
         let xid = *next as u32;
-        let now = clock_micros(state);
         // A backlog also ends and begins again.
         let committed = if state.backlog && !xid.is_multiple_of(8) { now - BACKLOG_MICROS } else { now };
+        if self.streamer.as_mut().is_some_and(|streamer| streamer.send_commit(state, index, now, committed, &mut out)) {
+            return Some(self.transaction_sent(state, end_lsn, out));
+        }
         put(&mut out, now, commit_lsn, &encode::begin(commit_lsn.0, committed, xid));
         for row in rows {
             let at = Lsn(commit_lsn.0 - 1);
-            if !std::mem::replace(told_table, true) || state.rng.percent(3) {
-                put(&mut out, now, at, &encode::relation(&table()));
+            let (is_due, added_columns) = match &mut self.streamer {
+                Some(streamer) => streamer.definition(),
+                None => (!std::mem::replace(told_table, true) || state.rng.percent(3), 0),
+            };
+            if is_due {
+                put(&mut out, now, at, &encode::relation(&table(added_columns)));
             }
             if state.rng.percent(5) {
                 // Also within a transaction; it tells of nothing new then.
                 let keepalive = self.keepalive(state, false);
                 out.extend(keepalive);
             }
-            put(&mut out, now, at, &encode::insert(TABLE, &cells(state, row)));
+            put(&mut out, now, at, &insert(cells(state, row), added_columns));
         }
         put(&mut out, now, end_lsn, &encode::commit(commit_lsn.0, end_lsn.0, committed));
+        Some(self.transaction_sent(state, end_lsn, out))
+    }
+
+    fn transaction_sent(&mut self, state: &mut State, end_lsn: Lsn, out: Vec<u8>) -> (Vec<u8>, Duration) {
         self.sent = end_lsn;
         state.postgres.told = state.postgres.told.max(end_lsn);
-        Some((out, state.rng.delay(0..=60)))
+        (out, state.rng.delay(0..=60))
     }
 
     fn keepalive(&self, state: &mut State, reply_requested: bool) -> Vec<u8> {
@@ -241,6 +270,9 @@ async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStr
                         state.violated(format!("relay {relay} said nothing for {:?}", heard_at.elapsed()));
                     }
                     heard_at = Instant::now();
+                    if state.relays[relay as usize].cannot_confirm.is_some_and(|end| flush >= end) {
+                        state.violated(format!("relay {relay} has held a transaction that exceeds its budget"));
+                    }
                     state.status(write, flush);
                     body.advance(16);
                     if body.get_u8() != 0 {
@@ -257,7 +289,7 @@ async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStr
     }
 }
 
-fn message(tag: u8, body: &[u8]) -> Vec<u8> {
+pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![tag];
     bytes.extend((body.len() as u32 + 4).to_be_bytes());
     bytes.extend(body);
@@ -268,7 +300,7 @@ fn clock_micros(state: &State) -> i64 {
     CLOCK_START_MICROS + state.began.elapsed().as_micros() as i64
 }
 
-fn put(out: &mut Vec<u8>, sent_micros: i64, position: Lsn, data: &[u8]) {
+pub fn put(out: &mut Vec<u8>, sent_micros: i64, position: Lsn, data: &[u8]) {
     let mut body = vec![b'w'];
     body.extend(position.0.to_be_bytes());
     body.extend(position.0.to_be_bytes());
@@ -277,13 +309,15 @@ fn put(out: &mut Vec<u8>, sent_micros: i64, position: Lsn, data: &[u8]) {
     out.extend(message(b'd', &body));
 }
 
-fn table() -> Relation {
+/// Describes the outbox after migrations that have added this many columns.
+pub fn table(added_columns: usize) -> Relation {
     let names = ["id", "message_id", "aggregate_type", "aggregate_id", "event_type", "payload"];
-    let columns = names.iter().map(|name| Column { name: (*name).to_owned(), type_oid: 25, key: *name == "id" });
+    let names = names.map(str::to_owned).into_iter().chain((0..added_columns).map(|number| format!("added{number}")));
+    let columns = names.map(|name| Column { key: name == "id", name, type_oid: 25 });
     Relation { oid: TABLE, schema: "public".to_owned(), name: "outbox_messages".to_owned(), columns: columns.collect() }
 }
 
-fn cells(state: &State, id: RowId) -> [Cell; 6] {
+pub fn cells(state: &State, id: RowId) -> [Cell; 6] {
     let row = &state.log.rows[id];
     let text = |text: String| Cell::Text(text.into_bytes());
     [
@@ -294,4 +328,9 @@ fn cells(state: &State, id: RowId) -> [Cell; 6] {
         Cell::from("happened"),
         if row.kind == Kind::Unwanted { Cell::Null } else { Cell::Text(vec![b'x'; row.bytes]) },
     ]
+}
+
+pub fn insert(cells: [Cell; 6], added_columns: usize) -> Vec<u8> {
+    let cells: Vec<Cell> = cells.into_iter().chain(std::iter::repeat_n(Cell::Null, added_columns)).collect();
+    encode::insert(TABLE, &cells)
 }

@@ -16,6 +16,7 @@ use crate::plan::Plan;
 use crate::postgres::Postgres;
 use crate::relay::Relay;
 use crate::rng::Rng;
+use crate::streaming::StreamingPlan;
 
 /// See the module.
 pub struct World {
@@ -65,6 +66,8 @@ pub struct State {
     pub trace: Trace,
     /// The walsender sends rows long after their commit, so relays pause between reads and hold records back.
     pub backlog: bool,
+    /// None if `postgres.streaming` is off.
+    pub streaming: Option<StreamingPlan>,
     pub began: Instant,
 }
 
@@ -87,6 +90,7 @@ impl World {
             broken: None,
             trace,
             backlog: seed.is_multiple_of(2),
+            streaming: StreamingPlan::of(seed),
             began: now,
             plan,
             rng,

@@ -42,6 +42,9 @@ const STOP_MAX: Duration = seconds(30);
 /// walpost logs this after it has installed its signal handlers. Until then it dies of SIGTERM like any other process.
 const HANDLES_SIGNALS: &str = "walpost is starting";
 
+/// The labels of `walpost_streamed_transactions_total`.
+pub const STREAM_OUTCOMES: [&str; 3] = ["committed", "rolled_back", "fallback"];
+
 pub struct Relay {
     /// `a` or `b`.
     name: char,
@@ -53,6 +56,7 @@ pub struct Relay {
     pub frozen: bool,
     /// At the last look.
     published: u64,
+    streamed: [u64; 3],
     state: String,
 }
 
@@ -82,6 +86,8 @@ pub struct Progress {
     pub standstill: (Duration, Instant),
     pub memory_peak: u64,
     pub starts: usize,
+    /// The streamed transactions for each of [`STREAM_OUTCOMES`]. A relay that is killed may have counted more.
+    pub streamed: [u64; 3],
     /// Of Postgres, fast.
     pub shutdown_longest: Duration,
     /// From SIGTERM to the end of a relay.
@@ -95,9 +101,11 @@ impl Cluster {
         let kafka = Kafka::builder().brokers(BROKERS).heap("256m").proxied();
         let kafka = BROKER.iter().fold(kafka, |kafka, line| kafka.property(line)).start();
         // A relay that froze is missed after so long; a crash takes the slot back to the last checkpoint.
-        let postgres =
-            Postgres::builder(MAJOR).conf("wal_sender_timeout = 8s").conf("checkpoint_timeout = 30s").start();
+        let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 8s").conf("checkpoint_timeout = 30s");
+        // The server streams the bulk transactions and the largest of the others.
+        let postgres = postgres.conf("logical_decoding_work_mem = 512kB").start();
         let fixture = OutboxFixture::new(&postgres, &kafka, Table::Walpost);
+        fixture.sql().execute("create table bulk (n int)");
         let relay = |name| Relay {
             name,
             process: None,
@@ -105,6 +113,7 @@ impl Cluster {
             starts: 0,
             frozen: false,
             published: 0,
+            streamed: [0; 3],
             state: String::new(),
         };
         let now = Instant::now();
@@ -127,6 +136,7 @@ impl Cluster {
                 standstill: (Duration::ZERO, now),
                 memory_peak: 0,
                 starts: 0,
+                streamed: [0; 3],
                 shutdown_longest: Duration::ZERO,
                 stop_longest: Duration::ZERO,
             },
@@ -168,7 +178,10 @@ impl Cluster {
         relay.process = Some(command.spawn());
         relay.starts += 1;
         self.progress.starts += 1;
-        (relay.published, relay.frozen, relay.state) = (0, false, String::new());
+        relay.published = 0;
+        relay.streamed = [0; 3];
+        relay.frozen = false;
+        relay.state.clear();
     }
 
     pub fn signal_relay(&mut self, index: usize, signal: i32) {
@@ -290,6 +303,13 @@ impl Cluster {
             if published > relay.published {
                 relay.published = published;
                 self.progress.moved_at = now;
+            }
+            let metrics = process.get("/metrics").map(|(_, text)| text).unwrap_or_default();
+            for (index, outcome) in STREAM_OUTCOMES.iter().enumerate() {
+                let series = format!("walpost_streamed_transactions_total{{outcome=\"{outcome}\"}} ");
+                if let Some(count) = metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse::<u64>().ok()) {
+                    self.progress.streamed[index] += count - std::mem::replace(&mut relay.streamed[index], count);
+                }
             }
             let state = status["state"].as_str().unwrap_or_default();
             if state != relay.state {

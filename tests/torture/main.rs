@@ -23,7 +23,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cluster::Cluster;
+use cluster::{Cluster, STREAM_OUTCOMES};
 use event_log::EventLog;
 use kit::{IdleTimer, RunningWorkload, Workload, pace, seconds};
 use lanes::Lanes;
@@ -76,7 +76,9 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     let large = cluster.fixture.workload().writers(1).largest_transaction(1_500).transactions_per_second(1);
     cluster.create_topics(&small, 6);
     cluster.create_topics(&large, 2);
-    let workloads = [small, large];
+    let bulk = cluster.fixture.workload().writers(2).bulk_rows(10_000).transactions_per_second(1);
+    cluster.create_topics(&bulk, 2);
+    let workloads = [small, large, bulk];
     (0..2).for_each(|index| cluster.start_relay(index));
     kit::wait_for(seconds(60), "a relay that streams", || cluster.leader().is_some());
     let loads = workloads.each_ref().map(Workload::start);
@@ -131,6 +133,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
         standstill: (progress.standstill.0, cluster.event_log.seconds_at(progress.standstill.1)),
         memory_peak: progress.memory_peak,
         starts: progress.starts,
+        streamed: progress.streamed,
         shutdown_longest: progress.shutdown_longest,
         stop_longest: progress.stop_longest,
         counted: &counted(),
@@ -140,6 +143,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     println!("{}\n{}", report.display(), fs::read_to_string(report).unwrap_or_default());
     assert!(findings.is_empty(), "found on the way: {findings:#?}\n{}", audit.report);
     audit.report.assert_at_least_once();
+    assert!(!progress.streamed.contains(&0), "each of {STREAM_OUTCOMES:?} must occur: {:?}", progress.streamed);
 }
 
 fn turn(cluster: &mut Cluster, lanes: &mut Lanes) {
@@ -189,6 +193,7 @@ fn counted() -> Vec<(&'static str, usize)> {
     let texts = [
         "streaming resumes after",
         "a new epoch begins",
+        "walpost reconnects with streaming",
         "the Kafka client is restarted",
         "it has had no answer for",
         "it was acknowledged without an offset",

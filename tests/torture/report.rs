@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::audit::Audit;
+use crate::cluster::STREAM_OUTCOMES;
 use crate::kit::{MAJOR, repository};
 use crate::plan::{Fault, FaultMix};
 
@@ -27,6 +28,8 @@ pub struct RunSummary<'a> {
     pub standstill: (Duration, f64),
     pub memory_peak: u64,
     pub starts: usize,
+    /// The streamed transactions for each of [`STREAM_OUTCOMES`].
+    pub streamed: [u64; 3],
     pub shutdown_longest: Duration,
     pub stop_longest: Duration,
     /// Lines of the relays' logs that contain the text.
@@ -67,6 +70,9 @@ impl RunSummary<'_> {
         line("caught up after", caught_up.unwrap_or("**never**".to_owned()));
         line("rows committed", report.expected.to_string());
         line("records seen", report.seen.to_string());
+        for (outcome, count) in STREAM_OUTCOMES.iter().zip(self.streamed) {
+            line(&format!("streamed transactions: {outcome}"), count.to_string());
+        }
         line("faults", self.struck.len().to_string());
         line(
             "kills (SIGKILL of relays, brokers, Postgres)",

@@ -16,6 +16,7 @@ use walpost::postgres::{ConnectError, ErrorKind, SqlSession, StreamError};
 use walpost::units::Lsn;
 
 mod server;
+mod streaming;
 
 use server::{Server, connector, pooler};
 

@@ -52,7 +52,6 @@ fn told(messages: &[Vec<u8>]) -> String {
                 text.push_str("commit\n");
             }
             Some(SourceEvent::Ignored(ignored)) => writeln!(text, "ignored {ignored:?}").unwrap(),
-            Some(SourceEvent::Keepalive { .. }) => unreachable!("no pgoutput message"),
             Some(SourceEvent::Row(row)) => {
                 write!(text, "row {}", row.relation.name).unwrap();
                 for (column, value) in row.relation.columns.iter().zip(&row.values) {

@@ -111,3 +111,21 @@ pub fn logical(transactional: bool, lsn: u64, prefix: &str, content: &[u8]) -> V
 pub fn stream_abort(xid: u32, subxid: u32) -> Vec<u8> {
     Writer::new(b'A').put(xid.to_be_bytes()).put(subxid.to_be_bytes()).0
 }
+
+pub fn stream_start(xid: u32, is_first: bool) -> Vec<u8> {
+    Writer::new(b'S').put(xid.to_be_bytes()).put([u8::from(is_first)]).0
+}
+
+pub fn stream_stop() -> Vec<u8> {
+    Writer::new(b'E').0
+}
+
+pub fn stream_commit(xid: u32, commit_lsn: u64, end_lsn: u64, commit_micros: i64) -> Vec<u8> {
+    Writer::new(b'c').put(xid.to_be_bytes()).put(&commit(commit_lsn, end_lsn, commit_micros)[1..]).0
+}
+
+/// Converts a change to its form inside a streamed block, where it names its transaction or subtransaction.
+pub fn in_block(xid: u32, mut change: Vec<u8>) -> Vec<u8> {
+    change.splice(1..1, xid.to_be_bytes());
+    change
+}

@@ -42,6 +42,9 @@ fn every_message() -> Vec<Vec<u8>> {
         encode::delete(16385, b'O', &row),
         encode::truncate(&[1, 2, 3], 3),
         encode::logical(true, 99, "outbox", b"{}"),
+        encode::stream_start(741, true),
+        encode::stream_stop(),
+        encode::stream_commit(741, 100, 120, 5),
         encode::stream_abort(741, 742),
     ]
 }
@@ -122,7 +125,7 @@ fn an_unknown_message_is_named_by_its_byte() {
         "pgoutput message Begin Prepare (byte b) belongs to two-phase decoding, which walpost never asks for"
     );
     for tag in 0..=u8::MAX {
-        assert!(read(vec![tag]).is_err());
+        assert_eq!(read(vec![tag]).is_ok(), tag == b'E', "only Stream Stop has no fields");
     }
 }
 

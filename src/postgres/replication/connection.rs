@@ -14,7 +14,7 @@ use crate::postgres::dial::{self, Login, LoginContext};
 use crate::postgres::error::{ConnectionFailure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
-    self, MESSAGE_BYTES_MAX, Message, ProtocolError, message_bytes, take_message, take_text,
+    self, MESSAGE_BYTES_MAX, Message, PgoutputOptions, ProtocolError, message_bytes, take_message, take_text,
 };
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::socket::Socket;
@@ -48,8 +48,7 @@ pub struct SystemIdentity {
 pub struct Connection {
     wire: MessageSocket,
     identity: ConnectionInfo,
-    /// Logical messages are to be streamed as well.
-    messages: bool,
+    options: PgoutputOptions,
 }
 
 /// For error texts.
@@ -117,7 +116,12 @@ impl Connection {
 
     /// Has the stream tell of logical messages, too.
     pub fn ask_for_messages(&mut self, wanted: bool) {
-        self.messages = wanted;
+        self.options.messages = wanted;
+    }
+
+    /// Makes the server send large transactions before they end, with protocol version 2.
+    pub fn ask_for_streaming(&mut self, wanted: bool) {
+        self.options.streaming = wanted;
     }
 
     /// Starts streaming. `at` is the last position that we confirmed, or 0/0 for the slot's own: never one ahead of
@@ -133,7 +137,7 @@ impl Connection {
         publications: &[&str],
         at: Lsn,
     ) -> Result<Stream, ConnectError> {
-        let command = protocol::start_replication(slot, publications, at, self.messages);
+        let command = protocol::start_replication(slot, publications, at, self.options);
         let outcome = tokio::time::timeout(COMMAND_WITHIN, async {
             self.wire.send("starting replication", |out| frontend::query(&command, out)).await?;
             let message = self.wire.message("starting replication").await?;
@@ -210,7 +214,7 @@ impl Login for ReplicationLogin<'_> {
             user: entry.address.user.clone(),
             database: entry.address.database.clone(),
         };
-        let mut connection = Connection { wire, identity, messages: false };
+        let mut connection = Connection { wire, identity, options: PgoutputOptions::default() };
         connection.wire.query(after_login(connection.server_version())).await.map_err(options_lost)?;
         if connection.parameter("server_encoding") == Some("SQL_ASCII") {
             // Such a database checks no text. Asked for UTF-8 the server would refuse, again and again, to send the first

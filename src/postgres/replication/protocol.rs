@@ -190,17 +190,26 @@ pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The START_REPLICATION command for one slot. A row that passes any of the publications is sent, once.
+/// The optional features of `pgoutput` that a stream uses.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PgoutputOptions {
+    /// The server also sends logical decoding messages.
+    pub messages: bool,
+    /// The server sends large transactions before they end, which requires protocol version 2.
+    pub streaming: bool,
+}
+
+/// Builds the START_REPLICATION command for one slot. The server sends a row once if any of the publications has it.
 ///
-/// `publication_names` is a list of identifiers inside a string literal, so a name is quoted twice. Logical messages
-/// come only where they are asked for.
-pub fn start_replication(slot: &str, publications: &[&str], at: Lsn, messages: bool) -> String {
+/// `publication_names` is a list of identifiers inside a string literal, so each name is quoted twice.
+pub fn start_replication(slot: &str, publications: &[&str], at: Lsn, options: PgoutputOptions) -> String {
     let names: Vec<String> = publications.iter().map(|name| quote_identifier(name)).collect();
     format!(
-        "START_REPLICATION SLOT {} LOGICAL {at} (proto_version '1', publication_names '{}'{})",
+        "START_REPLICATION SLOT {} LOGICAL {at} ({}, publication_names '{}'{})",
         quote_identifier(slot),
+        if options.streaming { "proto_version '2', streaming 'on'" } else { "proto_version '1'" },
         names.join(",").replace('\'', "''"),
-        if messages { ", messages 'true'" } else { "" },
+        if options.messages { ", messages 'true'" } else { "" },
     )
 }
 
@@ -353,11 +362,12 @@ mod tests {
     #[test]
     fn odd_names_stay_inside_their_quotes() {
         assert_eq!(
-            start_replication("walpost", &["O'Brien \"x\", y"], Lsn(0x16_B374_D848), false),
+            start_replication("walpost", &["O'Brien \"x\", y"], Lsn(0x16_B374_D848), PgoutputOptions::default()),
             "START_REPLICATION SLOT \"walpost\" LOGICAL 16/B374D848 \
              (proto_version '1', publication_names '\"O''Brien \"\"x\"\", y\"')"
         );
-        assert!(start_replication("a", &["b"], Lsn::INVALID, true).ends_with("'\"b\"', messages 'true')"));
+        let command = start_replication("a", &["b"], Lsn::INVALID, PgoutputOptions { messages: true, streaming: true });
+        assert!(command.ends_with("(proto_version '2', streaming 'on', publication_names '\"b\"', messages 'true')"));
     }
 
     #[test]

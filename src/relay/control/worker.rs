@@ -18,7 +18,7 @@ use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::checkpoint::{self, CheckpointOutcome};
 use crate::store::parked::{self, ParkedStore};
 use crate::store::receipts::{ReceiptQueue, ReceiptStore};
-use crate::store::{definition, shard_layout};
+use crate::store::{definition, leader, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -217,6 +217,12 @@ impl ControlWorker {
                         tracing::info!(error = error.text(), "the checkpoint could not be signed off");
                     }
                     return Err(ConnectionEnd::Finished);
+                }
+                (ControlRequest::ReserveSlot, _) => {
+                    within(leader::reserve_slot(session, &self.slot)).await?;
+                    self.emit(ControlEvent::SlotReserved);
+                    // The session must stay open and idle until the relay drops its end, which aborts this task.
+                    std::future::pending().await
                 }
                 (ControlRequest::Park(messages), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);

@@ -87,7 +87,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             self.withdraw_retries(|_| true);
         }
         let retries = &mut self.retries;
-        if gate.is_draining() {
+        if gate.is_ending() {
             retries.waiting.clear();
         }
         if self.parking.full && retries.count_at.is_none_or(|at| now >= at) {
@@ -95,7 +95,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return Some(ControlRequest::CountParked);
         }
         // Requests of the slot's previous holder may still reach the same keys.
-        let may_poll = !self.parking.queues.is_empty() && !gate.is_draining() && gate.quiet_until.is_none();
+        let may_poll = !self.parking.queues.is_empty() && !gate.is_ending() && gate.quiet_until.is_none();
         if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
             retries.phase = RetryPhase::Polling;
             return Some(ControlRequest::FindResolved);

@@ -13,6 +13,7 @@ use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
+use crate::relay::protocol::{Protocol, ProtocolSwitch};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
@@ -34,6 +35,8 @@ pub struct SessionContext<'a> {
 /// Where a session begins.
 pub struct SessionStart<S = Socket> {
     pub stream: Stream<S>,
+    /// The protocol with which `stream` was started.
+    pub protocol: Protocol,
     pub control: ControlConnection,
     pub epoch: u64,
     pub confirmed: Lsn,
@@ -72,6 +75,8 @@ pub enum SessionEnd {
     RoomAgain,
     /// Other shards have taken over, and everything that this slot had to send is confirmed.
     Closed,
+    /// The relay reconnects at once with the other protocol version.
+    SwitchesProtocol(ProtocolSwitch),
 }
 
 /// How far a graceful stop got.
@@ -114,6 +119,10 @@ pub struct SessionResult {
     pub progressed: bool,
     /// It ended with [`SessionEnd::RoomAgain`].
     pub makes_room: bool,
+    /// Set if the session has fallen back to protocol version 1: see [`Protocol::Fallback`].
+    pub fallback_until: Option<Lsn>,
+    /// The connection that keeps standbys from taking the slot while the relay switches the protocol.
+    pub reservation: Option<ControlConnection>,
 }
 
 /// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.

@@ -73,6 +73,9 @@ impl PostgresBuilder {
             // The server's default, which is sufficient from this version on.
             conf += "wal_level = replica\n";
         }
+        if self.major >= 16 && std::env::var_os("WALPOST_TEST_STREAM_ALL").is_some() {
+            conf += "debug_logical_replication_streaming = immediate\n";
+        }
         if let Some(certificate) = &self.certificate {
             write_owned(&data.join("server.crt"), &certificate.chain_pem);
             write_owned(&data.join("server.key"), &certificate.key_pem);

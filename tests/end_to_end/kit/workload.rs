@@ -29,6 +29,7 @@ pub struct Workload {
     transactions_per_second: Option<u32>,
     filler_bytes: usize,
     largest_transaction: u64,
+    bulk_rows: u64,
 }
 
 impl Workload {
@@ -45,6 +46,7 @@ impl Workload {
             transactions_per_second: None,
             filler_bytes: 40,
             largest_transaction: 100,
+            bulk_rows: 0,
         }
     }
 
@@ -66,6 +68,13 @@ impl Workload {
 
     pub fn largest_transaction(mut self, rows: u64) -> Self {
         self.largest_transaction = rows;
+        self
+    }
+
+    /// Makes each transaction also write about this many rows to the table `bulk (n int)`, which must exist. Half of
+    /// them are rolled back to a savepoint. Only few of these transactions write outbox rows in a savepoint.
+    pub fn bulk_rows(mut self, rows: u64) -> Self {
+        self.bulk_rows = rows;
         self
     }
 
@@ -220,15 +229,23 @@ impl Writer {
     /// Whether it was committed: one in eight is rolled back, one in four has a savepoint that is rolled back with rows
     /// that must never be seen, one in eight a savepoint that is kept.
     fn transaction(&mut self, sql: &Sql, rows: &[(Message, ExpectedRecord)]) -> Result<bool, tokio_postgres::Error> {
-        let fate = self.random.below(8);
+        let is_bulk = self.workload.bulk_rows > 0;
+        let fate = match self.random.below(8) {
+            1..=3 if is_bulk && self.random.below(8) > 0 => 0,
+            fate => fate,
+        };
         let messages: Vec<Message> = rows.iter().map(|(message, _)| message.clone()).collect();
         let (before, after) = messages.split_at(messages.len() / 2);
-        if messages.len() == 1 && fate > 3 {
+        if messages.len() == 1 && fate > 3 && !is_bulk {
             self.insert(sql, &messages)?;
             return Ok(true);
         }
         sql.try_execute("begin")?;
         self.insert(sql, before)?;
+        if is_bulk {
+            let fill = format!("insert into bulk select generate_series(1, {})", self.workload.bulk_rows / 2);
+            sql.try_execute(&format!("savepoint bulk; {fill}; rollback to bulk; release bulk; {fill}"))?;
+        }
         match fate {
             1 | 2 => {
                 let ghosts: Vec<Message> = self.rows(3).into_iter().map(|(ghost, _)| ghost).collect();

@@ -1,0 +1,149 @@
+//! Takes frames from the stream's buffer, decodes them, and passes their rows to the publisher.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Session, SessionError};
+use crate::pgoutput::decoder::{DecodeError, StreamOutcome};
+use crate::pgoutput::{IgnoredChange, SourceEvent};
+use crate::postgres::replication::protocol::Frame;
+use crate::postgres::replication::stream::Transport;
+use crate::postgres::{ServerError, StreamError};
+use crate::relay::control::ControlRequest;
+use crate::relay::protocol::FallbackCause;
+use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
+use crate::status::Activity;
+use crate::store::parked_queues::StreamPosition;
+
+/// The loop handles this many frames before it turns to its other duties.
+const FRAMES_PER_TURN: usize = 512;
+/// The server fails at an unconvertible row in every session, so the rows before it get this long to be delivered.
+const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
+
+impl<S: Transport> Session<'_, S> {
+    pub(super) fn may_read(&self) -> bool {
+        self.gate.is_open(self.publisher.parking.is_passed(self.stream.received()))
+            && self.publisher.can_send()
+            && self.publisher.stopped.is_none()
+            && self.unconvertible.is_none()
+            // Retries run between transactions, so an open transaction is read to its end.
+            && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
+    }
+
+    /// Handles buffered frames, and returns what the loop does next.
+    pub(super) fn read_frames(&mut self, now: Instant) -> Result<Activity, SessionError> {
+        for _ in 0..FRAMES_PER_TURN {
+            if !self.may_read() {
+                return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
+            }
+            if let Some(event) = self.decoder.next_released() {
+                self.on_event(event, now);
+                continue;
+            }
+            match self.stream.next() {
+                Ok(None) => {
+                    if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
+                        self.coalescer.on_decoded(frame, now);
+                        self.publisher.sink.on_lag(frame.lag);
+                    }
+                    return Ok(Activity::WaitingForPostgres);
+                }
+                Ok(Some(Frame::XLogData { data, sent, .. })) => self.on_data(data, sent, now)?,
+                Ok(Some(Frame::PrimaryKeepalive { wal_end, sent, reply_requested })) => {
+                    // This position may be confirmed even while streamed transactions are held. They commit after
+                    // it, so the server sends them again, from their beginning, to the next connection.
+                    self.gate.advance(wal_end);
+                    self.server.on_keepalive(sent, reply_requested, now);
+                    self.publisher.tracker.keepalive(wal_end);
+                }
+                Err(StreamError::Server(error)) => self.on_server_error(error, now)?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Activity::Work)
+    }
+
+    fn on_server_error(&mut self, error: Box<ServerError>, now: Instant) -> Result<(), StreamError> {
+        let is_fatal = matches!(error.severity.as_str(), "FATAL" | "PANIC");
+        if self.decoder.is_in_block() && !is_fatal && !injected_bug!(FailsAtAnUncommittedRow) {
+            // A row that is never committed must not block the slot, and the same error would end every session.
+            self.fall_back(FallbackCause::Server(error.message), now);
+        } else if matches!(&*error.sqlstate, "22021" | "22P05") {
+            self.unconvertible = Some((StreamError::Server(error), now + DELIVER_EARLIER_ROWS_WITHIN));
+        } else {
+            return Err(StreamError::Server(error));
+        }
+        Ok(())
+    }
+
+    fn on_data(&mut self, data: Bytes, sent: SystemTime, now: Instant) -> Result<(), DecodeError> {
+        let event = match self.decoder.decode(data) {
+            Err(error) if self.decoder.is_in_block() || matches!(error, DecodeError::Hold(_)) => {
+                self.fall_back(FallbackCause::Decode(error), now);
+                None
+            }
+            event => event?,
+        };
+        if self.decoder.take_announced() {
+            // If the publication has changed, rows may be missing, and the next ones must not overtake them.
+            self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
+            self.control.request(ControlRequest::CheckPublication);
+        }
+        match self.decoder.take_outcome() {
+            Some(StreamOutcome::Committed) => self.telemetry.metrics.streamed("committed"),
+            Some(StreamOutcome::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
+            None => {}
+        }
+        let is_committed = self.gate.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));
+        self.server.on_data(sent, is_committed, now);
+        if let Some(event) = event {
+            self.on_event(event, now);
+        }
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: SourceEvent, now: Instant) {
+        let tracker = &mut self.publisher.tracker;
+        match event {
+            SourceEvent::Begin { final_lsn, commit_time, .. } => {
+                if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
+                    // Transactions arrive in commit order, so everything before the end has been read.
+                    self.gate.advance(end);
+                    return tracker.keepalive(end);
+                }
+                tracker.begin(final_lsn, commit_time);
+                self.server.commit_time = Some(commit_time);
+                self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
+            }
+            SourceEvent::Row(row) => {
+                let Some(position) = self.gate.next_row else { return };
+                self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
+                if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
+                    self.telemetry.metrics.messages_skipped.inc();
+                    // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
+                    self.checkpointer.on_rows_settled();
+                } else {
+                    self.mapper.publish(&row, position, &mut self.publisher, now);
+                }
+            }
+            SourceEvent::Commit { end_lsn, .. } => {
+                self.gate.next_row = None;
+                self.gate.advance(end_lsn);
+                tracker.commit(end_lsn);
+            }
+            SourceEvent::Ignored(kind) => {
+                self.telemetry.metrics.ignored(kind.as_str());
+                if kind == IgnoredChange::UnsafeMessage
+                    && !std::mem::replace(&mut self.reporter.warned_of_message, true)
+                {
+                    tracing::warn!(
+                        "a logical message was not published because it is not transactional, and may come from a \
+                         transaction that rolled back; write pg_logical_emit_message(true, ...)"
+                    );
+                }
+            }
+        }
+    }
+}

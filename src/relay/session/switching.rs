@@ -1,0 +1,46 @@
+//! Decides when a session ends so that the relay can reconnect with the other protocol version.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Session;
+use crate::catalog::slot::SlotFacts;
+use crate::postgres::replication::stream::Transport;
+use crate::relay::protocol::{self, FallbackCause, Protocol, ProtocolSwitch};
+
+/// A switch waits this long for records in flight. The next session reads any that are still undelivered again.
+const DELIVER_WITHIN: Duration = Duration::from_secs(5);
+/// The return to streaming is not urgent, so it is postponed while an undelivered row is older than this.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(1);
+
+impl<S: Transport> Session<'_, S> {
+    /// Stops reading, because the current streamed transaction cannot be held. No later frame may be read on this
+    /// connection: it could lead to confirming that transaction without its rows.
+    pub(super) fn fall_back(&mut self, cause: FallbackCause, now: Instant) {
+        if injected_bug!(ReadsPastAFallback) && matches!(cause, FallbackCause::Decode(_)) {
+            return;
+        }
+        tracing::info!("walpost reconnects without streaming until a large transaction has ended: {cause}");
+        self.telemetry.metrics.streamed("fallback");
+        let until = self.stream.received().max(self.gate.read_to);
+        self.gate.switching = Some((ProtocolSwitch::FallBack { until, cause }, now + DELIVER_WITHIN));
+    }
+
+    /// Begins the return to streaming if the fallback is over and the relay has caught up.
+    pub(super) fn resume_streaming_if_due(&mut self, slot: Option<&SlotFacts>, now: Instant) {
+        let Protocol::Fallback { until } = self.protocol else { return };
+        let delay = self.publisher.tracker.oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
+        let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN) && self.may_read();
+        if is_caught_up && self.gate.next_row.is_none() && !self.gate.is_ending() && protocol::is_past(slot, until) {
+            tracing::info!("walpost reconnects with streaming, because the large transaction has ended");
+            self.gate.switching = Some((ProtocolSwitch::Resume, now + DELIVER_WITHIN));
+        }
+    }
+
+    /// Returns the pending switch once everything that was read is delivered and confirmed, or the wait has timed out.
+    pub(super) fn due_switch(&self, checkpointed: bool, now: Instant) -> Option<ProtocolSwitch> {
+        let (switch, deadline) = self.gate.switching.as_ref()?;
+        (checkpointed && self.publisher.is_idle() || now >= *deadline).then(|| switch.clone())
+    }
+}

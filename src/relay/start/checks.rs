@@ -1,0 +1,39 @@
+//! Conditions that must hold before the relay acquires the slot.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::blocked::{StartBlocked, misconfigured};
+use crate::catalog::{Inspection, RelationKind, columns, slot};
+use crate::config::Config;
+use crate::diagnosis::ErrorText as _;
+use crate::postgres::{QueryError, SqlSession};
+
+/// This is well below the time after which the server ends a reservation of the slot.
+const RELEASED_WITHIN: Duration = Duration::from_secs(5);
+const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// Checked before the verdict, so that a mistake in the settings is not stored as a change of the publication.
+pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
+    let table = match inspection.table() {
+        // An unlogged table may have been logged when the epoch began, which is for the verdict to say.
+        Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
+        _ => inspection.usable_table().map_err(|problem| StartBlocked::Misconfigured(problem.diagnosis))?,
+    };
+    // Rows in the WAL may have other columns, and are checked when they arrive.
+    let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
+    match columns::mapped_columns(config, table) {
+        Err(error) if config.additional_tables.is_empty() => Err(misconfigured(error.text(), remedy)),
+        _ => Ok(()),
+    }
+}
+
+/// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.
+pub(super) async fn wait_until_released(client: &SqlSession, slot: &str) -> Result<(), QueryError> {
+    let deadline = Instant::now() + RELEASED_WITHIN;
+    while slot::facts(client, slot).await?.is_some_and(|slot| slot.active) && Instant::now() < deadline {
+        sleep(POLL_EVERY).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! Large transactions that Postgres sends before they end, and the fallback to protocol version 1.
+
+use crate::kit::*;
+
+/// This exceeds `logical_decoding_work_mem` several times.
+const BULK: &str = "insert into bulk select generate_series(1, 3000);";
+
+fn postgres() -> Postgres {
+    Postgres::builder(MAJOR).conf("logical_decoding_work_mem = 64kB").start()
+}
+
+fn outbox(postgres: &Postgres) -> NumberedOutbox<'static> {
+    let outbox = NumberedOutbox::new(postgres, Kafka::shared());
+    outbox.sql.execute("create table bulk (n int)");
+    outbox
+}
+
+fn start(command: WalpostCommand) -> Walpost {
+    let relay = command.spawn();
+    relay.wait_streaming();
+    relay
+}
+
+/// Returns the numbers of streamed transactions that were committed, were rolled back, and caused a fallback.
+fn outcomes(relay: &Walpost) -> [u64; 3] {
+    let count = |outcome| relay.metric("walpost_streamed_transactions_total", &format!("outcome=\"{outcome}\""));
+    ["committed", "rolled_back", "fallback"].map(|outcome| count(outcome).expect("the metric") as u64)
+}
+
+/// Begins a transaction on a connection of its own, and leaves it open.
+fn begin(outbox: &NumberedOutbox, statements: &str) -> Sql {
+    let sql = outbox.fixture.sql();
+    sql.execute(&format!("begin; {statements}"));
+    sql
+}
+
+#[test]
+fn streamed_rows_are_published_at_their_commit_and_never_after_a_rollback() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    let relay = start(outbox.fixture.walpost("run"));
+    let commits = begin(&outbox, &format!("{} savepoint s; {BULK}", outbox.row("k", [3])));
+    let aborts = begin(&outbox, &format!("{} {BULK}", outbox.row("k", [99])));
+    outbox.insert([1, 2]);
+    outbox.wait_arrived(&[1, 2]);
+    aborts.execute("rollback");
+    commits.execute(&format!("rollback to s; release s; {} {BULK} commit", outbox.row("k", [4])));
+    outbox.insert([5]);
+    outbox.wait_arrived(&[1, 2, 3, 4, 5]);
+    assert_eq!(outcomes(&relay), [1, 1, 0]);
+    let streamed = "select stream_txns > 0 and spill_bytes = 0 from pg_stat_replication_slots";
+    wait_for(seconds(30), "statistics that show streaming without spilling", || outbox.sql.is_true(streamed));
+}
+
+#[test]
+fn a_held_transaction_survives_a_crash_after_a_later_position_was_confirmed() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    let relay = start(outbox.fixture.walpost("run"));
+    let job = begin(&outbox, &format!("{} {BULK}", outbox.row("k", [2])));
+    let held_before = outbox.end_of_wal();
+    outbox.insert([1]);
+    wait_for(seconds(40), "a confirmed position after the held row", || outbox.is_confirmed(&held_before));
+    relay.kill9();
+    let relay = start(outbox.fixture.walpost("run"));
+    job.execute(&format!("{BULK} {} commit", outbox.row("k", [3])));
+    outbox.wait_arrived(&[1, 2, 3]);
+    assert_eq!(outcomes(&relay), [1, 0, 0]);
+}
+
+#[test]
+fn rows_and_messages_of_a_rolled_back_savepoint_never_arrive() {
+    for uses_messages in [false, true] {
+        let postgres = postgres();
+        let outbox = outbox(&postgres);
+        let relay = start(outbox.fixture.walpost("run").env("WALPOST_MESSAGES_PREFIX", "app"));
+        let event = |number: u64| match uses_messages {
+            false => outbox.row("k", [number]),
+            true => format!(
+                "select pg_logical_emit_message(true, 'app', json_build_object('message_id', gen_random_uuid(),
+                     'aggregate_type', 'a', 'aggregate_id', 'k', 'event_type', 'e', 'topic', '{}',
+                     'payload', json_build_object('n', {number}))::text);",
+                outbox.topic
+            ),
+        };
+        let job = begin(&outbox, &format!("{} savepoint s; {} {BULK}", event(2), event(99)));
+        outbox.insert([1]);
+        outbox.wait_arrived(&[1]);
+        job.execute(&format!("rollback to s; {} {BULK} commit", event(3)));
+        outbox.wait_arrived(&[1, 2, 3]);
+        assert_eq!(outcomes(&relay), [0, 0, 1]);
+    }
+}
+
+#[test]
+fn the_leader_keeps_the_slot_through_a_fallback_and_returns_to_streaming() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    let run = || outbox.fixture.walpost("run").env("WALPOST_WINDOW_BYTES", "1MiB");
+    let leader = start(run());
+    let standby = run().spawn();
+    standby.wait_state("standby", seconds(30));
+    let job = begin(&outbox, &outbox.row("k", 2..3_000));
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    job.execute("commit");
+    let mut last = 2_999;
+    wait_for(seconds(120), "the return to streaming", || {
+        // A checkpoint and a confirmed row after it let the slot's restart_lsn advance.
+        outbox.sql.execute("checkpoint");
+        last += 1;
+        outbox.insert([last]);
+        leader.log().contains("reconnects with streaming")
+    });
+    outbox.insert([last + 1]);
+    outbox.wait_contains([last + 1]);
+    begin(&outbox, &format!("{} {BULK} commit", outbox.row("k", [last + 2])));
+    outbox.wait_arrived(&(1..=last + 2).collect::<Vec<_>>());
+    assert_eq!(outcomes(&leader), [1, 0, 1]);
+    assert_eq!(leader.metric("walpost_retries_total", "reason=\"session\""), Some(0.0));
+    assert!(!leader.log().contains("is held by"), "{}", leader.log());
+    assert!(!standby.log().contains("streaming resumes"), "{}", standby.log());
+}
+
+#[test]
+fn a_standby_leaves_a_reserved_slot_alone() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    let key = format!("hashtextextended('walpost reconnect {}', 0)", outbox.fixture.name);
+    let reservation = outbox.fixture.sql();
+    reservation.execute(&format!("select pg_advisory_lock_shared({key})"));
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_state("standby", seconds(30));
+    reservation.execute("select pg_advisory_unlock_all()");
+    relay.wait_streaming();
+}
+
+#[test]
+fn an_uncommitted_row_that_the_server_cannot_send_does_not_block_the_slot() {
+    let postgres = postgres();
+    let outbox = NumberedOutbox::without_setup(&postgres, Kafka::shared());
+    outbox.sql.execute("create table bulk (n int)");
+    let filter = "1 / (length(aggregate_id) - 4) < 2";
+    let command = |arguments| outbox.fixture.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter);
+    command("setup").succeeds(seconds(30));
+    let relay = start(command("run"));
+    let job = begin(&outbox, &format!("{} {BULK}", outbox.row("zero", [99])));
+    outbox.insert([1]);
+    outbox.wait_arrived(&[1]);
+    job.execute("rollback");
+    outbox.insert([2]);
+    outbox.wait_arrived(&[1, 2]);
+    assert_eq!(outcomes(&relay), [0, 0, 1]);
+}
+
+#[test]
+fn a_fallback_inside_a_backlog_does_not_end_a_run_until_caught_up() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    outbox.insert([1]);
+    begin(&outbox, &format!("{} {BULK} commit", outbox.row("k", [2])));
+    begin(&outbox, &format!("savepoint s; {} {BULK} commit", outbox.row("k", [3])));
+    outbox.insert([4]);
+    let output = outbox.fixture.walpost("run --until-caught-up").succeeds(seconds(60));
+    assert_eq!(output.stderr.matches("reconnects without streaming").count(), 1, "{}", output.stderr);
+    assert_eq!(outbox.arrived(), [1, 2, 3, 4]);
+}
+
+#[test]
+fn tokens_are_the_same_with_streaming_turned_off() {
+    let postgres = postgres();
+    let outbox = outbox(&postgres);
+    let plain = |arguments| {
+        let command = walpost(arguments).env("WALPOST_DATABASE_URL", &outbox.fixture.url).slot("plain");
+        command.env("WALPOST_POSTGRES_STREAMING", "false").succeeds(seconds(60))
+    };
+    plain("setup");
+    let relay = start(outbox.fixture.walpost("run"));
+    begin(&outbox, &format!("{} {BULK} {} commit", outbox.row("k", [1, 2]), outbox.row("k", [3])));
+    outbox.wait_arrived(&[1, 2, 3]);
+    assert_eq!(outcomes(&relay), [1, 0, 0]);
+    let printed = plain("run --until-caught-up --to-stdout").stdout;
+    let spilled = "select spill_txns > 0 and stream_txns = 0 from pg_stat_replication_slots where slot_name = 'plain'";
+    wait_for(seconds(30), "statistics that show spilling without streaming", || outbox.sql.is_true(spilled));
+
+    // Each slot has its own epoch, which is the first part of a token.
+    let position = |token: &str| token.split_once('-').expect("an epoch and a position").1.to_owned();
+    let records = Kafka::shared().read(&[&outbox.topic]);
+    let streamed: Vec<_> = records.iter().map(|record| position(&record.header("token").expect("a token"))).collect();
+    let printed = printed.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+    let plain: Vec<_> = printed.map(|line| position(line["headers"]["token"].as_str().expect("a token"))).collect();
+    assert_eq!(streamed, plain);
+}

@@ -1,0 +1,137 @@
+//! Protocol version 2 against a real server: the decoder yields the same events as with version 1, or refuses.
+
+use walpost::pgoutput::SourceEvent;
+use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamOutcome};
+use walpost::pgoutput::streamed::HoldError;
+use walpost::postgres::SqlSession;
+use walpost::postgres::replication::protocol::Frame;
+use walpost::postgres::replication::stream::Stream;
+use walpost::units::Lsn;
+
+use crate::server::Server;
+use crate::{WITHIN, prepare};
+
+/// This exceeds `logical_decoding_work_mem` several times.
+const BULK: &str = "INSERT INTO bulk SELECT 'x' FROM generate_series(1, 3000)";
+
+struct Reader {
+    stream: Stream,
+    decoder: Decoder,
+    /// The transactions that have rows, with all fields of their events.
+    events: Vec<String>,
+    outcomes: Vec<StreamOutcome>,
+}
+
+impl Reader {
+    async fn start(server: &Server, slot: &str, streaming: bool) -> Reader {
+        let mut connection = server.connection("").await.unwrap();
+        connection.ask_for_messages(true);
+        connection.ask_for_streaming(streaming);
+        let stream = connection.start_replication(slot, "walpost", Lsn::INVALID).await.unwrap();
+        let decoder = Decoder::with_messages(Some("outbox"));
+        let decoder = if streaming { decoder.streaming(1 << 20) } else { decoder };
+        Reader { stream, decoder, events: Vec::new(), outcomes: Vec::new() }
+    }
+
+    /// Commits a marker row through `session`, and reads up to the end of its transaction.
+    async fn catch_up(&mut self, session: &SqlSession, marker: i64) -> Result<(), DecodeError> {
+        let insert = format!("INSERT INTO outbox VALUES ({marker}, 'marker {marker}') ON CONFLICT DO NOTHING");
+        session.batch_execute(&insert).await.unwrap();
+        let reading = async {
+            while !self.events.iter().rev().nth(1).is_some_and(|row| row.contains(&format!("marker {marker}"))) {
+                match self.stream.next().unwrap() {
+                    Some(Frame::XLogData { data, .. }) => {
+                        let mut event = self.decoder.decode(data)?;
+                        self.outcomes.extend(self.decoder.take_outcome());
+                        while let Some(current) = event {
+                            self.note(current);
+                            event = self.decoder.next_released();
+                        }
+                    }
+                    Some(Frame::PrimaryKeepalive { .. }) => {}
+                    None => drop(self.stream.readable().await.unwrap()),
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(WITHIN, reading).await.expect("the marker arrives in time")
+    }
+
+    fn note(&mut self, event: SourceEvent) {
+        match event {
+            SourceEvent::Row(row) => self.events.push(row.to_json()),
+            // Only some versions and protocols send transactions without rows.
+            SourceEvent::Commit { .. } if self.events.pop_if(|last| last.starts_with("Begin")).is_some() => {}
+            SourceEvent::Ignored(_) => {}
+            event => self.events.push(format!("{event:?}")),
+        }
+    }
+}
+
+async fn start(work_mem: &str) -> (Server, SqlSession) {
+    let server = Server::start(&["ssl=off", &format!("logical_decoding_work_mem={work_mem}")]).await;
+    let session = prepare(&server, "walpost").await;
+    session.batch_execute("CREATE TABLE bulk (t text); ALTER TABLE bulk ALTER t SET STORAGE EXTERNAL").await.unwrap();
+    (server, session)
+}
+
+#[tokio::test]
+async fn streamed_transactions_yield_the_events_of_protocol_1() {
+    let (server, session) = start("64kB").await;
+    session.batch_execute("SELECT pg_create_logical_replication_slot('plain', 'pgoutput')").await.unwrap();
+    let mut reader = Reader::start(&server, "walpost", true).await;
+    let commits = server.session("user=super").await.unwrap();
+    let aborts = server.session("user=super").await.unwrap();
+    for (session, id) in [(&commits, 1), (&aborts, 2)] {
+        let sql = format!("BEGIN; INSERT INTO outbox VALUES ({id}, 'first'); SAVEPOINT s; {BULK}");
+        session.batch_execute(&sql).await.unwrap();
+    }
+    reader.catch_up(&session, 100).await.unwrap();
+    assert_eq!(reader.events.len(), 3, "only the marker is committed: {:?}", reader.events);
+    aborts.batch_execute("ROLLBACK").await.unwrap();
+    let rest = format!(
+        "ROLLBACK TO s; RELEASE s; INSERT INTO outbox VALUES (3, 'second'); {BULK};
+         ALTER TABLE outbox ADD COLUMN added int DEFAULT 7; INSERT INTO outbox VALUES (4, 'third'); {BULK}; COMMIT"
+    );
+    commits.batch_execute(&rest).await.unwrap();
+    reader.catch_up(&session, 101).await.unwrap();
+    assert_eq!(reader.outcomes, [StreamOutcome::RolledBack, StreamOutcome::Committed]);
+
+    // After this transaction, the server sends the marker without a new Relation message.
+    let migrate = "ALTER TABLE outbox DROP COLUMN added";
+    session.batch_execute(migrate).await.unwrap();
+    session.batch_execute(&format!("INSERT INTO outbox VALUES (5, 'fourth'); {BULK}")).await.unwrap();
+    reader.catch_up(&session, 102).await.unwrap();
+
+    let mut plain = Reader::start(&server, "plain", false).await;
+    plain.catch_up(&session, 102).await.unwrap();
+    assert_eq!(reader.events, plain.events);
+    assert_eq!(reader.events.iter().filter(|event| event.starts_with('[')).count(), 7);
+}
+
+/// The subtransaction is spilled to disk inside a TOAST value and then streamed. The server then sends no Stream Abort
+/// for it, so a reader that relied on that message would publish the row.
+#[tokio::test]
+async fn a_row_of_a_spilled_subtransaction_is_refused() {
+    let (server, session) = start("1MB").await;
+    let mut reader = Reader::start(&server, "walpost", true).await;
+    let writer = server.session("user=super").await.unwrap();
+    let sql = format!(
+        "BEGIN; SAVEPOINT s; INSERT INTO outbox VALUES (1, 'undone');
+         {BULK}; {BULK}; INSERT INTO bulk VALUES (repeat('y', 1000000))"
+    );
+    writer.batch_execute(&sql).await.unwrap();
+    let error = reader.catch_up(&session, 100).await.unwrap_err();
+    assert!(matches!(error, DecodeError::Hold(HoldError::Subtransaction { .. })), "{error}");
+}
+
+#[tokio::test]
+async fn a_streamed_logical_message_is_refused() {
+    let (server, session) = start("64kB").await;
+    let mut reader = Reader::start(&server, "walpost", true).await;
+    let writer = server.session("user=super").await.unwrap();
+    let sql = format!("BEGIN; SAVEPOINT s; SELECT pg_logical_emit_message(true, 'outbox', '{{}}'); {BULK}");
+    writer.batch_execute(&sql).await.unwrap();
+    let error = reader.catch_up(&session, 100).await.unwrap_err();
+    assert!(matches!(error, DecodeError::Hold(HoldError::LogicalMessage { .. })), "{error}");
+}
