@@ -24,7 +24,7 @@ pub mod parser;
 mod relations;
 pub mod streamed;
 
-/// What the loop sees of the write-ahead log, in the order of the log.
+/// An event of the replication stream. Transactions appear in commit order.
 #[derive(Clone, Debug)]
 pub enum SourceEvent {
     /// A transaction that has committed begins. `final_lsn` is its commit LSN.
@@ -33,21 +33,21 @@ pub enum SourceEvent {
     Row(Row),
     /// The transaction ends. Only `end_lsn` may be confirmed for it.
     Commit { commit_lsn: Lsn, end_lsn: Lsn },
-    /// Anything other than an insert: the loop counts it.
+    /// A change other than an insert, which is only counted.
     Ignored(IgnoredChange),
 }
 
-/// What pgoutput may send that an insert-only outbox does not relay.
+/// A kind of change that `pgoutput` may send, but that an insert-only outbox does not relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IgnoredChange {
     Update,
     Delete,
     Truncate,
-    /// A logical message (`pg_logical_emit_message`) that is not for us.
+    /// A logical message (`pg_logical_emit_message`) with another prefix.
     Message,
-    /// One that would be for us, but is not transactional: it comes also from a transaction that rolls back.
+    /// A logical message with our prefix that is not transactional, so its transaction may have been rolled back.
     UnsafeMessage,
-    /// PostgreSQL 18 may send a stream abort that protocol version 1 never asked for.
+    /// A Stream Abort for a transaction that was never streamed, which PostgreSQL 18 may send.
     StreamAbort,
 }
 
@@ -65,18 +65,18 @@ impl IgnoredChange {
     }
 }
 
-/// One inserted row: the frame it came in, and where each column's value lies in it. No value is copied.
+/// An inserted row. Its values are ranges of the frame in which it arrived, so they are not copied.
 #[derive(Clone, Debug)]
 pub struct Row {
     pub relation: Arc<Relation>,
     /// The bytes that `values` points into.
     pub frame: Bytes,
-    /// One for each column of the relation.
+    /// One value for each column of the relation.
     pub values: Vec<Value>,
 }
 
 impl Row {
-    /// The text of column `index` as Postgres prints it; None for NULL or where there is no such column.
+    /// Returns the text of column `index` as Postgres prints it, or None if it is NULL or does not exist.
     #[inline]
     pub fn text(&self, index: usize) -> Option<Bytes> {
         match self.values.get(index)? {
@@ -86,10 +86,10 @@ impl Row {
     }
 }
 
-/// Columns as they are stored outside the log: name, type, text.
+/// The name, type OID and value of a column in a row that is stored as JSON.
 type StoredColumn = (String, u32, StoredText);
 
-/// A row as it is stored outside the log.
+/// A row that is stored as JSON, such as a parked one.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum StoredRow {
@@ -97,12 +97,12 @@ enum StoredRow {
     OfTable { oid: u32, schema: String, table: String, columns: Vec<StoredColumn> },
 }
 
-/// A text as JSON can hold it.
+/// A column value in a form that JSON can represent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum StoredText {
     Text(Option<String>),
-    /// Bytes that are no UTF-8, which a database in SQL_ASCII may hold: `{"hex": "ff78"}`.
+    /// Bytes that are not valid UTF-8, which a SQL_ASCII database may contain, as in `{"hex": "ff78"}`.
     Bytes {
         hex: String,
     },
@@ -117,7 +117,7 @@ impl StoredText {
         }
     }
 
-    /// The outer None: no bytes have such a text.
+    /// Returns the bytes of the value. The outer option is None if the hexadecimal text is invalid.
     pub fn bytes(self) -> Option<Option<Bytes>> {
         match self {
             StoredText::Text(text) => Some(text.map(Bytes::from)),
@@ -127,13 +127,13 @@ impl StoredText {
 }
 
 impl Row {
-    /// The columns as JSON, `[[name, type oid, text or null], ...]`: enough to make the row again. A text that is no UTF-8
-    /// stands as [`StoredText::Bytes`].
+    /// Returns the columns as JSON, in the form `[[name, type oid, text or null], ...]`, from which the row can be
+    /// restored. A value that is not valid UTF-8 is written as [`StoredText::Bytes`].
     pub fn to_json(&self) -> String {
         self.to_json_replacing(|_, _| None)
     }
 
-    /// The same, with something else in the place of some texts.
+    /// Works like [`Row::to_json`], but writes the result of `instead` in place of a value if there is one.
     pub fn to_json_replacing(&self, instead: impl Fn(usize, &[u8]) -> Option<serde_json::Value>) -> String {
         let columns = self.relation.columns.iter().enumerate();
         let kept: Vec<(&str, u32, serde_json::Value)> = columns
@@ -147,14 +147,16 @@ impl Row {
         serde_json::json!(kept).to_string()
     }
 
-    /// The reverse of [`Row::to_json`], of a relation that has no name, or that of `{"oid", "schema", "table", "columns"}`; None for any
-    /// other text.
+    /// Restores a row from [`Row::to_json`], or from an object with the fields `oid`, `schema`, `table` and `columns`.
+    /// Returns None for any other text.
     pub fn from_json(json: &str) -> Option<Row> {
         let (oid, schema, name, kept) = match serde_json::from_str(json).ok()? {
             StoredRow::Columns(columns) => (0, String::new(), String::new(), columns),
             StoredRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
         };
-        let (mut columns, mut values, mut frame) = (Vec::new(), Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut values = Vec::new();
+        let mut frame = Vec::new();
         for (name, type_oid, text) in kept {
             columns.push(Column { name, type_oid, key: false });
             values.push(text.bytes()?.map_or(Value::Null, |text| {
@@ -178,11 +180,11 @@ impl Row {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     Null,
-    /// Where the text lies in [`Row::frame`]; checked by the decoder to be inside it.
+    /// The range of the value in [`Row::frame`]. The decoder has checked its bounds.
     Text(Range<usize>),
 }
 
-/// A table as a Relation message describes it. Sent before its first row and again after each change.
+/// The definition of a table in a Relation message. The server sends it before the first row and after each change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relation {
     pub oid: u32,
@@ -195,7 +197,7 @@ pub struct Relation {
 pub struct Column {
     pub name: String,
     pub type_oid: u32,
-    /// Part of the replica identity.
+    /// Whether the column is part of the replica identity.
     pub key: bool,
 }
 
@@ -205,7 +207,10 @@ mod tests {
 
     #[test]
     fn a_row_that_is_kept_outside_the_log_reads_back_as_it_was() {
-        let json = r#"[["id",20,"7"],["payload",17,"\\x00ff"],["empty",25,""],["none",25,null],["ä",25,"\"ü\""],["ascii",25,{"hex":"ff78"}]]"#;
+        let json = concat!(
+            r#"[["id",20,"7"],["payload",17,"\\x00ff"],["empty",25,""],["none",25,null],"#,
+            r#"["ä",25,"\"ü\""],["ascii",25,{"hex":"ff78"}]]"#
+        );
         let row = Row::from_json(json).unwrap();
         assert_eq!(row.to_json(), json);
         assert_eq!((row.text(0), row.text(2), row.text(3)), (Some("7".into()), Some(Bytes::new()), None));

@@ -1,4 +1,4 @@
-//! The relay: the only place that sees both ends.
+//! The relay, which connects the Postgres side to the Kafka side.
 //!
 //! ```text
 //!  Kafka answers ──▶ start: inspect, take the slot ──▶ session: rows in, records out, LSNs back
@@ -6,8 +6,8 @@
 //!                      └─ wait ◀┴─────────────────────────┘
 //! ```
 //!
-//! A relay stays up whatever happens to either end, and its state says what it waits for. Only one that is to end when caught
-//! up gives up, with a [`RelayError`].
+//! A relay keeps running through any failure of either server, and its state says what it is waiting for. It gives up
+//! with a [`RelayError`] only if it was asked to end when it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +33,9 @@ pub mod ack;
 pub mod resume_state;
 pub mod continuity;
 pub mod control;
-pub mod condition;
-pub mod dead_letter;
-pub mod repeated_failure;
+mod condition;
+mod dead_letter;
+mod repeated_failure;
 mod checkpointer;
 mod parking;
 pub mod protocol;
@@ -52,41 +52,42 @@ pub mod start;
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
 const BLOCKED_EVERY: Duration = Duration::from_secs(5);
-/// Between attempts on Postgres. The first is short, for a session that was merely cut; a server that is shutting down
-/// is left alone for longer.
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// The delays between attempts to connect to Postgres. The first is short, because the session may only have been cut.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The least delay after the server has begun to shut down.
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
-/// What the server could not send time after time it will hardly send the next time.
+/// The delay after the server has repeatedly failed to send the same transaction.
 const UNREADABLE_EVERY: Duration = Duration::from_secs(60);
 const KAFKA_RETRY: Duration = Duration::from_secs(1);
-/// A relay that is to end when caught up gives up on Kafka, or on a slot that is in use, after this.
+/// With `--until-caught-up`, the relay waits this long for Kafka or for a slot that is in use.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What a run is asked for beyond the configuration.
+/// The options of one run that are not part of the configuration.
 #[derive(Default)]
 pub struct RunOptions {
-    /// Creates what is missing in Postgres first.
+    /// Creates missing objects in Postgres before the first session.
     pub prepare: Option<Box<dyn SetupHook>>,
-    /// End once everything that was committed before the start is confirmed.
+    /// The run ends when everything that was committed before its start is confirmed.
     pub until_caught_up: bool,
     /// The slot in the settings, if the relay reads the slot of one of its shards.
     pub outbox: Option<String>,
-    /// Relay only what committed before this position, and end when that is confirmed; with `until_caught_up`.
+    /// With `until_caught_up`, the run relays only transactions that committed before this position.
     pub ends_before: Option<Lsn>,
 }
 
-/// How a relay came to its end.
+/// The reason why a relay has ended without an error.
 #[derive(Debug)]
 pub enum RunOutcome {
-    /// It was told to stop, or has caught up.
+    /// The relay was asked to stop, or has caught up.
     Done,
-    /// The outbox is divided, and this relay's slot is none of its shards'.
+    /// The outbox is sharded, and this relay's slot does not belong to any shard.
     Divided(ShardLayout),
-    /// Another division has taken over, and this relay's slot is dropped.
+    /// A new shard layout has taken over, and this relay's slot was dropped.
     Closed,
 }
 
-/// Why a relay that was to end when caught up did not get there.
+/// The reason why a relay that was asked to catch up could not do so.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
     #[error("{}\n{}", .0.reason, .0.remedy)]
@@ -103,7 +104,7 @@ pub enum RelayError {
     Decision(Diagnosis),
 }
 
-/// See the module.
+/// Runs one session after another on a slot, and decides how long to wait between them.
 pub struct Relay {
     config: Arc<Config>,
     until_caught_up: bool,
@@ -116,14 +117,14 @@ pub struct Relay {
     backoff: ExponentialBackoff,
     repeated: RepeatedFailure,
     unreadable: Option<Diagnosis>,
-    /// Since when the slot has been in use, or another shard has been awaited.
+    /// The time since which the relay has been waiting for the slot or for another shard.
     waiting_since: Option<Instant>,
 }
 
 fn backoff() -> ExponentialBackoff {
     ExponentialBuilder::default()
-        .with_min_delay(RETRY.0)
-        .with_max_delay(RETRY.1)
+        .with_min_delay(RETRY_DELAY_MIN)
+        .with_max_delay(RETRY_DELAY_MAX)
         .with_jitter()
         .without_max_times()
         .build()
@@ -233,8 +234,8 @@ impl Relay {
         }
     }
 
-    /// Waits until a broker answers: before that nothing is created in Postgres that would hold the log. False: told to
-    /// stop meanwhile.
+    /// Waits until a broker responds, so that no slot retains WAL before Kafka is reachable. Returns false if the relay
+    /// is asked to stop in the meantime.
     async fn wait_for_kafka(&mut self) -> Result<bool, RelayError> {
         let began = Instant::now();
         let waiting = |error| {
@@ -248,7 +249,7 @@ impl Relay {
             self.telemetry.connected(Target::Kafka, end);
             match self.sink.cluster() {
                 Some(Ok(cluster)) => {
-                    tracing::info!(cluster_id = cluster.id, brokers = cluster.brokers, "Kafka answers");
+                    tracing::info!(cluster_id = cluster.id, brokers = cluster.brokers, "connected to Kafka");
                     return Ok(true);
                 }
                 Some(Err(answer)) => {
@@ -276,7 +277,7 @@ impl Relay {
         }
     }
 
-    /// What to do after a session. None: nothing, the relay is done.
+    /// Returns the delay before the next session, or None if the relay is done.
     fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, RelayError> {
         let reconnects = |reason| Diagnosis::new(reason, "nothing: walpost reconnects automatically");
         Ok(Some(match end {
@@ -286,11 +287,12 @@ impl Relay {
             }
             // The next start finds that all is done, and drops the slot.
             SessionEnd::Closed => Duration::ZERO,
+            // The slot is reserved only for a short time.
             SessionEnd::SwitchesProtocol(_) => Duration::ZERO,
             SessionEnd::RoomAgain => {
-                let reason = "parked messages were retried or discarded: there may be room again";
+                let reason = "parked messages were retried or discarded, so there may be space to park more";
                 self.telemetry.set_state(State::Starting, reason, "");
-                RETRY.0
+                RETRY_DELAY_MIN
             }
             SessionEnd::Stopped(why) => return Err(RelayError::Decision(why)),
             SessionEnd::Failed(error) => match self.unreadable.clone() {
@@ -299,7 +301,10 @@ impl Relay {
                 None => self.reconnect("session", error.text(), State::Starting, reconnects(error.text())),
             },
             SessionEnd::ServerStopping(text) => {
-                let why = format!("Postgres is shutting down ({text}); the stream is closed so that it need not wait");
+                let why = format!(
+                    "Postgres is shutting down ({text}); walpost has closed the stream so that the shutdown is not \
+                     delayed"
+                );
                 self.reconnect("shutting_down", text, State::Starting, reconnects(why)).max(SERVER_STOPPING)
             }
             SessionEnd::PublicationChanged(why) => {
@@ -308,7 +313,7 @@ impl Relay {
         }))
     }
 
-    /// Whether a session ended as those before it did, at a place that the server cannot get past.
+    /// Detects that sessions keep ending at a position that the server cannot get past.
     fn detect_repeated_failure(&mut self, end: &SessionEnd, progressed: bool, confirmed: Lsn) {
         let error = match end {
             SessionEnd::Failed(SessionError::Stream(StreamError::Server(error))) => error,
@@ -322,11 +327,12 @@ impl Relay {
         if error.is_unknown_publication() {
             self.starter.publication_was_unknown();
         }
-        let (slot, version) = (&self.config.postgres.slot, self.starter.server_version());
+        let slot = &self.config.postgres.slot;
+        let version = self.starter.server_version();
         self.unreadable = self.repeated.failed(error, progressed, confirmed, slot, &version);
     }
 
-    /// Postgres answers, but there is no stream.
+    /// Reports a state in which Postgres is reachable but the relay is not streaming.
     fn report(&self, state: State, why: Diagnosis) {
         self.telemetry.connected(Target::Postgres, ConnectionStatus::connected());
         self.telemetry.set_state(state, why.reason, why.remedy);
@@ -337,7 +343,8 @@ impl Relay {
         if self.until_caught_up && waited > PATIENCE { Err(RelayError::Temporary(why)) } else { Ok(()) }
     }
 
-    /// The user must act. A relay that gives up logs nothing, because its caller prints the error.
+    /// Reports a problem that the user must fix. A relay that gives up logs nothing, because its caller prints the
+    /// error.
     fn blocked(
         &self,
         state: State,
@@ -356,10 +363,10 @@ impl Relay {
         self.telemetry.metrics.retry(Target::Postgres, label);
         self.telemetry.connected(Target::Postgres, ConnectionStatus { connected: Some(false), error: Some(error) });
         self.telemetry.set_state(state, why.reason, why.remedy);
-        self.backoff.next().unwrap_or(RETRY.1)
+        self.backoff.next().unwrap_or(RETRY_DELAY_MAX)
     }
 
-    /// False: told to stop meanwhile.
+    /// Returns false if the relay is asked to stop during the pause.
     async fn pause(&mut self, pause: Duration) -> bool {
         tokio::select! {
             biased;
@@ -383,18 +390,20 @@ async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
 fn log_stop(drained: DrainResult) {
     match drained {
         DrainResult { stopped: true, .. } => tracing::warn!(
-            "stopped at a message that was not sent: it and the rows after it stay in the WAL for the next start"
+            "stopped at a message that was not sent; that message and all later rows remain in the WAL for the next \
+             start"
         ),
         DrainResult { confirmed: true, .. } => {
-            tracing::info!("stopped: everything that was read is confirmed, nothing will repeat");
+            tracing::info!("stopped: everything that was read is confirmed, so there will be no duplicates");
         }
         DrainResult { undelivered: 0, .. } => tracing::warn!(
-            "stopped before all that was delivered could be confirmed to Postgres: the rest comes again with the next start"
+            "stopped before all delivered rows were confirmed to Postgres; the next start reads the unconfirmed rows \
+             again"
         ),
         DrainResult { undelivered, .. } => tracing::warn!(
             undelivered,
-            "stopped with {} that Kafka did not confirm in time: unconfirmed rows stay in the log for the next start, which \
-             may repeat some that Kafka did receive",
+            "stopped with {} that Kafka did not confirm in time: they remain in the WAL for the next start, which may \
+             duplicate some of them",
             counted(undelivered as u64, "row")
         ),
     }

@@ -27,7 +27,7 @@ mod tests;
 /// PostgreSQL's OID of the type `bytea`.
 pub const BYTEA_OID: u32 = 17;
 
-/// Why a message cannot be understood where it stands. The caller adds the position it came from.
+/// The reason why a message cannot be decoded at its place in the stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error(transparent)]
@@ -45,8 +45,8 @@ pub enum DecodeError {
     #[error("the transaction that was to commit at {begun} commits at {committed}")]
     WrongCommit { begun: Lsn, committed: Lsn },
     #[error(
-        "a row belongs to relation {oid}, of which the server has told nothing on this connection; connecting again \
-         makes it tell"
+        "a row belongs to relation {oid}, which the server has not described on this connection; it will do so after \
+         a reconnect"
     )]
     UnknownRelation { oid: u32 },
     #[error("a row of table {table} has {found} values, but the table was announced with {announced} columns")]

@@ -1,7 +1,8 @@
-//! Events without a table: what `pg_logical_emit_message(true, prefix, json)` writes into the log stands there in its transaction,
-//! among its rows. Such a message becomes a [`Row`] of a relation that no table has, so that it is handled like any row.
+//! Converts logical decoding messages to rows. A message from `pg_logical_emit_message(true, prefix, json)` appears in
+//! the WAL among the rows of its transaction. It becomes a [`Row`] of a synthetic relation, and is then handled like
+//! any other row.
 //!
-//! Pure. A content that is no JSON object becomes a row that has nothing but a payload, which the mapping then refuses.
+//! Content that is not a JSON object becomes a row with only a payload, which the mapping then rejects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,10 +13,10 @@ use serde_json::value::RawValue;
 use super::oid::{JSON, TEXT, UUID};
 use super::{Column, Relation, Row, Value};
 
-/// In the place of a table's. Postgres starts at 16384 and has given out four billion before it comes to this one.
+/// The OID of the synthetic relation. Postgres would have to assign four billion OIDs before it reached this one.
 pub const MESSAGES_OID: u32 = u32::MAX;
 
-/// The members of a message, which are the columns of the relation.
+/// The JSON fields of a message, which are the columns of the relation.
 const MEMBERS: [(&str, u32); 8] = [
     ("message_id", UUID),
     ("aggregate_type", TEXT),
@@ -27,7 +28,7 @@ const MEMBERS: [(&str, u32); 8] = [
     ("created_at", TEXT),
 ];
 
-/// Knows the messages that are meant for this relay.
+/// Recognizes the logical messages that are meant for this relay, and converts them to rows.
 #[derive(Clone, Debug)]
 pub struct LogicalMessages {
     prefix: String,
@@ -35,7 +36,7 @@ pub struct LogicalMessages {
 }
 
 impl LogicalMessages {
-    /// Those of this prefix.
+    /// Accepts the messages with this prefix.
     pub fn of(prefix: &str) -> LogicalMessages {
         let column = |(name, type_oid): (&str, u32)| Column { name: name.to_owned(), type_oid, key: false };
         let relation = Relation {
@@ -51,7 +52,8 @@ impl LogicalMessages {
         self.prefix == prefix
     }
 
-    /// The row that a message stands for. Texts lose their quotes; payload and headers stay as they were written.
+    /// Converts the content of a message to a row. Strings are unquoted, and the payload and the headers are kept
+    /// verbatim.
     pub fn row(&self, content: &[u8]) -> Row {
         let mut frame = Vec::with_capacity(content.len());
         let mut put = |text: &[u8]| {
@@ -90,8 +92,8 @@ mod tests {
     #[test]
     fn members_become_columns_and_json_stays_as_it_was_written() {
         let some = |text: &str| Some(text.to_owned());
-        let content = r#"{"message_id":"m","aggregate_type":"order","aggregate_id":7,"event_type":"Pl\u00e4ced","topic":null,
-            "payload":{"b": 1.0,  "a":[]},"headers":{"x":"y"},"other":1}"#;
+        let content = r#"{"message_id":"m","aggregate_type":"order","aggregate_id":7,"event_type":"Pl\u00e4ced",
+            "topic":null,"payload":{"b": 1.0,  "a":[]},"headers":{"x":"y"},"other":1}"#;
         let wanted = [
             some("m"),
             some("order"),

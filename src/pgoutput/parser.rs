@@ -55,15 +55,15 @@ pub enum Message {
 /// The reason why a sequence of bytes is not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PgoutputError {
-    #[error("the server sent a pgoutput message of no bytes")]
+    #[error("the server sent an empty pgoutput message")]
     Empty,
     #[error("pgoutput message {message} ends within its field {field}: {missing} bytes are missing")]
     Short { message: &'static str, field: &'static str, missing: usize },
     #[error("pgoutput message {message}: the text of field {field} has no end: at least 1 byte is missing")]
     Unterminated { message: &'static str, field: &'static str },
-    #[error("pgoutput message {message}: field {field} is {value}, which is no length")]
+    #[error("pgoutput message {message}: field {field} is {value}, which is not a valid length")]
     NegativeLength { message: &'static str, field: &'static str, value: i32 },
-    #[error("pgoutput message {message}: field {field} is {value} microseconds since 2000, which is no time")]
+    #[error("pgoutput message {message}: field {field} is {value} microseconds since 2000, which is not a valid time")]
     BadTime { message: &'static str, field: &'static str, value: i64 },
     #[error(
         "pgoutput message {message}: a row is announced by byte {} where {expected} must stand",
@@ -197,7 +197,7 @@ pub(super) fn parse_in(data: &Bytes, in_block: bool) -> Result<(Option<u32>, Mes
     }
 }
 
-/// The documentation's name of the message, or why there is none for us.
+/// Returns the name of a message in the PostgreSQL manual, or an error if walpost does not support the message.
 fn name_of(tag: u8) -> Result<&'static str, PgoutputError> {
     let two_phase = |name| Err(PgoutputError::NotAskedFor { tag, name, feature: "two-phase decoding" });
     match tag {
@@ -224,7 +224,7 @@ fn name_of(tag: u8) -> Result<&'static str, PgoutputError> {
     }
 }
 
-/// Reads fields one after the other; an error names the message and the field.
+/// Reads the fields of one message in order. Its errors name the message and the field.
 struct Reader<'a> {
     message: &'static str,
     bytes: &'a [u8],
@@ -287,8 +287,8 @@ impl<'a> Reader<'a> {
         time.ok_or(PgoutputError::BadTime { message: self.message, field, value })
     }
 
-    /// A text up to its zero byte. A database in SQL_ASCII may send names that are no UTF-8: they are made readable,
-    /// and then match no configured name.
+    /// Reads a zero-terminated string. A SQL_ASCII database may send names that are not valid UTF-8. These are
+    /// converted lossily, and then match no configured name.
     fn string(&mut self, field: &'static str) -> Result<String, PgoutputError> {
         let rest = self.bytes.get(self.at..).unwrap_or_default();
         let Some(length) = rest.iter().position(|byte| *byte == 0) else {
@@ -355,7 +355,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// None: an unchanged TOAST value.
+    /// Returns None for an unchanged TOAST value.
     #[inline]
     fn value(&mut self, relation_oid: u32, column: usize) -> Result<Option<Value>, PgoutputError> {
         let message = self.message;

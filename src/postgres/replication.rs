@@ -1,4 +1,5 @@
-//! The replication protocol: `connection` logs in, `stream` reads CopyBoth and sends status updates, `protocol` has the frames.
+//! The replication client. `connection` logs in, `stream` reads frames and sends status updates, and `protocol` encodes
+//! and decodes them.
 
 pub(crate) mod auth;
 pub mod connection;

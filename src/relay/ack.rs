@@ -1,13 +1,13 @@
-//! Which LSN may be confirmed: the end of the last transaction of which every row, and every row before it, has been
-//! acknowledged by the broker.
+//! Determines the LSN that may be confirmed. This is the end of the last transaction that has no unacknowledged row in
+//! or before it.
 //!
 //! Deliveries finish out of order across partitions. A row gets a [`Ticket`] when it is read; the tickets between the
 //! oldest undelivered one and the newest form the *window*, which bounds how much is read ahead. The *watermark* moves
 //! only over transactions without a hole. A keepalive's position waits its turn like an empty transaction, so it is
 //! never confirmed while something before it is open or in flight.
 //!
-//! Pure: no clock, no I/O. A tracker lives as long as a session; what was delivered above the watermark when the session
-//! ends is handed to the next one as [`DeliveredRows`].
+//! This module uses no clock and performs no I/O. When a session ends, the rows that were delivered above the watermark
+//! are passed to the next session as [`DeliveredRows`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
@@ -20,17 +20,16 @@ mod remembered;
 
 pub use remembered::DeliveredRows;
 
-/// What a row in the window costs beside its bytes, in bytes, roughly: librdkafka's message, a header list with its
-/// strings, a share of a batch and of a report, and what the relay remembers of it.
+/// The approximate memory that a row in the window needs in addition to its own bytes, mostly inside librdkafka.
 pub const ROW_OVERHEAD: usize = 768;
 
-/// Follows the rows of one session from being read to being acknowledged. See the module.
+/// Tracks the rows of one session from the time they are read until they are acknowledged.
 #[derive(Debug, Default)]
 pub struct AckTracker {
     /// The ticket of `rows[0]`: the oldest undelivered one, or the next one where nothing is in flight.
     oldest: usize,
     rows: VecDeque<InFlightRow>,
-    /// In commit order; the last one may be open. The first one holds the oldest undelivered row.
+    /// The transactions in commit order. The first contains the oldest undelivered row, and the last may be open.
     transactions: VecDeque<Transaction>,
     open: bool,
     watermark: Lsn,
@@ -52,13 +51,13 @@ struct Transaction {
     commit_time: SystemTime,
     /// All ordinals below it are settled.
     settled: u32,
-    /// Once the commit was read: the first ticket behind the transaction, and the position that may be confirmed when
-    /// all tickets before that one are delivered.
+    /// After the commit was read, this is the first ticket after the transaction, and the position that may be
+    /// confirmed when all earlier tickets are delivered.
     end: Option<(usize, Lsn)>,
 }
 
 impl AckTracker {
-    /// `start`: what is confirmed already.
+    /// Creates a tracker whose watermark is the confirmed position `start`.
     pub fn new(start: Lsn) -> Self {
         AckTracker { watermark: start, ..AckTracker::default() }
     }
@@ -67,14 +66,15 @@ impl AckTracker {
         self.oldest + self.rows.len()
     }
 
-    /// A transaction begins. One that is still open (which the decoder rules out) stays unconfirmed for ever.
+    /// Begins a transaction. If the previous one were still open, which the decoder rules out, it would never be
+    /// confirmed.
     pub fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
         self.open = true;
         self.transactions.push_back(Transaction { commit_lsn, commit_time, settled: 0, end: None });
     }
 
-    /// A row of the open transaction is about to be produced. `ordinal` counts all rows of the transaction from 0, those
-    /// that get no ticket too; `bytes` is its weight in the window.
+    /// Assigns a ticket to a row of the open transaction. `ordinal` counts all rows of the transaction from 0,
+    /// including those without a ticket. `bytes` is the row's size in the window.
     pub fn row(&mut self, ordinal: u32, bytes: usize) -> Ticket {
         let ticket = Ticket(self.next());
         self.rows.push_back(InFlightRow { ordinal, bytes, delivered: false });
@@ -84,8 +84,8 @@ impl AckTracker {
         ticket
     }
 
-    /// A record is about to be produced that no row of the stream stands behind. It takes its place in the window, and
-    /// nothing read after it is confirmed before it is delivered. Only between transactions.
+    /// Assigns a ticket to a record that does not come from the stream. Nothing that is read later is confirmed before
+    /// this record is delivered. This must be called between transactions.
     pub fn standalone(&mut self, bytes: usize, now: SystemTime) -> Ticket {
         self.begin(Lsn::INVALID, now);
         let ticket = self.row(0, bytes);
@@ -93,7 +93,7 @@ impl AckTracker {
         ticket
     }
 
-    /// Where the row with this ticket stands; None for one that is settled with all before it, or unknown.
+    /// Returns the position of a ticket's row, or None if the ticket is not in the window.
     pub fn position(&self, ticket: Ticket) -> Option<StreamPosition> {
         let row = self.rows.get(ticket.0.checked_sub(self.oldest)?)?;
         let of =
@@ -102,8 +102,8 @@ impl AckTracker {
         Some(StreamPosition { commit_lsn, ordinal: row.ordinal })
     }
 
-    /// The open transaction ends. `end_lsn` is the end of its commit record: confirming the commit LSN itself would make
-    /// the server send the transaction again.
+    /// Ends the open transaction. `end_lsn` is the end of its commit record, because confirming the commit LSN itself
+    /// would make the server send the transaction again.
     pub fn commit(&mut self, end_lsn: Lsn) {
         let next = self.next();
         self.open = false;
@@ -114,7 +114,8 @@ impl AckTracker {
         self.advance();
     }
 
-    /// The server has sent everything before `wal_end`. Inside a transaction this says nothing that may be confirmed.
+    /// Notes that the server has sent everything that committed before `wal_end`. This has no effect inside a
+    /// transaction.
     pub fn keepalive(&mut self, wal_end: Lsn) {
         if self.open {
             return;
@@ -150,8 +151,8 @@ impl AckTracker {
         }
     }
 
-    /// The broker has acknowledged the row, or it was parked or skipped. Returns when its transaction committed; None
-    /// for a ticket that is unknown or settled already, which changes nothing.
+    /// Settles a row that was acknowledged, parked or skipped, and returns the commit time of its transaction. Returns
+    /// None, and changes nothing, if the ticket is unknown or already settled.
     pub fn delivered(&mut self, ticket: Ticket) -> Option<SystemTime> {
         let index = ticket.0.checked_sub(self.oldest)?;
         let row = self.rows.get_mut(index).filter(|row| !row.delivered)?;
@@ -194,47 +195,42 @@ impl AckTracker {
         }
     }
 
-    /// Whether everything before this row is settled.
+    /// Returns whether all earlier rows are settled.
     pub fn is_oldest(&self, ticket: Ticket) -> bool {
         ticket.0 <= self.oldest
     }
 
-    /// The highest LSN that may be confirmed. Never falls.
+    /// Returns the highest LSN that may be confirmed. It never decreases.
     pub fn watermark(&self) -> Lsn {
         self.watermark
     }
 
-    /// Rows from the oldest undelivered one to the newest, delivered or not.
+    /// Returns the number of rows from the oldest undelivered one to the newest, including delivered ones.
     pub fn window_messages(&self) -> usize {
         self.rows.len()
     }
 
-    /// The weight of the rows of the window.
+    /// Returns the total size of the rows in the window.
     pub fn window_bytes(&self) -> usize {
         self.window_bytes
     }
 
-    /// Rows that are read and not acknowledged, and their weight.
+    /// Returns the number and total size of the rows that were read but not acknowledged.
     pub fn in_flight(&self) -> (usize, usize) {
         (self.undelivered, self.undelivered_bytes)
     }
 
-    /// Between Begin and Commit.
-    pub fn in_transaction(&self) -> bool {
-        self.open
-    }
-
-    /// Nothing is open and nothing is in flight: all that was read is confirmed or may be.
+    /// Returns whether no transaction is open and no row is in flight.
     pub fn is_idle(&self) -> bool {
         (!self.open || injected_bug!(StopsInATransaction)) && self.rows.is_empty()
     }
 
-    /// When the oldest transaction committed that is not wholly acknowledged.
+    /// Returns the commit time of the oldest transaction that is not completely acknowledged.
     pub fn oldest_commit_time(&self) -> Option<SystemTime> {
         self.transactions.front().map(|transaction| transaction.commit_time)
     }
 
-    /// What was delivered, for the next session on the same history: it begins at what was recorded, which is behind.
+    /// Returns the delivered rows for the next session, which starts at the checkpoint and may read them again.
     pub fn into_remembered(self) -> DeliveredRows {
         let mut transactions = BTreeMap::new();
         let mut rows = self.rows.into_iter().enumerate().map(|(index, row)| (self.oldest + index, row)).peekable();
@@ -246,7 +242,7 @@ impl AckTracker {
                     delivered.insert(row.ordinal);
                 }
             }
-            // Those of no transaction will not come again.
+            // Records that do not come from the stream are not read again.
             if transaction.commit_lsn != Lsn::INVALID && (transaction.settled > 0 || !delivered.is_empty()) {
                 transactions.insert(transaction.commit_lsn, (transaction.settled, delivered));
             }
@@ -358,7 +354,7 @@ mod tests {
         tracker.standalone(10, at(1));
         tracker.keepalive(Lsn(500));
         assert_eq!(tracker.watermark(), Lsn(200));
-        assert!(tracker.into_remembered().is_empty());
+        assert!(tracker.into_remembered().transactions.is_empty());
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Checkpoint first, confirm second: a position goes to Postgres only after it is committed to `walpost.checkpoint`. Pure.
+//! Schedules checkpoints, without I/O. A position is confirmed to Postgres only after it is committed to
+//! `walpost.checkpoint`.
 
 use std::time::Duration;
 
@@ -15,13 +16,13 @@ const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
 /// One checkpoint covers settled rows, and two more move its horizon past them.
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
 
-/// What is checkpointed, what is confirmed, and when each is due.
+/// Tracks the checkpointed and the confirmed position, and decides when the next checkpoint is due.
 pub(super) struct Checkpointer {
-    /// Confirmed before this session.
+    /// The position that was confirmed before this session.
     start: Lsn,
-    /// Committed by this session.
+    /// The last checkpoint that this session has committed.
     pub(super) committed: Lsn,
-    /// What status updates report as flushed.
+    /// The position that status updates report as flushed.
     pub(super) confirmed: Lsn,
     writing: Option<Lsn>,
     requested_at: Instant,
@@ -47,7 +48,8 @@ impl Checkpointer {
         self.owed = CHECKPOINTS_AFTER_ROWS;
     }
 
-    /// Whether `confirmable` is to be written now. If so, no other checkpoint begins until it is committed.
+    /// Returns whether `confirmable` should be written now. If so, no other checkpoint begins until this one is
+    /// committed.
     pub(super) fn begin_if_due(&mut self, confirmable: Lsn, urgent: bool, now: Instant) -> bool {
         let ahead = confirmable.bytes_since(self.start.max(self.committed));
         let is_active = self.owed > 0 || ahead >= IDLE_CHECKPOINT_BYTES;
@@ -79,7 +81,7 @@ impl Checkpointer {
 
     pub(super) fn on_committed(&mut self, lsn: Lsn) {
         if std::mem::take(&mut self.overdue) {
-            tracing::info!("walpost.checkpoint is written again: gap detection is on");
+            tracing::info!("walpost.checkpoint is writable again, so gap detection is on");
         }
         self.writing = None;
         self.committed = self.committed.max(lsn);

@@ -1,5 +1,5 @@
-//! Which state a streaming relay is in, with the reason and the one remedy. Pure: facts in, words out. Reasons hold no
-//! running number, so that a state that lasts is logged once.
+//! Derives the state of a streaming relay, with its reason and remedy, without I/O. A reason contains no changing
+//! number, so that a lasting state is logged only once.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,20 +9,20 @@ use crate::kafka::{OldestPendingRecord, WaitReason};
 use crate::status::{State, utc};
 use crate::units::counted;
 
-/// Rows wait and nothing was delivered for so long: not ready.
+/// The relay is stalled if rows are waiting and nothing was delivered for this long.
 pub const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A topic may be created while its first record waits; only a longer wait is reported.
 pub const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
-/// Further behind than this is not streaming.
+/// A relay that lags by more than this is catching up.
 pub const BEHIND: Duration = Duration::from_secs(10);
 
-/// What the state depends on.
+/// The facts about a session from which its state is derived.
 pub struct SessionFacts<'a> {
     /// A stop that only the user can end.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
     pub waiting: Option<WaitReason>,
-    /// Rows are read and not confirmed.
+    /// Whether any row was read but not acknowledged.
     pub rows_wait: bool,
     pub since_delivery: Duration,
     /// The record that has waited longest for the broker.
@@ -33,40 +33,42 @@ pub struct SessionFacts<'a> {
     pub kafka_error: Option<Diagnosis>,
     /// A broker delays records because of a quota.
     pub kafka_throttled: bool,
-    /// Some broker answers.
+    /// Whether any broker responds.
     pub kafka_connected: bool,
     /// The age of the newest commit that was read, while rows wait.
     pub behind: Option<Duration>,
-    /// Waiting for requests of an earlier holder of the slot to pass.
+    /// Whether the relay is waiting for the requests of the previous leader to finish.
     pub quiet: bool,
-    /// Nothing comes from the server, although it should.
+    /// Set if the server sends nothing although it should.
     pub server: Option<ServerStall>,
-    /// Reason and remedy of what the server could not send, time after time.
+    /// Set if the server has repeatedly failed to send the same transaction.
     pub unreadable: Option<&'a Diagnosis>,
 }
 
-/// For how long a record has been the one that waits longest, and since when.
+/// The record that has waited longest for Kafka, and for how long it has been the oldest.
 pub struct OldestRecord {
     pub record: OldestPendingRecord,
     pub lasts: Duration,
     pub since: SystemTime,
 }
 
-/// Why nothing comes from the server.
+/// The reason why the server sends nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerStall {
-    /// It does not answer requests for a reply.
+    /// The server does not respond to requests for a reply.
     NoAnswer,
-    /// It holds the log back until a standby has it (`synchronized_standby_slots`).
+    /// The server withholds WAL until a standby has received it (`synchronized_standby_slots`).
     ForStandby,
     /// Commits wait for a standby (`synchronous_standby_names`), the checkpoint's too.
     CommitsWait,
 }
 
-/// Reason and remedy where commits on the server wait for a standby.
+/// The reason and the remedy if commits on the server are waiting for a standby.
 pub const COMMITS_WAIT: (&str, &str) = (
-    "commits on this server wait for a standby that synchronous_standby_names asks for, and so does walpost's checkpoint",
-    "bring the standby back, or name a connected one in synchronous_standby_names and SELECT pg_reload_conf(); walpost retries automatically",
+    "commits on this server wait for a standby that synchronous_standby_names asks for, and so does walpost's \
+     checkpoint",
+    "restore the standby, or name a connected one in synchronous_standby_names and SELECT pg_reload_conf(); walpost \
+     retries automatically",
 );
 
 const THROTTLED: (&str, &str) = (
@@ -74,13 +76,13 @@ const THROTTLED: (&str, &str) = (
     "raise the quota (producer_byte_rate) of walpost's principal or client.id, or the throughput of the hosted cluster",
 );
 
-/// State, reason and remedy.
+/// Returns the state, with its reason and remedy.
 pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if let Some(diagnosis) = facts.stopped {
         return (State::Stopped, diagnosis.clone());
     }
     if facts.draining {
-        return (State::Draining, Diagnosis::new("what is in flight is delivered before the end", ""));
+        return (State::Draining, Diagnosis::new("walpost is delivering the rows in flight before it stops", ""));
     }
     if let Some(WaitReason::Topic(blocked)) = &facts.waiting
         && facts.rows_wait
@@ -88,7 +90,7 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     {
         return (State::WaitingForTopic, blocked.diagnosis());
     }
-    // One partition may be stuck while others are not: then little comes of it at first, and everything once the window is full.
+    // If only one partition is blocked, the others continue until the window is full.
     let stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
     if facts.rows_wait && (stuck || facts.since_delivery >= STALLED_AFTER) {
         return stalled(facts);
@@ -105,8 +107,8 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
                  reconnects automatically",
             ),
             ServerStall::ForStandby => (
-                "Postgres has log that it does not send: it waits for a standby of synchronized_standby_slots to confirm it",
-                "bring the standby back, or take its slot out of synchronized_standby_slots and SELECT pg_reload_conf(); \
+                "Postgres is withholding WAL until a standby in synchronized_standby_slots confirms it",
+                "restore the standby, or remove its slot from synchronized_standby_slots and SELECT pg_reload_conf(); \
                  walpost retries automatically",
             ),
             ServerStall::CommitsWait => COMMITS_WAIT,
@@ -114,7 +116,7 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         return (State::Stalled, Diagnosis::new(reason, remedy));
     }
     if facts.quiet {
-        let reason = "took the slot over; waiting a few seconds for requests of its last holder to pass";
+        let reason = "took the slot over; waiting a few seconds for the requests of the previous leader to finish";
         return (State::CatchingUp, Diagnosis::new(reason, ""));
     }
     match facts.behind {
@@ -131,7 +133,8 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     }
 }
 
-/// Kafka confirms nothing, or nothing of one partition. The cause comes first.
+/// Describes a stall in which Kafka acknowledges nothing, or nothing for one partition. The reason begins with the
+/// cause.
 fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     let error = facts.kafka_error.as_ref().map(|error| error.reason.as_str());
     let explained = facts.kafka_error.as_ref().filter(|error| !error.remedy.is_empty());
@@ -140,11 +143,11 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         (Some(short @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => {
             Diagnosis::new(
                 format!(
-                    "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and min.insync.replicas asks for \
-                 {wanted}{last_error}",
+                    "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and \
+                     min.insync.replicas asks for {wanted}{last_error}",
                     counted(*in_sync as u64, "replica")
                 ),
-                "bring the brokers of its other replicas back, or change min.insync.replicas of the topic",
+                "restart the brokers of its other replicas, or change min.insync.replicas of the topic",
             )
         }
         // A request that is throttled for long enough times out.
@@ -154,10 +157,12 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         // Newer brokers require no more replicas than exist, so any other known cause is more likely.
         (Some(UnderMinIsr { topic, wanted, replicas, .. }), None) => Diagnosis::new(
             format!(
-                "the topic {topic:?} has a replication of {replicas}, and min.insync.replicas asks for {wanted}: brokers before \
-                 Kafka 3.7 then refuse every record"
+                "the topic {topic:?} has a replication factor of {replicas}, and min.insync.replicas asks for \
+                 {wanted}: brokers before Kafka 3.7 then refuse every record"
             ),
-            format!("raise the replication of the topic, or set its min.insync.replicas to {replicas} at most"),
+            format!(
+                "increase the replication factor of the topic, or set its min.insync.replicas to {replicas} at most"
+            ),
         ),
         (_, Some(error)) if explained.is_some() => Diagnosis::new(error, explained.map_or("", |it| &it.remedy)),
         (_, Some(error)) if !facts.kafka_connected => {

@@ -1,5 +1,5 @@
-//! Checks that walpost continues a topic as another producer has written it. If a key gets other bytes or another partition, its
-//! new records may be consumed before its earlier ones.
+//! Checks that walpost continues a topic as another producer has written it. If a key gets other bytes or another
+//! partition, its new records may be consumed before its earlier ones.
 //!
 //! ```text
 //!  compare   what a sample of the topic says about a record of walpost's
@@ -86,7 +86,8 @@ pub async fn check_tables(client: &Client, config: &Config) -> Vec<Finding> {
     for table in config.tables().iter().filter(|_| config.kafka.brokers.is_some()) {
         let _ = timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await;
     }
-    let (config, mut findings) = (Arc::new(config.clone()), Vec::new());
+    let config = Arc::new(config.clone());
+    let mut findings = Vec::new();
     for record in records.into_values() {
         findings.extend(check_topic(&config, record).await);
         if findings.last().is_some_and(|finding| finding.severity == Severity::Unchecked) {
@@ -103,10 +104,12 @@ async fn first_record_of_each_topic(
 ) -> Option<()> {
     let lookup = catalog::table(client, &TableName::parse(&config.postgres.table).ok()?).await.ok()?;
     let table = lookup.found()?;
-    let (mapped, mut relation) = (catalog::columns::mapped_columns(config, table).ok()?, table.relation());
+    let mapped = catalog::columns::mapped_columns(config, table).ok()?;
+    let mut relation = table.relation();
     relation.columns.retain(|column| mapped.contains(&column.name));
     let relation: Arc<Relation> = Arc::new(relation);
-    let (mapping, mut router) = (Mapping::of_stream(&relation, config).ok()?, Router::new(config).ok()?);
+    let mapping = Mapping::of_stream(&relation, config).ok()?;
+    let mut router = Router::new(config).ok()?;
     router.bind(&relation, &mapping).ok()?;
     let columns = Vec::from_iter(mapped.iter().map(|name| quote_ident(name))).join(", ");
     let filter = if config.route.row_filter.is_empty() { "true" } else { &config.route.row_filter };

@@ -30,18 +30,18 @@ pub use status_writer::StatusWriter;
 pub use table_watch::TableWatch;
 use worker::ControlWorker;
 
-/// Shows up in `pg_stat_activity`.
+/// The name of the connection in `pg_stat_activity`.
 pub const APPLICATION_NAME: &str = "walpost control";
-/// A graceful stop waits no longer.
+/// A graceful stop waits at most this long for the sign-off.
 const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 /// After this time, the relay switches the protocol without a reservation.
 const RESERVE_WITHIN: Duration = Duration::from_secs(3);
 
-/// What the loop asks of the control connection.
+/// A request from the main loop to the control connection.
 pub enum ControlRequest {
-    /// Commit the position; a later one overtakes one that waits.
+    /// Commit this position. It replaces an earlier one that is still waiting.
     Checkpoint(Lsn),
-    /// The stream has reached this position: a server that has less is not the one that is streamed from.
+    /// The stream has reached this position, so a server with less WAL must be a different one.
     Received(Lsn),
     /// Park these messages, in this order.
     Park(Vec<ParkedMessage>),
@@ -51,15 +51,15 @@ pub enum ControlRequest {
     FindResolved,
     /// Count the parked messages. The response is [`ControlEvent::ParkedSize`].
     CountParked,
-    /// Write down what has become of parked messages.
+    /// Store the outcome of a round of retries.
     Settle(RetryOutcome),
-    /// Nothing is in flight any more; then the task ends.
+    /// Note that nothing is in flight any more, and end the task.
     SignOff,
     /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
     ReserveSlot,
 }
 
-/// What the control connection reports.
+/// A result or an observation that the control connection reports to the main loop.
 #[derive(Debug)]
 pub enum ControlEvent {
     /// This position is committed and may be confirmed.
@@ -72,28 +72,30 @@ pub enum ControlEvent {
     CheckpointLost(String),
     /// The server is shutting down: it must not be made to wait.
     ServerStopping(String),
-    /// The messages of the oldest [`ControlRequest::Park`] are committed, below `flushed`. What the table grew by: less where some
-    /// were there already.
+    /// The messages of the oldest [`ControlRequest::Park`] were committed before `flushed`. `added` excludes messages
+    /// that were already in the table.
     Parked {
         added: ParkedSize,
         flushed: Lsn,
     },
-    /// How much is parked, where an answer was lost: a statement that is carried out twice tells of less than it did.
+    /// The size of the parked table. It is read after a lost response, because a repeated statement reports too small a
+    /// change.
     ParkedSize(ParkedSize),
     /// The answer to [`ControlRequest::FindResolved`].
     Resolved(Vec<ResolvedMessage>),
-    /// The oldest [`ControlRequest::Settle`] is committed: what is gone, and which of its queues are empty.
+    /// The oldest [`ControlRequest::Settle`] is committed. It removed `gone`, and left the queues in `empty` without
+    /// messages.
     Settled {
         gone: ParkedSize,
         empty: Vec<OrderingScope>,
     },
-    /// The slot as it is now; None: it is gone.
+    /// The current state of the slot, or None if it no longer exists.
     Slot(Option<Box<slot::SlotFacts>>),
-    /// Another division of the outbox has taken over: the slot has nothing to send that committed later.
+    /// A new shard layout has taken over, and the slot sends nothing that committed after this position.
     Closes(Lsn),
-    /// Whom commits on this server wait for.
+    /// The standbys for which commits on this server wait.
     Synchronous(SynchronousStandbys),
-    /// The planner's estimate of the table's rows; None: never analysed.
+    /// The planner's estimate of the table's rows, or None if the table was never analyzed.
     Rows(Option<f64>),
     /// The answer to [`ControlRequest::ReserveSlot`].
     SlotReserved,
@@ -101,31 +103,31 @@ pub enum ControlEvent {
     Disconnected(String),
 }
 
-/// How positions are kept.
+/// Whether positions are saved in a checkpoint.
 pub enum Checkpointing {
-    /// In `walpost.checkpoint`.
+    /// Positions are saved in `walpost.checkpoint`.
     Enabled(CheckpointWriter),
-    /// There is no such table: only the publication is checked.
+    /// The checkpoint table does not exist, so only the publication is checked.
     Disabled { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
 }
 
-/// What the control connection works on.
+/// The objects that the control connection maintains or watches during one session.
 pub struct ControlDuties {
     pub config: Arc<Config>,
-    /// Whose WAL is streamed.
+    /// The server whose WAL is streamed.
     pub server: DatabaseIdentity,
-    /// Of `postgres.table`.
+    /// The OID of `postgres.table`.
     pub table_oid: u32,
     pub checkpointing: Checkpointing,
-    /// None: nothing is parked.
+    /// None if parking is unavailable.
     pub parked: Option<ParkedStore>,
-    /// None: there is no checkpoint, and so no evidence either.
+    /// None if there is no checkpoint, in which case there is no evidence for cleanup either.
     pub receipts: Option<ReceiptStore>,
     pub tables: TableWatch,
     pub status: StatusWriter,
 }
 
-/// The loop's end of the task. The task ends when this is dropped.
+/// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.
 pub struct ControlConnection {
     requests: mpsc::UnboundedSender<ControlRequest>,
     events: mpsc::UnboundedReceiver<ControlEvent>,
@@ -138,7 +140,7 @@ impl ControlConnection {
         ControlConnection::over(|requests, events| ControlWorker::new(connector, duties, requests, events).run(session))
     }
 
-    /// With any worker at the other end; the simulation has its own.
+    /// Starts the task with another worker, which the simulation uses.
     pub fn over<F>(
         worker: impl FnOnce(mpsc::UnboundedReceiver<ControlRequest>, mpsc::UnboundedSender<ControlEvent>) -> F,
     ) -> ControlConnection
@@ -150,13 +152,13 @@ impl ControlConnection {
         ControlConnection { requests, events, task: tokio::spawn(worker(received, sender)) }
     }
 
-    /// Sends a request; an [`ControlEvent`] answers.
+    /// Sends a request, whose result arrives as a [`ControlEvent`].
     pub fn request(&self, request: ControlRequest) {
         // Without a task there is no session either.
         let _ = self.requests.send(request);
     }
 
-    /// The next event. Cancel-safe. Waits for ever once the task is gone.
+    /// Returns the next event, or waits forever if the task has ended. This is cancel-safe.
     pub async fn event(&mut self) -> ControlEvent {
         match self.events.recv().await {
             Some(event) => event,

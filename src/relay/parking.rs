@@ -1,7 +1,8 @@
-//! Parked messages, the keys that they hold, and their way into `walpost.parked_messages`. Pure.
+//! Tracks parked messages and the keys that they block, and batches their writes to `walpost.parked_messages`. This
+//! module performs no I/O.
 //!
-//! A message stays in flight until the table has committed it, and its row is confirmed to Postgres only when the stream has
-//! passed that commit: a promoted standby then has the one or the other.
+//! A message stays in flight until it is committed to the table. Its row is confirmed to Postgres only after the stream
+//! has passed that commit, so a promoted standby has either the parked copy or the row.
 
 use std::collections::VecDeque;
 
@@ -11,19 +12,19 @@ use crate::store::parked::ParkedSize;
 use crate::store::parked_queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
 use crate::units::Lsn;
 
-/// What one statement writes at most; the first message always fits.
+/// The limits of one statement. The first message of a batch is always included.
 const BATCH_MESSAGES: usize = 1_000;
 const BATCH_BYTES: u64 = 8 << 20;
 
-/// See the module.
+/// The parked queues of a slot, and the messages that are waiting to be written to them.
 #[derive(Default)]
 pub(super) struct Parking {
     /// False if there is no table to park in.
     pub(super) enabled: bool,
     pub(super) queues: ParkedQueues,
-    /// The publisher has stopped for lack of room.
+    /// Whether the publisher has stopped because the parking limits were reached.
     pub(super) full: bool,
-    /// Not written yet, in ticket order.
+    /// The messages that are not written yet, in ticket order.
     outgoing: VecDeque<(Ticket, ParkedMessage)>,
     outgoing_bytes: u64,
     /// The batch that is being written, with each row's commit LSN.
@@ -49,7 +50,7 @@ impl Parking {
         self.enabled && self.queues.has_room(limits, (messages + self.uncommitted()) as u64, bytes)
     }
 
-    /// There must be room. Later messages of its topic and key wait from now on.
+    /// Adds a message, for which there must be space. Later messages with its topic and key wait behind it.
     pub(super) fn add(&mut self, ticket: Ticket, message: ParkedMessage) {
         if let Some(scope) = message.scope() {
             self.queues.hold(scope, message.position);
@@ -99,7 +100,11 @@ impl Parking {
             writing.chain(self.outgoing.iter().filter_map(|(_, message)| message.scope())).collect();
         for scope in empty.iter().filter(|scope| !uncommitted.contains(scope)) {
             self.queues.open(scope);
-            tracing::info!(topic = &*scope.topic, key = %QuotedBytes(&scope.key), "nothing is parked any more for this key: its messages flow again");
+            tracing::info!(
+                topic = &*scope.topic,
+                key = %QuotedBytes(&scope.key),
+                "this key has no more parked messages and is no longer blocked"
+            );
         }
     }
 
@@ -108,7 +113,7 @@ impl Parking {
         self.flushed <= received
     }
 
-    /// How much of `watermark` may be confirmed.
+    /// Returns the highest position up to `watermark` that may be confirmed.
     pub(super) fn confirmable(&mut self, watermark: Lsn, received: Lsn) -> Lsn {
         self.unpassed.retain(|(_, flushed)| *flushed > received);
         self.unpassed.iter().map(|(commit_lsn, _)| *commit_lsn).fold(watermark, Lsn::min)
@@ -163,7 +168,8 @@ mod tests {
 
     #[test]
     fn a_key_stays_held_while_one_of_its_messages_is_uncommitted() {
-        let (mut parking, empty) = (with(&[1]), [message(1).scope().unwrap()]);
+        let mut parking = with(&[1]);
+        let empty = [message(1).scope().unwrap()];
         parking.on_removed(ONE, &empty);
         parking.next_batch(|_, _| false);
         parking.on_removed(ONE, &empty);

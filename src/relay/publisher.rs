@@ -1,5 +1,5 @@
-//! The one way to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in the window,
-//! or waits behind a parked message, or meets `on_poison` and `on_route_error`.
+//! The common path to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in
+//! the window, waits behind a parked message, or is handled by `on_poison` or `on_route_error`.
 //!
 //! Nothing here waits: the caller's loop reads the rows, writes what is parked, and calls [`Publisher::turn`].
 
@@ -16,7 +16,7 @@ use crate::kafka::{Delivery, KafkaSink, Ticket, TopicId};
 use crate::message::outbox::Mapping;
 use crate::message::router::{Origin, Record, RouteResult, Router};
 use crate::pgoutput::Row;
-use crate::relay::ack::{AckTracker, ROW_OVERHEAD};
+use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{Admission, TopicGate};
 use crate::relay::parking::Parking;
 use crate::relay::receipts::ReceiptIssuer;
@@ -25,6 +25,7 @@ use crate::store::parked_queues::{ParkedState, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
+mod access;
 mod failures;
 mod park;
 mod retries;
@@ -34,10 +35,10 @@ mod tests;
 pub(super) use failures::PoisonRow;
 use retries::ParkedRetries;
 
-/// While the sink has timers of its own.
+/// The interval between turns while the sink has timers of its own.
 const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
 
-/// Where the rows come from.
+/// The source of the rows that a publisher sends.
 #[derive(Clone, Copy)]
 pub(super) enum RowSource {
     Stream {
@@ -47,7 +48,7 @@ pub(super) enum RowSource {
     Table(Origin),
 }
 
-/// Counts what becomes of rows: in the metrics for the stream, in the command's report for a table.
+/// Counts the outcomes of rows, in the metrics for the stream and in the command's report for a table.
 pub(super) trait PublishObserver {
     fn sent(&mut self, _: Ticket, _: &Record) {}
     fn delivered(&mut self, record: DeliveredRecord, sink: &KafkaSink);
@@ -59,40 +60,42 @@ pub(super) trait PublishObserver {
     fn dead_lettered(&mut self) {}
 }
 
+/// A record that Kafka has acknowledged.
 pub(super) struct DeliveredRecord {
     pub ticket: Ticket,
     pub topic: TopicId,
     pub bytes: usize,
     pub publish_latency: Duration,
-    /// Since the broker acknowledged it.
+    /// The time since the broker acknowledged the record.
     pub age: Duration,
     /// None for a message that was parked.
     pub commit_time: Option<SystemTime>,
 }
 
-/// See the module.
+/// Sends routed rows to Kafka, tracks them until they are settled, and applies the policies for rows that cannot be
+/// sent.
 pub(super) struct Publisher<'a, O> {
-    pub config: &'a Config,
-    pub router: &'a mut Router,
-    pub sink: &'a mut KafkaSink,
+    config: &'a Config,
+    router: &'a mut Router,
+    sink: &'a mut KafkaSink,
     source: RowSource,
-    pub observer: O,
-    pub tracker: AckTracker,
-    /// The sink has not accepted it yet. No other record is sent meanwhile.
+    observer: O,
+    tracker: AckTracker,
+    /// A record that the sink has not accepted yet. No other record is sent before it.
     pending: Option<(Ticket, Record)>,
-    pub parking: Parking,
-    pub retries: ParkedRetries,
-    pub receipts: ReceiptIssuer,
+    parking: Parking,
+    retries: ParkedRetries,
+    receipts: ReceiptIssuer,
     /// Checks the topics of a new relay before their first records.
-    pub topic_gate: Option<TopicGate>,
+    topic_gate: Option<TopicGate>,
     /// The rows in flight that are too large to be parked as a copy.
     large_rows: BTreeMap<Ticket, LargeRow>,
-    /// Why no more rows are taken until the user acts.
-    pub stopped: Option<Diagnosis>,
-    pub last_delivery: Instant,
-    /// Set when a row is settled. The caller resets it.
-    pub rows_settled: bool,
-    /// Kept for its capacity.
+    /// The reason why no more rows are accepted until the user acts.
+    stopped: Option<Diagnosis>,
+    last_delivery: Instant,
+    /// Whether a row was settled since the last call of [`Publisher::take_rows_settled`].
+    rows_settled: bool,
+    /// An empty buffer that is kept for its capacity.
     deliveries: Vec<Delivery>,
 }
 
@@ -126,10 +129,79 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         }
     }
 
+    pub fn with_receipts(self, receipts: ReceiptIssuer) -> Self {
+        Publisher { receipts, ..self }
+    }
+
+    pub fn with_topic_gate(self, topic_gate: Option<TopicGate>) -> Self {
+        Publisher { topic_gate, ..self }
+    }
+
+    /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
+    pub fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
+        self.tracker.begin(commit_lsn, commit_time);
+    }
+
+    pub fn commit(&mut self, end_lsn: Lsn) {
+        self.tracker.commit(end_lsn);
+    }
+
+    /// Notes that the server has sent every transaction that committed before `wal_end`.
+    pub fn keepalive(&mut self, wal_end: Lsn) {
+        self.tracker.keepalive(wal_end);
+    }
+
+    /// Returns the highest position that may be confirmed, given that the stream has reached `received`.
+    pub fn confirmable(&mut self, received: Lsn) -> Lsn {
+        self.parking.confirmable(self.tracker.watermark(), received)
+    }
+
+    /// Returns whether a row was settled since the last call.
+    pub fn take_rows_settled(&mut self) -> bool {
+        std::mem::take(&mut self.rows_settled)
+    }
+
+    /// Returns the number of receipts that were dropped since the last call.
+    pub fn take_dropped_receipts(&mut self) -> u64 {
+        self.receipts.take_dropped()
+    }
+
+    /// Restarts the time since the last delivery, because no record is waiting for Kafka.
+    pub fn reset_stall_timer(&mut self, now: Instant) {
+        self.last_delivery = now;
+    }
+
+    /// Excludes a period in which the process did not run from the time since the last delivery.
+    pub fn discount_pause(&mut self, pause: Duration, now: Instant) {
+        self.last_delivery = now.min(self.last_delivery + pause);
+    }
+
+    /// Releases the producer at the end of a session, and returns the rows that the next session need not publish.
+    /// `on_late_delivery` receives the topic and size of each record that is acknowledged in the meantime.
+    pub async fn release(
+        mut self,
+        mut on_late_delivery: impl FnMut(&mut O, &KafkaSink, TopicId, usize),
+    ) -> DeliveredRows {
+        let mut deliveries = Vec::new();
+        self.sink.release(&mut deliveries).await;
+        for delivery in deliveries {
+            if let Delivery::Delivered { ticket, topic, bytes, .. } = delivery {
+                self.on_stored(ticket);
+                on_late_delivery(&mut self.observer, self.sink, topic, bytes);
+            }
+        }
+        self.tracker.into_remembered()
+    }
+
+    pub fn into_parking(self) -> Parking {
+        self.parking
+    }
+
     pub fn window_has_room(&self) -> bool {
         (self.tracker.window_messages() < self.config.window.messages || injected_bug!(ReadsWithoutBound))
             && self.tracker.window_bytes() < self.config.window.bytes
-            // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer returns them.
+            // Only undelivered rows hold memory, and they hold it twice: in a request, or when a failed producer
+            // returns them.
             && self.tracker.in_flight().1 * 2 < self.config.window.bytes
     }
 
@@ -137,12 +209,12 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.pending.is_none() && self.window_has_room()
     }
 
-    /// When [`Publisher::turn`] is due even if the sink does not wake.
+    /// Returns when [`Publisher::turn`] is due even if the sink reports nothing.
     pub fn next_turn(&self, now: Instant) -> Option<Instant> {
         (self.sink.needs_turns() || self.pending.is_some()).then(|| now + SINK_TURN_EVERY)
     }
 
-    /// Takes a row, with what the router made of it. Only while [`Publisher::can_send`].
+    /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
     pub fn publish(
         &mut self,
         row: &Row,
@@ -196,8 +268,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         }
     }
 
-    /// Kafka has the ticket's record. Returns when its transaction committed.
-    pub fn on_stored(&mut self, ticket: Ticket) -> Option<SystemTime> {
+    /// Settles a ticket whose record Kafka has stored, and returns the commit time of its transaction.
+    fn on_stored(&mut self, ticket: Ticket) -> Option<SystemTime> {
         self.receipts.issue(ticket, || ReceiptOutcome::Published);
         self.large_rows.remove(&ticket);
         self.tracker.delivered(ticket)
@@ -282,18 +354,18 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.tracker.delivered(ticket);
     }
 
-    /// Everything that was read is in Kafka or parked.
+    /// Returns whether every row that was read is in Kafka or parked.
     pub fn is_idle(&self) -> bool {
         self.tracker.is_idle() && self.parking.uncommitted() == 0 && !self.retries.is_busy()
     }
 
-    /// It has stopped, and whatever could still be delivered is.
+    /// Returns whether the publisher has stopped, and has delivered everything that it still can.
     pub fn has_stopped_fully(&self) -> bool {
         self.stopped.is_some() && (self.tracker.in_flight().0 == 0 || self.sink.only_frozen_left())
     }
 }
 
-/// The bytes of the window that a row takes.
+/// Returns the number of bytes that a row occupies in the window.
 fn weight(row: &Row) -> usize {
     row.frame.len() + ROW_OVERHEAD
 }

@@ -1,4 +1,5 @@
-//! Pauses between reads of the socket, so that rows gather: a wake-up costs both sides more than a row does. Pure.
+//! Pauses between reads of the socket, so that each read returns more rows. A wake-up costs both sides more than a row
+//! does. This module performs no I/O.
 
 use std::time::Duration;
 
@@ -28,9 +29,9 @@ const REPORTS_WITHIN: Duration = Duration::from_millis(10);
 /// The last data frame that was decoded.
 #[derive(Clone, Copy)]
 pub struct LastFrame {
-    /// From its commit until the server sent it.
+    /// The time from the transaction's commit until the server sent the frame.
     pub lag: Duration,
-    /// Since the server sent it.
+    /// The time since the server sent the frame.
     pub age: Duration,
     pub ends_transaction: bool,
 }
@@ -39,7 +40,7 @@ pub struct LastFrame {
 pub struct ReadCoalescer {
     socket: SocketKind,
     last_read: usize,
-    /// Read since the last pause or the last end of a transaction.
+    /// The bytes that were read since the last pause or the last end of a transaction.
     bytes: usize,
     /// The start of a period, and the bytes read since.
     rate: (Instant, usize),
@@ -64,7 +65,7 @@ impl ReadCoalescer {
         self.reports_wait_until.take_if(|until| now >= *until);
     }
 
-    /// Everything that was read is decoded.
+    /// Decides on a pause after all buffered frames were decoded.
     pub fn on_decoded(&mut self, frame: LastFrame, now: Instant) {
         while let (since, bytes) = self.rate
             && now - since > RATE_PERIOD
@@ -79,7 +80,8 @@ impl ReadCoalescer {
     }
 
     fn pause(&self, frame: LastFrame, now: Instant) -> Option<Duration> {
-        let (emptied, large) = (self.last_read < LARGE_READ, self.bytes > LARGE_TRANSACTION);
+        let emptied = self.last_read < LARGE_READ;
+        let large = self.bytes > LARGE_TRANSACTION;
         match self.socket {
             _ if !frame.ends_transaction && !large => None,
             _ if frame.lag <= BEHIND => (emptied && large).then_some(SHORT_PAUSE),
@@ -106,7 +108,8 @@ mod tests {
     /// After reads that took a tenth of a second.
     fn pause_ms(socket: SocketKind, reads: &[usize], frame: LastFrame) -> Option<u128> {
         let start = Instant::now();
-        let (mut coalescer, now) = (ReadCoalescer::new(socket, start), start + Duration::from_millis(100));
+        let mut coalescer = ReadCoalescer::new(socket, start);
+        let now = start + Duration::from_millis(100);
         reads.iter().for_each(|bytes| coalescer.on_read(*bytes));
         coalescer.on_decoded(frame, now);
         coalescer.paused_until.map(|until| (until - now).as_millis())

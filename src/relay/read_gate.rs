@@ -1,4 +1,5 @@
-//! How far the stream has been read, and whether the next frame may be. Pure.
+//! Tracks how far the stream has been read, and decides whether the next frame may be read. This module performs no
+//! I/O.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use crate::units::Lsn;
 /// A lost control connection must not delay rows for longer.
 pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
 
-/// The stream's own reasons to pause reading. The publisher has others.
+/// The reasons to pause reading that come from the stream itself. The publisher has additional ones.
 #[derive(Default)]
 pub(super) struct ReadGate {
-    /// Of the open transaction. None between transactions.
+    /// The position of the next row in the open transaction, or None between transactions.
     pub(super) next_row: Option<StreamPosition>,
     /// The last commit, or a later position that the server reported.
     pub(super) read_to: Lsn,
-    /// Nothing is read that committed here or later.
+    /// Transactions that committed at or after this position are not read.
     pub(super) ends_before: Option<Lsn>,
     pub(super) remembered: DeliveredRows,
     /// The slot's previous holder may have requests in flight until then.
@@ -33,15 +34,16 @@ pub(super) struct ReadGate {
 }
 
 impl ReadGate {
-    /// `parked_passed`: see [`ReadGate::may_stop`].
+    /// Returns whether reading may continue. [`ReadGate::may_stop`] explains `parked_passed`.
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
         let drained = self.is_draining() && self.may_stop(parked_passed);
         let at_end = self.next_row.is_none() && self.ends_before.is_some_and(|end| self.read_to >= end);
         !drained && !at_end && self.switching.is_none() && self.quiet_until.is_none() && self.checking_until.is_none()
     }
 
-    /// Whether stopping here repeats nothing, once all that was read is confirmed: not inside a transaction, not before rows
-    /// that an interrupted session delivered, and not before the stream has passed the commits that parked messages.
+    /// Returns whether a stop at this point causes no duplicates, once everything that was read is confirmed. The
+    /// stream must be between transactions, after the rows that an earlier session delivered, and after the commits
+    /// that parked messages (`parked_passed`).
     pub(super) fn may_stop(&self, parked_passed: bool) -> bool {
         parked_passed
             && (self.next_row.is_none() || injected_bug!(StopsInATransaction))
@@ -57,7 +59,7 @@ impl ReadGate {
         self.is_draining() || self.switching.is_some()
     }
 
-    /// The server has sent everything before `lsn`. Inside a transaction that means nothing.
+    /// Notes that the server has sent everything that committed before `lsn`. This has no effect inside a transaction.
     pub(super) fn advance(&mut self, lsn: Lsn) {
         if self.next_row.is_none() {
             self.read_to = self.read_to.max(lsn);
@@ -82,7 +84,8 @@ mod tests {
 
     #[test]
     fn reading_resumes_when_the_last_pause_is_over() {
-        let (first, last) = (Instant::now(), Instant::now() + PUBLICATION_CHECK_WITHIN);
+        let first = Instant::now();
+        let last = Instant::now() + PUBLICATION_CHECK_WITHIN;
         let mut gate = ReadGate { quiet_until: Some(first), checking_until: Some(last), ..ReadGate::default() };
         for deadline in [first, last] {
             assert_eq!((gate.is_open(true), gate.next_deadline()), (false, Some(deadline)));

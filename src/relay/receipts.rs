@@ -20,7 +20,7 @@ use crate::table::evidence::HorizonScope;
 /// Without clean-up, nothing removes the receipts of a plain table, so a session issues at most this many.
 const EARLY_RECEIPTS_MAX: u64 = 250_000;
 
-/// Whether the rows of one table get receipts.
+/// Decides which rows of one table get receipts.
 #[derive(Debug)]
 pub struct ReceiptPolicy {
     plan: ReceiptPlan,
@@ -33,8 +33,8 @@ pub struct ReceiptPolicy {
     early_rows: Option<EarlyRows>,
 }
 
-/// The streamed rows of a plain table whose ids are below its first row, so that the horizon does not cover them. They were
-/// committed between the creation of the slot and the recording of the first row, or after the ids were restarted.
+/// The streamed rows of a plain table whose ids are below its first row, so that the horizon does not cover them. They
+/// were committed between the creation of the slot and the recording of the first row, or after the ids were restarted.
 #[derive(Debug)]
 struct EarlyRows {
     id_column: String,
@@ -102,7 +102,7 @@ impl ReceiptPolicy {
     }
 }
 
-/// The publisher's side of the receipts. The default issues none and records nothing.
+/// Issues the receipts for a publisher's rows. The default value issues none and records nothing.
 #[derive(Debug, Default)]
 pub struct ReceiptIssuer {
     queue: Option<ReceiptQueue>,

@@ -1,14 +1,14 @@
-//! Distinguishes transient from permanent errors: a server that ends the stream with the same error, again and again, before
-//! anything more could be confirmed, will do so for ever. Pure.
+//! Distinguishes transient from permanent errors, without I/O. If the server repeatedly ends the stream with the same
+//! error before anything more is confirmed, it will always do so.
 
 use crate::diagnosis::Diagnosis;
 use crate::postgres::error::{ErrorKind, ServerError};
 use crate::units::Lsn;
 
-/// So many times in a row are no accident.
+/// An error counts as permanent after this many consecutive occurrences.
 const TIMES: u32 = 3;
 
-/// How often the stream ended in the same way.
+/// Counts the consecutive sessions that the server has ended with the same error.
 #[derive(Debug, Default)]
 pub struct RepeatedFailure {
     sqlstate: String,
@@ -16,8 +16,8 @@ pub struct RepeatedFailure {
 }
 
 impl RepeatedFailure {
-    /// A session ended with this error of the server, `confirmed` being what it had confirmed; `progressed`: that it had
-    /// confirmed anything. Some: it will not get better by trying.
+    /// Records a session that ended with `error` at the position `confirmed`. `progressed` is whether that session
+    /// confirmed anything. Returns a diagnosis if retrying will not help.
     pub fn failed(
         &mut self,
         error: &ServerError,
@@ -26,20 +26,21 @@ impl RepeatedFailure {
         slot: &str,
         server_version: &str,
     ) -> Option<Diagnosis> {
-        // All others have a meaning of their own, and most of them pass.
+        // The other errors are handled elsewhere, and most of them are transient.
         let passes = error.kind() != ErrorKind::Other && !error.is_unknown_publication();
         if passes || error.sqlstate == "58P01" {
             self.forget();
             return None;
         }
         if progressed || self.sqlstate != error.sqlstate {
-            (self.sqlstate, self.times) = (error.sqlstate.clone(), 0);
+            self.sqlstate = error.sqlstate.clone();
+            self.times = 0;
         }
         self.times += 1;
         (self.times >= TIMES).then(|| unreadable(error, confirmed, slot, server_version))
     }
 
-    /// It got further, or ended for another reason.
+    /// Resets the count, because a session made progress or ended for another reason.
     pub fn forget(&mut self) {
         *self = RepeatedFailure::default();
     }
@@ -48,29 +49,29 @@ impl RepeatedFailure {
 fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &str) -> Diagnosis {
     if error.is_unknown_publication() {
         return Diagnosis {
-            reason: format!("slot {slot} stands at {confirmed}, where its publication did not exist yet ({error})"),
-            remedy: "if another program still reads the slot, let it confirm a position after the creation of the publication, and \
-                     take the slot over then; else `walpost setup --accept-gap` moves the slot there and prints which rows may be \
-                     missing"
+            reason: format!("slot {slot} is at {confirmed}, where its publication did not exist yet ({error})"),
+            remedy: "if another program still reads the slot, let it confirm a position after the creation of the \
+                 publication, and take the slot over then; otherwise `walpost setup --accept-gap` moves the slot \
+                 there and prints which rows may be missing"
                 .to_owned(),
         };
     }
     let why = match error.sqlstate.as_str() {
-        "22021" | "22P05" => "a text in it cannot be converted to UTF-8",
+        "22021" | "22P05" => "a string in it cannot be converted to UTF-8",
         // "invalid memory alloc request size", "out of memory": what is printed of a row has to fit into 1 GB.
         "XX000" | "54000" | "53200" => "a row is too large for the server to print it, or the server is at fault",
-        _ => "the server is at fault, or a row in it",
+        _ => "either the server or one of the rows is at fault",
     };
     Diagnosis {
         reason: format!(
-            "Postgres {server_version} ends the stream at the same place again and again: what committed next after \
-             {confirmed} cannot be sent, {why} ({error})"
+            "Postgres {server_version} repeatedly ends the stream at the same position: the first transaction after \
+             {confirmed} cannot be sent, because {why} ({error})"
         ),
         remedy: format!(
-            "no restart of walpost helps. If the server is at fault (its log, the release notes of later minor versions), \
-             update it. Else find the row among those that were inserted last (a payload of hundreds of megabytes, a text in \
-             another encoding), take it out of the table, stop walpost, SELECT pg_drop_replication_slot('{slot}'), and \
-             `walpost recover` publishes all other rows from the table and resumes streaming"
+            "restarting walpost does not help. If the server's log or the release notes of later minor versions show \
+             that the server is at fault, update it. Otherwise, look among the latest rows for a payload of hundreds \
+             of megabytes or a string in another encoding, and delete that row. Then stop walpost, run SELECT \
+             pg_drop_replication_slot('{slot}'), and run `walpost recover` to publish all other rows from the table"
         ),
     }
 }

@@ -1,5 +1,4 @@
-//! What a relay carries from one session to the next: how far it has confirmed and read, on which history of the log, and
-//! what it has delivered above that. Pure, but for the clock that the caller reads.
+//! The state that a relay carries from one session to the next. This module performs no I/O and reads no clock.
 
 use std::time::Duration;
 
@@ -14,45 +13,46 @@ use crate::relay::session::SessionResult;
 use crate::store::checkpoint::{Checkpoint, CheckpointState as RecordState};
 use crate::units::Lsn;
 
-/// Requests of an earlier holder that died may still reach the brokers for so long.
+/// Requests of a previous leader that crashed may still reach the brokers for this long.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// Remembers how far this process has read and confirmed, on which history of the WAL, and which later rows it has
+/// already delivered.
 #[derive(Default)]
 pub struct ResumeState {
     /// Names this process in the checkpoint, so that it recognises its own entry after a reconnect.
     holder: String,
-    /// Of the history that the last session was on.
+    /// The progress on the history of the WAL that the last session read.
     memory: Option<StreamProgress>,
     remembered: DeliveredRows,
     epoch: Option<i64>,
-    /// The epoch in which the server was seen not to be what it was: nobody may go on in it.
+    /// The epoch in which the server's history was seen to change. No session may continue in it.
     changed_in: Option<i64>,
     /// Another holder of the slot may have requests in flight until then. Outlives a session that is cut meanwhile.
     quiet_until: Option<Instant>,
-    /// The last session ended to make room for what is to be parked.
+    /// Whether the last session ended so that parked messages could be retried or discarded.
     makes_room: bool,
     /// See [`Protocol::Fallback`].
     fallback_until: Option<Lsn>,
 }
 
-/// What was found and judged when the slot was taken, before signing on to the checkpoint.
+/// The facts that were established when the slot was acquired, before the relay signed on to the checkpoint.
 pub struct AcquiredSlot<'a> {
     pub identity: &'a DatabaseIdentity,
-    /// None: there is none, or nowhere to keep one.
+    /// The checkpoint, if one exists.
     pub record: Option<&'a Checkpoint>,
-    /// There is somewhere to keep the checkpoint.
+    /// Whether the checkpoint table is available.
     pub kept: bool,
-    /// The session goes on in the history of the one before.
+    /// Whether the session continues the history of the previous one.
     pub same_history: bool,
     pub epoch: i64,
-    /// Confirmed already.
+    /// The position that is already confirmed.
     pub confirmed: Lsn,
     pub now: Instant,
 }
 
 impl ResumeState {
-    /// `holder`: no two processes have the same.
+    /// Creates the state of a new process. `holder` must be unique among all processes.
     pub fn new(holder: String) -> ResumeState {
         ResumeState { holder, ..ResumeState::default() }
     }
@@ -65,10 +65,10 @@ impl ResumeState {
         self.memory.as_ref()
     }
 
-    /// Judges what was seen, and what of it this process remembers better; `seen.memory` is filled in here.
+    /// Decides how to resume, from `seen` and from this process's own memory, which replaces `seen.memory`.
     ///
-    /// What it remembers counts in its own epoch alone: a relay or command that began another one had newer facts. And
-    /// what was seen once stays so: a server that has lost some of its log looks whole again when that has grown.
+    /// The memory applies only within its own epoch, because whoever began another epoch had newer facts. A loss of WAL
+    /// is remembered, because the server looks intact again once its WAL has grown.
     pub fn judge(&mut self, seen: SlotHistory<'_>) -> ResumeVerdict {
         let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
         let older = epoch < self.epoch;
@@ -88,8 +88,7 @@ impl ResumeState {
                 return ResumeVerdict::NewEpoch { why: why.to_owned() };
             }
             ResumeVerdict::Resume { .. } if epoch.is_some() && self.changed_in == epoch => {
-                let why =
-                    "the server was seen to have lost WAL, or to be another one, since the epoch began".to_owned();
+                let why = "the server has lost WAL or was replaced since the epoch began".to_owned();
                 return ResumeVerdict::NewEpoch { why };
             }
             _ => {}
@@ -102,18 +101,18 @@ impl ResumeState {
         self.epoch
     }
 
-    /// What the next session on the same history need not publish.
+    /// Returns the rows that the next session on the same history need not publish.
     pub fn remembered(&self) -> &DeliveredRows {
         &self.remembered
     }
 
-    /// Where a session on the same history goes on: what was confirmed may be ahead of the checkpoint, where that could not be
-    /// written.
+    /// Returns the position at which a session on the same history resumes. It is ahead of the checkpoint if the
+    /// checkpoint could not be written.
     pub fn confirmed(&self, recorded: Lsn) -> Lsn {
         self.memory.as_ref().map_or(recorded, |memory| memory.confirmed.max(recorded))
     }
 
-    /// Takes over what a session has left. `most`: rows and transactions that are remembered.
+    /// Stores the result of a session. At most `most` delivered rows and transactions are remembered.
     pub fn keep(&mut self, left: SessionResult, most: usize) {
         self.makes_room = left.makes_room;
         self.fallback_until = left.fallback_until.or(self.fallback_until);
@@ -133,7 +132,7 @@ impl ResumeState {
         self.remembered.shorten(most);
     }
 
-    /// The slot is ours, and a session is about to begin.
+    /// Notes that the slot was acquired and that a session is about to begin.
     pub fn begin(&mut self, taken: &AcquiredSlot<'_>) {
         if self.epoch != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
             self.remembered = DeliveredRows::default();
@@ -171,12 +170,12 @@ impl ResumeState {
         }
     }
 
-    /// What is parked comes before anything new.
+    /// Returns whether parked messages must be retried before any new row is read.
     pub fn parked_first(&self) -> bool {
         self.makes_room
     }
 
-    /// Nothing may be produced before.
+    /// Returns the time before which nothing may be produced, if that is in the future.
     pub fn quiet_until(&self, now: Instant) -> Option<Instant> {
         self.quiet_until.filter(|until| now < *until)
     }
@@ -251,9 +250,12 @@ mod tests {
     /// Has confirmed 0x500 and read up to 0x900 in epoch 7.
     fn streamed() -> ResumeState {
         let mut resume_state = ResumeState::new("us".into());
-        let (identity, record) = (identity(0x900), record(7, 0x100));
-        let (confirmed, now) = (Lsn(0x100), Instant::now());
-        let (same_history, kept) = (true, true);
+        let identity = identity(0x900);
+        let record = record(7, 0x100);
+        let confirmed = Lsn(0x100);
+        let now = Instant::now();
+        let same_history = true;
+        let kept = true;
         resume_state.begin(&AcquiredSlot {
             identity: &identity,
             record: Some(&record),
@@ -263,7 +265,9 @@ mod tests {
             confirmed,
             now,
         });
-        let (confirmed, received, recorded) = (Lsn(0x500), Lsn(0x900), Lsn(0x100));
+        let confirmed = Lsn(0x500);
+        let received = Lsn(0x900);
+        let recorded = Lsn(0x100);
         let remembered = Some(DeliveredRows::default());
         resume_state.keep(
             SessionResult {

@@ -1,5 +1,5 @@
-//! The server's silence, clock and shutdown. A server that does not answer hangs; one that answers and withholds WAL waits for a
-//! standby. Neither may look like an idle stream.
+//! Detects a silent server, clock skew and a server shutdown. A server that does not respond is hung, and one that
+//! responds but withholds WAL is waiting for a standby. Neither must be mistaken for an idle stream.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,14 +13,15 @@ use crate::relay::read_coalescer::LastFrame;
 use crate::relay::start::APPLICATION_NAME;
 use crate::units::Lsn;
 
-/// While it decodes a large transaction that is not ours, the server takes half of `wal_sender_timeout` to answer: 30 s by default.
+/// While it decodes a large transaction that is not ours, the server takes half of `wal_sender_timeout` to answer: 30 s
+/// by default.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(40);
 /// A connected standby confirms much sooner.
 const STANDBY_WITHIN: Duration = Duration::from_secs(10);
 /// What `pg_stat_activity` calls the wait for `synchronized_standby_slots`.
 const STANDBY_WAIT: &str = "WaitForStandbyConfirmation";
-/// This many reply requests within this time, without a row between them, come only from a server that shuts down: it waits
-/// for us to confirm everything. An idle one rarely asks, because it hears from us every second.
+/// This many reply requests within this time, without a row between them, come only from a server that shuts down: it
+/// waits for us to confirm everything. An idle one rarely asks, because it hears from us every second.
 const SHUTDOWN_KEEPALIVES: u32 = 50;
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(15);
 /// The error of a walsender that ends arrives much sooner, if the connection still works.
@@ -28,11 +29,11 @@ const LAST_WORDS_WITHIN: Duration = Duration::from_secs(4);
 /// A server clock that was set back is accepted after twice this time.
 const CLOCK_PERIOD: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// Infers the condition of the server from the frames of one session and from the polls of its slot.
 #[derive(Default)]
 pub(super) struct ServerWatch {
     pub(super) clock: ServerClock,
-    /// Of the newest transaction that was read.
+    /// The commit time of the newest transaction that was read.
     pub(super) commit_time: Option<SystemTime>,
     data_sent_at: Option<SystemTime>,
     unanswered_since: Option<Instant>,
@@ -44,7 +45,7 @@ pub(super) struct ServerWatch {
     walsender_gone_since: Option<Instant>,
     standbys: SynchronousStandbys,
     pub(super) counts_us_as_standby: bool,
-    /// When the first one since the last row arrived, and how many there were.
+    /// The arrival time of the first reply request since the last row, and the number of such requests.
     reply_requests: Option<(Instant, u32)>,
 }
 
@@ -97,8 +98,8 @@ impl ServerWatch {
         let counted = std::mem::replace(&mut self.counts_us_as_standby, standbys.count(APPLICATION_NAME));
         if self.counts_us_as_standby && standbys.names != self.standbys.names {
             tracing::warn!(
-                "synchronous_standby_names = '{}' counts every replication client as a standby, including walpost: walpost opts \
-                 out, so no commit waits for Kafka, but each waits for another standby; {}",
+                "synchronous_standby_names = '{}' counts every replication client as a standby, including walpost: \
+                 walpost opts out, so no commit waits for Kafka, but each waits for another standby; {}",
                 standbys.names,
                 standbys.remedy(Provider::Owner)
             );
@@ -127,13 +128,13 @@ impl ServerWatch {
     }
 }
 
-/// Ages of commits are measured on the server's clock alone, so that a wrong local clock makes no row look old. A frame may
-/// have waited before it was read, so the timestamp that is furthest ahead is the most accurate.
+/// Ages of commits are measured on the server's clock alone, so that a wrong local clock makes no row look old. A frame
+/// may have waited before it was read, so the timestamp that is furthest ahead is the most accurate.
 #[derive(Default)]
 pub(super) struct ServerClock {
-    /// Of this period and the previous one.
+    /// The timestamp that was furthest ahead in this period and the previous one.
     furthest: Option<(Instant, SystemTime)>,
-    /// Of this period.
+    /// The timestamp that was furthest ahead in this period.
     newer: Option<(Instant, SystemTime)>,
     period_start: Option<Instant>,
 }
@@ -141,7 +142,8 @@ pub(super) struct ServerClock {
 impl ServerClock {
     fn on_frame(&mut self, sent: SystemTime, now: Instant) {
         if self.period_start.is_none_or(|start| now - start > CLOCK_PERIOD) {
-            (self.furthest, self.newer, self.period_start) = (self.newer, None, Some(now));
+            self.furthest = self.newer.take();
+            self.period_start = Some(now);
         }
         for known in [&mut self.furthest, &mut self.newer] {
             if known.is_none_or(|(at, time)| time + (now - at) < sent) {
@@ -159,7 +161,7 @@ impl ServerClock {
         self.now(now).map(|server| server.duration_since(at).unwrap_or_default())
     }
 
-    /// How far it is ahead of ours.
+    /// Returns how far the server's clock is ahead of the local one.
     pub(super) fn skew_seconds(&self, now: Instant) -> Option<f64> {
         self.now(now).map(|server| match server.duration_since(SystemTime::now()) {
             Ok(ahead) => ahead.as_secs_f64(),
@@ -174,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_answer_is_not_idle() {
-        let (mut server, start) = (ServerWatch::default(), Instant::now());
+        let mut server = ServerWatch::default();
+        let start = Instant::now();
         for second in 0..100 {
             server.on_status_sent(true, start + Duration::from_secs(second));
         }
@@ -190,10 +193,12 @@ mod tests {
 
     #[test]
     fn a_server_that_waits_for_a_standby_all_the_time_is_not_idle() {
-        let (mut server, start) = (ServerWatch::default(), Instant::now());
+        let mut server = ServerWatch::default();
+        let start = Instant::now();
         let waiting: SlotFacts = serde_json::from_value(serde_json::json!({
             "slot_name": "s", "slot_type": "logical", "temporary": false, "active": true,
-            "holder": {"pid": 1, "user": null, "application": null, "address": null, "since": null, "wait_event": STANDBY_WAIT}
+            "holder": {"pid": 1, "user": null, "application": null, "address": null, "since": null,
+                       "wait_event": STANDBY_WAIT}
         }))
         .expect("a slot");
         let mut at = |seconds, slot: Option<&SlotFacts>, received| {
@@ -210,8 +215,10 @@ mod tests {
 
     #[test]
     fn frames_that_waited_make_nothing_look_younger_and_a_clock_put_back_is_believed_in_time() {
-        let (start, epoch) = (Instant::now(), SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000));
-        let (moment, server) = (|s| start + Duration::from_secs(s), |s| epoch + Duration::from_secs(s));
+        let start = Instant::now();
+        let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
+        let moment = |s| start + Duration::from_secs(s);
+        let server = |s| epoch + Duration::from_secs(s);
         let mut clock = ServerClock::default();
         assert_eq!(clock.age(epoch, start), None);
         clock.on_frame(server(0), moment(0));
@@ -230,7 +237,8 @@ mod tests {
 
     #[test]
     fn only_a_server_that_asks_without_a_pause_is_shutting_down() {
-        let (mut patient, mut urgent) = (ServerWatch::default(), ServerWatch::default());
+        let mut patient = ServerWatch::default();
+        let mut urgent = ServerWatch::default();
         let mut now = Instant::now();
         for _ in 0..=SHUTDOWN_KEEPALIVES {
             assert!(!urgent.is_shutting_down());
@@ -246,7 +254,9 @@ mod tests {
 
     #[test]
     fn a_late_frame_is_reported_once_so_that_an_idle_stream_is_not_paused() {
-        let (now, committed, lag) = (Instant::now(), SystemTime::now(), Duration::from_secs(3));
+        let now = Instant::now();
+        let committed = SystemTime::now();
+        let lag = Duration::from_secs(3);
         let mut watch = ServerWatch { commit_time: Some(committed), ..ServerWatch::default() };
         watch.on_data(committed + lag, true, now);
         assert_eq!(

@@ -1,14 +1,13 @@
-//! One life of the replication connection: rows in, records out, acknowledgements back. The session only decides the order in
-//! which its parts take their turns.
+//! The main loop of one replication connection, which reads rows, sends records, and confirms acknowledged positions.
+//! The session only decides the order in which its components run.
 //!
-//! One task owns the stream and the tracker, so there is no lock. Nothing in the loop waits for Kafka or for SQL: both answer
-//! through channels.
+//! One task owns the stream and the tracker, so there is no lock. Nothing in the loop waits for Kafka or for SQL: both
+//! answer through channels.
 
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::kafka::Delivery;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
@@ -39,7 +38,7 @@ use metrics::StreamMetrics;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
 pub use tables::KnownTables;
-use tables::RowMapper;
+use tables::row_mapper::RowMapper;
 
 /// The longest wait for the tasks that share the loop's thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
@@ -48,7 +47,7 @@ const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 
 type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
 
-/// See the module.
+/// Runs the relay over one replication connection, until the connection fails or the relay has a reason to end it.
 pub struct Session<'a, S = Socket> {
     telemetry: &'a Telemetry,
     shutdown: &'a mut Shutdown,
@@ -65,7 +64,7 @@ pub struct Session<'a, S = Socket> {
     reporter: StateReporter,
     until: Option<Lsn>,
     closes_at: Option<Lsn>,
-    /// Parking was full, and may have room again.
+    /// Whether the parking limits were reached and there may be space again.
     room_again: bool,
     /// The server could not convert a row, and the session ends with this error at that time.
     unconvertible: Option<(StreamError, Instant)>,
@@ -75,11 +74,15 @@ impl<'a, S: Transport> Session<'a, S> {
     pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
-        let (source, metrics) = (RowSource::Stream { epoch }, StreamMetrics::new(config, telemetry, topics));
+        let source = RowSource::Stream { epoch };
+        let metrics = StreamMetrics::new(config, telemetry, topics);
         let mut publisher =
-            Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed);
-        publisher.retries.exclusive = start.parked_first;
-        (publisher.receipts, publisher.topic_gate) = (start.receipts, start.topic_gate);
+            Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed)
+                .with_receipts(start.receipts)
+                .with_topic_gate(start.topic_gate);
+        if start.parked_first {
+            publisher.retry_before_reading();
+        }
         let mut reporter = StateReporter::default();
         reporter.unreadable = unreadable.cloned();
         Session {
@@ -106,17 +109,18 @@ impl<'a, S: Transport> Session<'a, S> {
     /// Runs until the session is over, then releases the producer.
     pub async fn run(mut self) -> (SessionEnd, SessionResult) {
         self.report_parked();
-        self.publisher.sink.begin(self.checkpointer.confirmed);
+        self.publisher.sink_mut().begin(self.checkpointer.confirmed);
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
-        let Session { telemetry, stream, control, mut gate, mut publisher, checkpointer, .. } = self;
-        let (confirmed, recorded) = (checkpointer.confirmed, checkpointer.committed);
+        let Session { telemetry, stream, control, mut gate, publisher, checkpointer, .. } = self;
+        let confirmed = checkpointer.confirmed;
+        let recorded = checkpointer.committed;
         // Parked messages are in the server's WAL, too.
-        let received = stream.received().max(publisher.parking.flushed);
+        let received = stream.received().max(publisher.parking().flushed);
         let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight, be they ours or those of the previous holder.
             let waited = gate.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
-            let sign_off = publisher.sink.nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
+            let sign_off = publisher.sink().nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
         } else if matches!(end, SessionEnd::SwitchesProtocol(_)) {
             reservation = control.reserve_slot().await;
@@ -125,18 +129,13 @@ impl<'a, S: Transport> Session<'a, S> {
             // Another relay may take the slot from here on.
             drop((stream, control));
         }
-        let mut deliveries = Vec::new();
-        publisher.sink.release(&mut deliveries).await;
-        for delivery in deliveries {
-            if let Delivery::Delivered { ticket, topic, bytes, .. } = delivery {
-                publisher.on_stored(ticket);
-                // The next session skips it, so it is counted here or never.
-                publisher.observer.topic(topic, publisher.sink).published(1, bytes as u64);
-            }
-        }
+        // The next session skips a row that is delivered now, so the row must be counted here.
+        let delivered = publisher
+            .release(|metrics, sink, topic, bytes| metrics.topic(topic, sink).published(1, bytes as u64))
+            .await;
         telemetry.in_flight(0, 0);
         telemetry.oldest_unconfirmed(None);
-        gate.remembered.merge(publisher.tracker.into_remembered());
+        gate.remembered.merge(delivered);
         gate.remembered.forget_below(confirmed);
         let remembered = (!matches!(end, SessionEnd::Failed(SessionError::Sink(_)))).then_some(gate.remembered);
         let result = SessionResult {
@@ -153,7 +152,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
-        let mut feedback = interval(self.publisher.config.feedback.interval);
+        let mut feedback = interval(self.publisher.config().feedback.interval);
         feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut yielded_at = Instant::now();
         loop {
@@ -183,11 +182,11 @@ impl<'a, S: Transport> Session<'a, S> {
             tokio::select! {
                 biased;
                 // A stop has a deadline: the sooner it is known, the more time is left.
-                () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "told to stop"),
+                () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "asked to stop"),
                 // Feedback keeps the session alive, whatever Kafka does.
                 due = feedback.tick() => self.send_feedback(due).await?,
                 // Deliveries open the window and move the watermark, so they come before new rows.
-                () = self.publisher.sink.woken(), if reports_at.is_none() => {}
+                () = self.publisher.sink_mut().woken(), if reports_at.is_none() => {}
                 event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
                 () = std::future::ready(()), if activity == Activity::Work => {}
@@ -200,23 +199,23 @@ impl<'a, S: Transport> Session<'a, S> {
         }
     }
 
-    /// Does all that needs no waiting. Returns what the loop does next.
+    /// Performs all work that needs no waiting, and returns what the loop does next.
     fn turn(&mut self, now: Instant) -> Result<Activity, SessionError> {
-        let was_running = self.publisher.stopped.is_none();
+        let was_running = self.publisher.stopped().is_none();
         self.gate.expire(now);
         self.coalescer.expire(now);
         self.publisher.turn(now);
-        self.publisher.observer.flush(SystemTime::now);
-        for reason in self.publisher.sink.take_rebuilds() {
+        self.publisher.observer_mut().flush(SystemTime::now);
+        for reason in self.publisher.sink_mut().take_rebuilds() {
             self.telemetry.metrics.retry(Target::Kafka, reason);
         }
-        let (messages, bytes) = self.publisher.tracker.in_flight();
+        let (messages, bytes) = self.publisher.tracker().in_flight();
         self.telemetry.in_flight(messages as u64, bytes as u64);
         if let Some(request) = self.publisher.retry_parked(&self.gate, now) {
             self.control.request(request);
         }
         let activity = self.read_frames(now)?;
-        if was_running && self.publisher.stopped.is_some() {
+        if was_running && self.publisher.stopped().is_some() {
             self.report_state(now);
         }
         if let Some(batch) = self.publisher.next_parked_batch() {
@@ -224,15 +223,15 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         self.checkpoint(now);
         self.telemetry.turned();
-        self.publisher.sink.fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
+        self.publisher.sink().fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
     }
 
     fn confirmable(&mut self) -> Lsn {
-        self.publisher.parking.confirmable(self.publisher.tracker.watermark(), self.stream.received())
+        self.publisher.confirmable(self.stream.received())
     }
 
     fn checkpoint(&mut self, now: Instant) {
-        if std::mem::take(&mut self.publisher.rows_settled) {
+        if self.publisher.take_rows_settled() {
             self.checkpointer.on_rows_settled();
         }
         let confirmable = self.confirmable();
@@ -243,14 +242,15 @@ impl<'a, S: Transport> Session<'a, S> {
         let reaches = |end: Lsn| self.checkpointer.confirmed < end && confirmable >= end;
         let ending = self.gate.is_ending() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
         // After a stop, this may be the last checkpoint before the process is replaced.
-        let urgent = ending && self.publisher.tracker.is_idle() || self.publisher.stopped.is_some();
+        let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
         if self.checkpointer.begin_if_due(confirmable, urgent, now) {
             self.control.request(ControlRequest::Checkpoint(confirmable));
         }
     }
 
     async fn on_control(&mut self, event: ControlEvent) -> Result<Option<SessionEnd>, SessionError> {
-        let (publisher, now) = (&mut self.publisher, Instant::now());
+        let publisher = &mut self.publisher;
+        let now = Instant::now();
         match event {
             ControlEvent::Checkpointed(lsn) => {
                 self.checkpointer.on_committed(lsn);
@@ -266,18 +266,17 @@ impl<'a, S: Transport> Session<'a, S> {
             }
             ControlEvent::ParkedSize(size) => {
                 // Deletions whose answer was lost made room, and may have left nothing for a poll to find.
-                let Parking { queues, full, .. } = &mut publisher.parking;
-                self.room_again |= *full && (size.messages < queues.messages() || size.bytes < queues.bytes());
-                queues.resize(size.messages, size.bytes);
+                self.room_again |= publisher.on_parked_size(size);
             }
-            // The relay may have stopped inside a transaction, where nothing can be retried: a new session begins with these.
-            ControlEvent::Resolved(messages) if publisher.parking.full && !messages.is_empty() => {
+            // The relay may have stopped inside a transaction, where nothing can be retried: a new session begins with
+            // these.
+            ControlEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
                 self.room_again = true
             }
             ControlEvent::Resolved(messages) => publisher.on_resolved(messages, &self.mapper.known, now),
             ControlEvent::Settled { gone, empty } => {
                 // The relay can run out of room while a round is under way.
-                self.room_again |= publisher.parking.full && gone.messages > 0;
+                self.room_again |= publisher.parking().full && gone.messages > 0;
                 publisher.on_retries_settled(gone, &empty, now);
             }
             ControlEvent::Slot(slot) => {
@@ -299,7 +298,10 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
             ControlEvent::Connected | ControlEvent::SlotReserved => {}
             ControlEvent::Disconnected(error) => {
-                tracing::warn!(error, "the control connection to Postgres is lost; checkpoints wait, rows do not");
+                tracing::warn!(
+                    error,
+                    "the control connection to Postgres is lost; checkpoints are delayed, but rows are still published"
+                );
             }
         }
         self.report_parked();
@@ -322,9 +324,9 @@ impl<'a, S: Transport> Session<'a, S> {
             self.on_suspended(now - due, now);
         }
         self.gate.expire(now);
-        // The reply lets an idle slot advance: it is the position up to which there was nothing for us. While reading is
-        // paused it would go unread.
-        let reply_requested = self.publisher.tracker.is_idle() && self.may_read();
+        // The reply lets an idle slot advance: it is the position up to which there was nothing for us. While reading
+        // is paused it would go unread.
+        let reply_requested = self.publisher.tracker().is_idle() && self.may_read();
         self.send_status(reply_requested).await?;
         self.control.request(ControlRequest::Received(self.stream.received()));
         self.server.on_status_sent(reply_requested, now);
@@ -335,37 +337,37 @@ impl<'a, S: Transport> Session<'a, S> {
     /// The loop has not run for `pause`. Kafka could not be heard in that time, so the time does not count as a stall.
     fn on_suspended(&mut self, pause: Duration, now: Instant) {
         tracing::warn!(
-            "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large row; \
-             Postgres closes the replication connection if such a pause exceeds wal_sender_timeout",
+            "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large \
+             row; Postgres closes the replication connection if such a pause exceeds wal_sender_timeout",
             pause.as_secs()
         );
-        self.publisher.last_delivery = now.min(self.publisher.last_delivery + pause);
+        self.publisher.discount_pause(pause, now);
         self.reporter.discount(pause, now);
     }
 
     fn report_state(&mut self, now: Instant) {
-        self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.receipts.take_dropped());
+        self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
         self.reporter.unreadable.take_if(|_| self.checkpointer.has_progressed());
-        let sink = &mut *self.publisher.sink;
+        let sink = self.publisher.sink_mut();
         self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
         self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
-        if self.publisher.tracker.is_idle() {
-            self.publisher.last_delivery = now;
+        if self.publisher.tracker().is_idle() {
+            self.publisher.reset_stall_timer(now);
         }
     }
 
     fn report_parked(&self) {
-        if let Parking { enabled: true, queues, .. } = &self.publisher.parking {
+        if let Parking { enabled: true, queues, .. } = self.publisher.parking() {
             self.telemetry.parked(queues.messages(), queues.scopes() as u64);
         }
     }
 
     fn begin_draining(&mut self, now: Instant, why: &str) {
-        let timeout = self.publisher.config.shutdown.timeout;
+        let timeout = self.publisher.config().shutdown.timeout;
         tracing::info!(
             timeout_seconds = timeout.as_secs(),
-            in_flight = self.publisher.tracker.in_flight().0,
-            "{why}: the transaction in progress is read to its end and everything is delivered"
+            in_flight = self.publisher.tracker().in_flight().0,
+            "{why}: walpost finishes reading the current transaction and delivers all rows"
         );
         self.gate.draining_until = Some(now + timeout);
         // A graceful stop may have to read more, which only a fallback rules out.
@@ -375,27 +377,29 @@ impl<'a, S: Transport> Session<'a, S> {
 
     fn finished(&mut self, now: Instant) -> Option<SessionEnd> {
         if self.server.is_shutting_down() {
-            return Some(SessionEnd::ServerStopping("it asks for replies without a pause".to_owned()));
+            return Some(SessionEnd::ServerStopping("it requests replies continuously".to_owned()));
         }
         if self.room_again {
             return Some(SessionEnd::RoomAgain);
         }
-        let (confirmable, confirmed) = (self.confirmable(), self.checkpointer.confirmed);
+        let confirmable = self.confirmable();
+        let confirmed = self.checkpointer.confirmed;
         let checkpointed = self.checkpointer.is_up_to_date(confirmable);
-        let is_delivered = checkpointed && self.publisher.tracker.in_flight().0 == 0;
+        let is_delivered = checkpointed && self.publisher.tracker().in_flight().0 == 0;
         if let Some((error, _)) = self.unconvertible.take_if(|(_, deadline)| is_delivered || now >= *deadline) {
             return Some(SessionEnd::Failed(error.into()));
         }
         // Waiting does not help the rows behind a poison message.
         let stuck = checkpointed && self.publisher.has_stopped_fully();
         match self.until {
-            Some(_) if stuck => return self.publisher.stopped.clone().map(SessionEnd::Stopped),
+            Some(_) if stuck => return self.publisher.stopped().cloned().map(SessionEnd::Stopped),
             Some(until) if confirmed >= until && !self.gate.is_draining() => self.begin_draining(now, "caught up"),
             _ => {}
         }
         let publisher = &self.publisher;
-        let settled = || publisher.is_idle() && self.gate.may_stop(publisher.parking.is_passed(self.stream.received()));
-        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() && publisher.parking.queues.is_empty() {
+        let settled =
+            || publisher.is_idle() && self.gate.may_stop(publisher.parking().is_passed(self.stream.received()));
+        if self.closes_at.is_some_and(|at| confirmed >= at) && settled() && publisher.parking().queues.is_empty() {
             return Some(SessionEnd::Closed);
         }
         let Some(deadline) = self.gate.draining_until else {
@@ -404,7 +408,8 @@ impl<'a, S: Transport> Session<'a, S> {
         if settled() && checkpointed {
             return Some(SessionEnd::Drained(DrainResult { undelivered: 0, confirmed: true, stopped: false }));
         }
-        let (undelivered, stopped) = (publisher.tracker.in_flight().0, publisher.stopped.is_some());
+        let undelivered = publisher.tracker().in_flight().0;
+        let stopped = publisher.stopped().is_some();
         let cannot_read_on = self.gate.switching.is_some() && publisher.is_idle() && checkpointed;
         (now >= deadline || stuck || cannot_read_on).then_some(SessionEnd::Drained(DrainResult {
             undelivered,

@@ -1,6 +1,8 @@
-//! The end of the process. The first signal asks for an orderly one; the second, or a time limit, ends it at once.
+//! Handles the signals that end the process. The first signal requests a graceful stop. A second signal, or a time
+//! limit, ends the process immediately.
 //!
-//! Signals are received on a thread of their own: the loop's may be held up by a client that waits for a server.
+//! Signals are received on a separate thread, because the main loop's thread may be blocked by a client that waits for
+//! a server.
 
 use std::future::pending;
 use std::io;
@@ -14,14 +16,14 @@ use tokio::time::sleep;
 
 use crate::status::logging;
 
-/// Tells its holder that the relay is to stop. Cheap to clone.
+/// Notifies its holder that the relay should stop. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     asked: watch::Receiver<bool>,
 }
 
 impl Shutdown {
-    /// Requested by setting the channel to true.
+    /// Creates a shutdown that is requested by setting the channel to true.
     pub fn when(asked: watch::Receiver<bool>) -> Shutdown {
         Shutdown { asked }
     }
@@ -31,7 +33,7 @@ impl Shutdown {
         Shutdown::listen(None)
     }
 
-    /// The same; the process ends so long after the first signal, whatever still hangs.
+    /// Listens for signals, and ends the process `limit` after the first one even if something still hangs.
     pub fn on_signals_within(limit: Duration) -> io::Result<Shutdown> {
         Shutdown::listen(Some(limit))
     }
@@ -45,7 +47,7 @@ impl Shutdown {
         };
         let listen = async move {
             let name = signals.next().await;
-            tracing::info!("{name}: stopping; a second signal ends at once");
+            tracing::info!("{name}: stopping; a second signal ends the process immediately");
             let _ = sender.send(true);
             let over = async {
                 match limit {
@@ -55,11 +57,11 @@ impl Shutdown {
             };
             let why = tokio::select! {
                 name = signals.next() => format!("{name} again"),
-                () = over => "shutdown.timeout is over".to_owned(),
+                () = over => "shutdown.timeout has expired".to_owned(),
             };
             tracing::warn!(
-                "{why}: ending at once; rows that were delivered but not confirmed stay in the log, and each comes \
-                 again with the next start"
+                "{why}: ending at once; rows that were delivered but not confirmed remain in the WAL, and the next \
+                 start reads them again"
             );
             leave(0)
         };
@@ -67,7 +69,7 @@ impl Shutdown {
         Ok(Shutdown { asked })
     }
 
-    /// Resolves when the relay is to stop, at once if it was told before. Cancel-safe.
+    /// Resolves as soon as a stop has been requested. This is cancel-safe.
     pub async fn asked(&mut self) {
         // An error means that nobody will ever ask.
         if self.asked.wait_for(|asked| *asked).await.is_err() {
@@ -94,7 +96,7 @@ impl Signals {
     }
 }
 
-/// Ends the process with this exit code: the only way out of it. Standard output has to be flushed before.
+/// Ends the process with this exit code. Every exit must use this function, after flushing standard output.
 ///
 /// C's `exit` would have OpenSSL free what it holds while threads of Kafka's client still use it, which is a crash.
 pub fn leave(code: u8) -> ! {

@@ -1,5 +1,5 @@
-//! Starts a session: inspects the database, judges whether this relay may stream from the slot and from where, takes the slot, and only
-//! then changes the checkpoint. Whatever prevents that is a [`StartBlocked`].
+//! Starts a session. It inspects the database, decides whether and from where this relay may stream, acquires the slot,
+//! and only then changes the checkpoint. Anything that prevents this is a [`StartBlocked`].
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -25,13 +25,10 @@ use crate::relay::continuity::TopicGate;
 use crate::relay::control::{self, Checkpointing, ControlConnection, ControlDuties, StatusWriter, TableWatch};
 use crate::relay::protocol::Protocol;
 use crate::relay::receipts::ReceiptIssuer;
-use crate::relay::resume_state::{AcquiredSlot, ResumeState};
+use crate::relay::resume_state::ResumeState;
 use crate::relay::session::{KnownTables, SessionResult, SessionStart};
 use crate::status::{LeaderStatus, Telemetry};
-use crate::store::checkpoint::{
-    self, Checkpoint, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint,
-};
-use crate::store::epoch;
+use crate::store::checkpoint::{self, Checkpoint, CheckpointWriter};
 use crate::store::leader;
 use crate::store::parked::ParkedStore;
 use crate::store::receipts::ReceiptQueue;
@@ -42,6 +39,7 @@ use crate::units::Lsn;
 mod blocked;
 mod checks;
 mod queues;
+mod resume;
 mod shard;
 mod tables;
 
@@ -49,10 +47,10 @@ use blocked::{RETRIES, misconfigured, start_position, take_over_hangs, transient
 pub use blocked::{StartBlocked, held};
 use checks::{check_settings, wait_until_released};
 
-/// Shows up in `pg_stat_replication`.
+/// The name of the connection in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
-/// The stream gets no feedback before the checkpoint is ours, so this stays below the server's timeout, and a wait for a lock
-/// must not look like a slow start.
+/// The stream gets no feedback before the checkpoint is ours, so this stays below the server's timeout, and a wait for
+/// a lock must not look like a slow start.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Creates what is missing in Postgres before the first inspection: `run --setup`.
@@ -60,7 +58,7 @@ pub trait SetupHook: Send + Sync {
     fn prepare<'a>(&'a self, session: &'a SqlSession) -> BoxFuture<'a, Result<(), StartBlocked>>;
 }
 
-/// Begins sessions, and remembers between them.
+/// Starts the sessions of one relay, and keeps the state that outlives each of them.
 pub struct SessionStarter {
     /// The settings, with the definitions that the last inspection found.
     config: Arc<Config>,
@@ -68,26 +66,26 @@ pub struct SessionStarter {
     receipts: ReceiptQueue,
     connector: Connector,
     until_caught_up: bool,
-    /// The slot in the settings, whatever it was divided into.
+    /// The slot that the settings name, even if the outbox is sharded.
     outbox: String,
     resume_state: ResumeState,
-    /// To be done once, before the first inspection.
+    /// Runs once, before the first inspection.
     prepare: Option<Box<dyn SetupHook>>,
-    warned: HashSet<Warning>,
+    warned: HashSet<StartWarning>,
     /// The slot is older than its publication, as the stream has told.
     predates_publication: bool,
-    /// The last parked message that stands in the queue which the settings give it.
+    /// The id of the last parked message that is known to be in the queue that the settings assign to it.
     placed: i64,
-    /// As last seen, in numbers: `170005`.
+    /// The server version that was last seen, such as `170005`.
     version: Option<u32>,
-    /// At the last inspection; the outer None: not inspected since.
+    /// The slot at the last inspection. The outer value is None if there was no inspection since it was taken.
     seen_slot: Option<Option<SlotFacts>>,
     /// The relay that held the slot at the last attempt.
     seen_leader: Option<LeaderStatus>,
     telemetry: Arc<Telemetry>,
-    /// End once this is confirmed.
+    /// The run ends when this position is confirmed.
     until: Option<Lsn>,
-    /// Read nothing that committed there or later.
+    /// Transactions that committed at or after this position are not read.
     ends_before: Option<Lsn>,
     /// Set if this is the first run of the slot.
     topic_gate: Option<TopicGate>,
@@ -95,9 +93,9 @@ pub struct SessionStarter {
     reservation: Option<ControlConnection>,
 }
 
-/// What is logged only once.
+/// A warning that is logged only once per process.
 #[derive(PartialEq, Eq, Hash)]
-enum Warning {
+enum StartWarning {
     NoCheckpoint,
     NoParking,
     RowFilter,
@@ -106,12 +104,12 @@ enum Warning {
     Columns(u32),
 }
 
-/// An inspection that found nothing against streaming.
+/// The result of an inspection that found no obstacle to streaming.
 struct StartPlan {
     inspection: Inspection,
     verdict: ResumeVerdict,
     from: Lsn,
-    /// At least one; the checkpoint is of the first.
+    /// The outbox tables. There is at least one, and the checkpoint refers to the first.
     tables: Vec<TableFacts>,
     /// New shards have taken over: the slot ends here.
     closes_at: Option<Lsn>,
@@ -163,12 +161,12 @@ impl SessionStarter {
         self.seen_leader.take()
     }
 
-    /// Of the server as last seen: `17.5`; empty where none was.
+    /// Returns the server version that was last seen, such as `17.5`, or an empty string.
     pub fn server_version(&self) -> String {
         self.version.map(|version| format!("{}.{}", version / 10_000, version % 10_000)).unwrap_or_default()
     }
 
-    /// Takes over what a session has left.
+    /// Stores the result of a session for the next one.
     pub fn keep(&mut self, mut left: SessionResult) {
         self.reservation = left.reservation.take();
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
@@ -198,8 +196,8 @@ impl SessionStarter {
             }
             return Err(held(&postgres.slot, &holder));
         }
-        // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation only
-        // avoids a needless takeover, so a role that may not read pg_locks continues.
+        // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation
+        // only avoids a needless takeover, so a role that may not read pg_locks continues.
         if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
             return Err(held(&postgres.slot, "a relay that is reconnecting"));
         }
@@ -224,8 +222,8 @@ impl SessionStarter {
         let judged = inspection.identity;
         if (streamed.system_identifier, Some(streamed.timeline)) != (judged.system_identifier, judged.timeline) {
             let reason = format!("two connections to {} reached two servers", self.connector.describe());
-            let remedy = "after a failover walpost retries automatically; otherwise list only hosts of one cluster, with \
-                          target_session_attrs=read-write";
+            let remedy = "after a failover walpost retries automatically; otherwise list only hosts of one cluster, \
+                          with target_session_attrs=read-write";
             return Err(transient(ErrorKind::Other, reason, remedy));
         }
         let stream = match replication.start_replication(&postgres.slot, &postgres.publication, from).await {
@@ -255,8 +253,8 @@ impl SessionStarter {
         self.version = Some(client.server_version());
         if catalog::identity(client).await?.timeline.is_none() {
             let reason = format!("{} is a standby in recovery", self.connector.describe());
-            let remedy = "connect to the primary: list all hosts with target_session_attrs=read-write; after a failover walpost \
-                          retries automatically";
+            let remedy = "connect to the primary: list all hosts with target_session_attrs=read-write; after a \
+                          failover walpost retries automatically";
             return Err(transient(ErrorKind::ReadOnly, reason, remedy));
         }
         if let Some(prepare) = &self.prepare {
@@ -285,29 +283,33 @@ impl SessionStarter {
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()
         {
-            // Undoing the change brings no row back. If this fails, the state is reported all the same. A relay that holds the slot
-            // checks for itself: it may be this one that is set up for another publication.
+            // Undoing the change does not restore omitted rows, so it is recorded. The state is reported even if that
+            // fails. If another relay holds the slot, it checks for itself, because this relay may be the misconfigured
+            // one.
             let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint).await;
         }
         let from = start_position(&verdict)?;
-        // After the verdict: a table or publication that was fine when the epoch began has cost rows since.
+        // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
+        // be omitted.
         let tables = inspection.all_tables(client, config).await?.map_err(StartBlocked::Misconfigured)?;
         self.warn_about_tables(&tables, inspection.publication.as_ref());
         if let Some(filter) = inspection.publication.as_ref().and_then(PublicationFacts::row_filter)
             && config.route.row_filter.is_empty()
             && !division.is_divided()
             && reopened(filter) == filter
-            && self.warned.insert(Warning::RowFilter)
+            && self.warned.insert(StartWarning::RowFilter)
         {
             tracing::warn!(
-                "the publication {} leaves out every row for which {filter} is not true: those rows are never published",
+                "the publication {} leaves out every row for which {filter} is not true: those rows are never \
+                 published",
                 config.postgres.publication
             );
         }
         Ok(StartPlan { inspection, verdict, from, tables, closes_at })
     }
 
-    /// Makes the checkpoint show that the slot is older than its publication, if it is. What the catalogs do not reveal, the stream will.
+    /// Records in the checkpoint that the slot is older than its publication, if the catalogs or the stream have shown
+    /// that.
     async fn complete_checkpoint(
         &mut self,
         client: &SqlSession,
@@ -323,7 +325,7 @@ impl SessionStarter {
                     checkpoint.fingerprint = fingerprint::lacking(&checkpoint.fingerprint, NewerThanSlot::Publication);
                 }
             }
-            (Some(error), _) if self.warned.insert(Warning::NoCheckpoint) => {
+            (Some(error), _) if self.warned.insert(StartWarning::NoCheckpoint) => {
                 // Streaming leaves an existing checkpoint behind, which later looks like a gap.
                 let remedy = match error {
                     QueryError::NotPermitted { .. } => {
@@ -332,78 +334,21 @@ impl SessionStarter {
                     _ => "`walpost setup` creates it",
                 };
                 tracing::warn!(
-                    "there is no checkpoint ({}): gap detection is off, and a slot that is moved or recreated goes unnoticed; \
-                     {remedy}",
+                    "there is no checkpoint ({}): gap detection is off, and a slot that is moved or recreated goes \
+                     unnoticed; {remedy}",
                     error.text()
                 );
                 // There is nowhere to store a decision either, so the relay continues.
                 if publication_age::implied_checkpoint(client, &self.config, inspection, false).await?.is_some() {
                     tracing::warn!(
-                        "the slot {slot:?} may be older than its publication, or than the outbox's entry in it: rows that committed before \
-                         that are not sent; `walpost setup` says how many"
+                        "the slot {slot:?} may be older than its publication, or than the outbox's entry in it: rows \
+                         that committed before that are not sent; `walpost setup` says how many"
                     );
                 }
             }
             (Some(_), _) => {}
         }
         Ok(())
-    }
-
-    /// Continues the epoch or begins a new one. Returns it, and the confirmed position.
-    async fn enter_epoch(
-        &mut self,
-        control: &SqlSession,
-        plan: &StartPlan,
-        kafka_cluster_id: Option<&str>,
-    ) -> Result<(i64, Lsn), QueryError> {
-        let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
-        let (slot, record, kept) = (&self.config.postgres.slot, checkpoint.as_ref(), checkpoint_error.is_none());
-        let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
-        let same_history = matches!(plan.verdict, ResumeVerdict::Resume { .. });
-        let (epoch, confirmed) = match (checkpoint, same_history) {
-            (Some(checkpoint), true) => {
-                if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
-                    checkpoint::set_kafka_cluster(control, slot, id).await?;
-                }
-                let epoch = epoch::resume(control, checkpoint, self.resume_state.holder()).await?;
-                (epoch, self.resume_state.confirmed(checkpoint.confirmed_lsn))
-            }
-            (None, true) => {
-                let confirmed = self.resume_state.memory().map_or(slot_at, |memory| memory.confirmed);
-                (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
-            }
-            (_, false) if kept => {
-                let (relay, table_oid) = (&self.config.name, plan.tables[0].oid);
-                let (state, replaces) = (CheckpointState::Streaming, ReplacedCheckpoint::seen(record));
-                let new =
-                    NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
-                let begun = checkpoint::begin(control, new).await?;
-                (begun.epoch, begun.confirmed_lsn)
-            }
-            (_, false) => (unix_seconds().max(self.resume_state.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
-        };
-        match &plan.verdict {
-            ResumeVerdict::NewEpoch { why } => {
-                tracing::warn!(epoch, from = %slot_at, "a new epoch begins, and some rows may come again: {why}");
-            }
-            ResumeVerdict::FirstUse { streams_from } => tracing::info!(
-                epoch,
-                from = %streams_from,
-                "the slot {slot:?} is used for the first time: it streams what committed after {streams_from}; rows that were \
-                 in the table before are not published"
-            ),
-            _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
-        }
-        self.resume_state.begin(&AcquiredSlot {
-            identity,
-            record,
-            kept,
-            same_history,
-            epoch,
-            confirmed,
-            now: Instant::now(),
-        });
-        Ok((epoch, confirmed))
     }
 
     async fn begin(
@@ -416,13 +361,14 @@ impl SessionStarter {
     ) -> Result<SessionStart, StartBlocked> {
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let Inspection { version, identity, fingerprint, checkpoint_error, schema_version, .. } = plan.inspection;
-        let (slot, publication) = (self.config.postgres.slot.clone(), self.config.postgres.publication.clone());
+        let slot = self.config.postgres.slot.clone();
+        let publication = self.config.postgres.publication.clone();
         let TableFacts { oid, schema, name: table, .. } = plan.tables[0].clone();
         let tables = KnownTables::of(&self.config, &plan.tables);
         let (checkpointing, parking) = if checkpoint_error.is_none() {
             let holder = self.resume_state.holder().to_owned();
             let recorder = CheckpointWriter::new(version, &publication, (&schema, &table), &slot, epoch, &holder);
-            // Also so that this commit flushes every one before it, of sessions that do not wait for theirs.
+            // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
             checkpoint::make_durable(&control).await?;
             if !recorder.sign_on(&control, Some(&fingerprint)).await? {
                 return Err(transient(ErrorKind::SlotInUse, "the checkpoint was changed during the takeover", RETRIES));
@@ -479,17 +425,13 @@ impl SessionStarter {
     }
 }
 
-/// Host, process and start: no two holders have the same.
+/// Returns a unique name for this process, from its host, process id and start time.
 fn holder() -> String {
     let mut name = [0_u8; 256];
-    // SAFETY: the call writes at most the given length, which leaves the last byte zero. If it fails, the name is empty.
+    // SAFETY: the call writes at most the given length, which leaves the last byte zero. If it fails, the name is
+    // empty.
     unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) };
     let host = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
     let started = UNIX_EPOCH.elapsed().unwrap_or_default();
     format!("{host} pid {} {}", std::process::id(), started.as_nanos())
-}
-
-fn unix_seconds() -> i64 {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }

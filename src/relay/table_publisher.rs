@@ -1,4 +1,5 @@
-//! Feeds rows of a table to the same publisher as the stream uses, for `recover`, `backfill` and `replay`, and counts them.
+//! Feeds rows of a table to the same publisher as the stream uses, for `recover`, `backfill` and `replay`, and counts
+//! them.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -34,7 +35,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// This many topics are counted by name.
 const TOPICS_MAX: usize = 1_000;
 
-/// Why not all rows were published. Those that were stay in Kafka, and repeat in the next attempt.
+/// The reason why not all rows were published. The published rows stay in Kafka, and the next attempt duplicates them.
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
     #[error("the table could not be read")]
@@ -48,20 +49,20 @@ pub enum PublishError {
     Sink(String),
 }
 
-/// What became of the rows that were read.
+/// Counts the outcomes of the rows that were read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RowCounts {
-    /// Became records, which Kafka has once publishing is complete.
+    /// The rows that were converted to records. Kafka has them once publishing is complete.
     pub rows: u64,
-    /// Left out by the settings.
+    /// The rows that the settings skip.
     pub skipped: u64,
-    /// Left out because [`TablePublisher::to`] is their own topic.
+    /// The rows that were skipped because [`TablePublisher::to`] is their own topic.
     pub in_own_topic: u64,
-    /// Already in `walpost.parked_messages`.
+    /// The rows that were already in `walpost.parked_messages`.
     pub parked: u64,
-    /// Added there behind a parked message of their topic and key.
+    /// The rows that were parked behind a message with their topic and key.
     pub waiting: u64,
-    /// Newly parked, or sent to the dead-letter topic.
+    /// The rows that were newly parked or sent to the dead-letter topic.
     pub set_aside: u64,
     /// Of `rows`, those that a polling relay has marked as published.
     pub marked: u64,
@@ -146,7 +147,7 @@ enum PreparedRow {
     LeftOut,
 }
 
-/// One run over any number of tables. After an error or a cancellation it cannot be used again.
+/// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
 pub struct TablePublisher<'a> {
     origin: Origin,
     /// Every record goes to this topic instead of its own.
@@ -163,22 +164,21 @@ pub struct TablePublisher<'a> {
 
 impl<'a> TablePublisher<'a> {
     pub fn new(origin: Origin) -> TablePublisher<'a> {
-        let (parking, parked_ids, next_row, tally) = Default::default();
         TablePublisher {
             origin,
             to: None,
             topic_gate: None,
             store: None,
             receipts: None,
-            parking,
-            parked_ids,
-            next_row,
-            tally,
+            parking: Parking::default(),
+            parked_ids: ParkedIds::default(),
+            next_row: StreamPosition::default(),
+            tally: RowCounts::default(),
         }
     }
 
-    /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With `settings`, rows
-    /// that were parked as columns first move to the queues that these settings give them.
+    /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With
+    /// `settings`, rows that were parked as columns first move to the queues that these settings give them.
     pub async fn load_parked(
         &mut self,
         client: &'a Client,
@@ -202,7 +202,10 @@ impl<'a> TablePublisher<'a> {
             Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(
                 "the role may not use walpost.parked_messages (walpost setup --grants), so nothing can be parked"
             ),
-            queues => (self.parking, self.store) = (Parking::new(Some(queues?)), Some((client, store))),
+            queues => {
+                self.parking = Parking::new(Some(queues?));
+                self.store = Some((client, store));
+            }
         }
         Ok(())
     }
@@ -214,18 +217,19 @@ impl<'a> TablePublisher<'a> {
         config: &Config,
         policies: Vec<Arc<ReceiptPolicy>>,
     ) -> Result<(), QueryError> {
-        let (outbox, access) = (config.postgres.outbox().to_owned(), receipts::create_if_missing(client).await?);
+        let outbox = config.postgres.outbox().to_owned();
+        let access = receipts::create_if_missing(client).await?;
         self.receipts = Some((client, ReceiptStore { outbox, access, queue: ReceiptQueue::default() }, policies));
         Ok(())
     }
 
-    /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and before all
-    /// that it will send.
+    /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and
+    /// before all that it will send.
     pub fn park_before(&mut self, lsn: Lsn) {
         self.next_row.commit_lsn = Lsn(lsn.0.saturating_sub(1));
     }
 
-    /// A dry run over the rows that `reader` has open.
+    /// Counts the rows that `reader` has open, without publishing them.
     pub async fn count(&mut self, source: &mut TableSource<'_>, reader: &mut TableReader) -> Result<(), ConnectError> {
         let mut tally = self.take_tally(source);
         let queues = &self.parking.queues;
@@ -258,42 +262,46 @@ impl<'a> TablePublisher<'a> {
         reader: &mut TableReader,
         sink: &mut KafkaSink,
     ) -> Result<(), PublishError> {
-        let (mut tally, parking) = (self.take_tally(source), take(&mut self.parking));
-        let (TableSource { config, router, layout, .. }, rows) = (source, RowSource::Table(self.origin));
-        let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID);
-        publisher.topic_gate = self.topic_gate.clone();
+        let mut tally = self.take_tally(source);
+        let parking = take(&mut self.parking);
+        let TableSource { config, router, layout, .. } = source;
+        let rows = RowSource::Table(self.origin);
+        let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID)
+            .with_topic_gate(self.topic_gate.clone());
         let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
-            (publisher.receipts, queue) = (ReceiptIssuer::new(config, store, policies.clone()), store.queue.clone());
+            publisher = publisher.with_receipts(ReceiptIssuer::new(config, store, policies.clone()));
+            queue = store.queue.clone();
         }
         // All rows count as one transaction that never ends.
-        publisher.tracker.begin(self.next_row.commit_lsn, SystemTime::now());
+        publisher.begin(self.next_row.commit_lsn, SystemTime::now());
         let mut progress = interval_at(Instant::now() + PROGRESS_EVERY, PROGRESS_EVERY);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = Instant::now();
             publisher.turn(now);
-            if let Some(cause) = publisher.stopped {
-                return Err(PublishError::Stopped(cause));
+            if let Some(cause) = publisher.stopped() {
+                return Err(PublishError::Stopped(cause.clone()));
             }
-            if let Some(reason) = publisher.sink.fault() {
+            if let Some(reason) = publisher.sink().fault() {
                 return Err(PublishError::Sink(reason.to_owned()));
             }
             // Parked rows are written as late as possible, for large batches.
-            let done = reader.is_at_end() && publisher.tracker.in_flight().0 == publisher.parking.uncommitted();
+            let done = reader.is_at_end() && publisher.waiting_for_kafka() == 0;
             if let Some((client, store)) = self.store.as_ref().filter(|_| done || !publisher.window_has_room()) {
                 while let Some(batch) = publisher.next_parked_batch() {
                     let (added, flushed) = store.park(client, &batch).await?;
                     publisher.on_parked(added, flushed);
                 }
             }
-            if reader.is_at_end() && publisher.tracker.in_flight().0 == 0 {
+            if reader.is_at_end() && publisher.tracker().in_flight().0 == 0 {
                 self.write_receipts().await?;
-                self.parking = publisher.parking;
+                self.parking = publisher.into_parking();
                 self.tally = tally;
                 return Ok(());
             }
-            let (open, next_turn) = (publisher.can_send(), publisher.next_turn(now));
+            let open = publisher.can_send();
+            let next_turn = publisher.next_turn(now);
             if open && reader.needs_fetch() {
                 reader.fetch().await.map_err(Box::new)?;
             }
@@ -302,7 +310,7 @@ impl<'a> TablePublisher<'a> {
                 _ = progress.tick() => log_progress(&publisher),
                 () = queue.filled() => self.write_receipts().await?,
                 // Deliveries make room, so they come before new rows.
-                () = publisher.sink.woken() => {}
+                () = publisher.sink_mut().woken() => {}
                 row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(Box::new)? {
                     self.on_row(&row, layout, &mut publisher, now);
                 },
@@ -319,7 +327,8 @@ impl<'a> TablePublisher<'a> {
     fn take_tally(&mut self, source: &mut TableSource<'_>) -> RowCounts {
         if take(&mut source.is_new) {
             // Ids of different tables form no range.
-            (self.tally.first_id, self.tally.last_id) = (None, None);
+            self.tally.first_id = None;
+            self.tally.last_id = None;
         }
         take(&mut self.tally)
     }
@@ -331,13 +340,14 @@ impl<'a> TablePublisher<'a> {
         publisher: &mut Publisher<&mut RowCounts>,
         now: Instant,
     ) {
-        if publisher.tracker.in_flight().0 == publisher.parking.uncommitted() {
-            publisher.last_delivery = now;
+        if publisher.waiting_for_kafka() == 0 {
+            publisher.reset_stall_timer(now);
         }
         let position = self.next_row;
         // Rows with equal ordinals keep the order in which they are inserted.
         self.next_row.ordinal = (position.ordinal + 1).min(u32::MAX - 1);
-        match self.prepare(read, layout, publisher.router, &publisher.parking.queues, publisher.observer) {
+        let (router, queues, counts) = publisher.routing();
+        match self.prepare(read, layout, router, queues, counts) {
             PreparedRow::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
             PreparedRow::WaitsWithTable { message_id } => {
                 publisher.park_with_table(&read.row, position, Some(&message_id), ParkedState::Waiting)
@@ -412,13 +422,14 @@ impl<'a> TablePublisher<'a> {
 }
 
 fn log_progress(publisher: &Publisher<&mut RowCounts>) {
-    let confirmed = publisher.observer.delivered;
-    let in_flight = publisher.tracker.in_flight().0 - publisher.parking.uncommitted();
-    let (rows, seconds) = (counted(confirmed, "row"), STALLED_AFTER.as_secs());
-    if in_flight == 0 || publisher.last_delivery.elapsed() < STALLED_AFTER {
+    let confirmed = publisher.observer().delivered;
+    let in_flight = publisher.waiting_for_kafka();
+    let rows = counted(confirmed, "row");
+    let seconds = STALLED_AFTER.as_secs();
+    if in_flight == 0 || publisher.last_delivery().elapsed() < STALLED_AFTER {
         return tracing::info!(confirmed, in_flight, "published so far: {rows}");
     }
-    let why = match (publisher.sink.waiting(), publisher.sink.connection().1) {
+    let why = match (publisher.sink().waiting(), publisher.sink().connection().1) {
         (Some(WaitReason::Topic(blocked)), _) => blocked.diagnosis().to_string(),
         (Some(WaitReason::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
         (None, Some(error)) => format!("last connection error: {error}"),

@@ -77,9 +77,9 @@ pub async fn happen(world: Shared) {
         };
         match fault {
             Fault::RestartPostgres => restart(&world).await,
-            Fault::KillPostgres => kill(&world, Loss::None).await,
-            Fault::FailOver => kill(&world, Loss::WithTimeline).await,
-            Fault::LoseLog => kill(&world, Loss::Silent).await,
+            Fault::KillPostgres => kill(&world, WalLoss::None).await,
+            Fault::FailOver => kill(&world, WalLoss::WithTimeline).await,
+            Fault::LoseLog => kill(&world, WalLoss::Silent).await,
             Fault::FreezeRelay => freeze(&world).await,
             _ => world.lock().go_wrong(fault),
         }
@@ -90,7 +90,7 @@ pub async fn happen(world: Shared) {
 
 /// What of the log is lost when the server goes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Loss {
+enum WalLoss {
     None,
     WithTimeline,
     Silent,
@@ -123,18 +123,18 @@ async fn restart(world: &Shared) {
     come_back(world, pause).await;
 }
 
-async fn kill(world: &Shared, loss: Loss) {
+async fn kill(world: &Shared, loss: WalLoss) {
     world.lock().note(|| "Postgres: dies".to_owned());
     world.server.send_replace(Server::Down);
     let pause = {
         let mut state = world.lock();
         state.postgres.holder = None;
         state.slot_goes_back();
-        if loss != Loss::None {
+        if loss != WalLoss::None {
             let lost = state.rng.within(0..=3_000);
             let end = walpost::units::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
-            state.lose_log(end, loss == Loss::WithTimeline);
-            if loss == Loss::Silent {
+            state.lose_log(end, loss == WalLoss::WithTimeline);
+            if loss == WalLoss::Silent {
                 let alive = (0..state.relays.len()).filter(|number| state.relays[*number].alive);
                 state.postgres.unaware = alive.map(|number| number as u32).collect();
             }
@@ -221,15 +221,17 @@ impl State {
         match fault {
             Fault::CutStream | Fault::HangStream => {
                 let Some(relay) = self.any_relay() else { return };
-                let Some(reins) = self.relays[relay].reins.clone() else { return };
-                if fault == Fault::CutStream { reins.cut.notify_one() } else { reins.hang.notify_one() }
+                let Some(walsender) = self.relays[relay].walsender.clone() else { return };
+                if fault == Fault::CutStream { walsender.cut.notify_one() } else { walsender.hang.notify_one() }
             }
             Fault::MoveSlot => {
                 // Whoever uses a slot for the first time takes it as it is.
                 if self.postgres.holder.is_none() && self.postgres.record.is_some() {
                     let to = self.log.end;
                     self.note(|| format!("somebody moves the slot to {to}"));
-                    (self.postgres.confirmed, self.postgres.on_disk, self.postgres.moved) = (to, to, true);
+                    self.postgres.confirmed = to;
+                    self.postgres.on_disk = to;
+                    self.postgres.moved = true;
                 }
             }
             Fault::ChangePublication => {

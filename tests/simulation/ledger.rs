@@ -1,5 +1,5 @@
-//! What has become of each row, and whether that is what is promised: nothing lost, nothing invented, first arrivals of a
-//! key in commit order, no repeat without one of the known causes.
+//! What has become of each row, and whether that is what is promised: nothing lost, nothing invented, first arrivals of
+//! a key in commit order, no repeat without one of the known causes.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub struct RecordAuthor {
 }
 
 #[derive(Debug)]
-struct Stored {
+struct StoredCopy {
     by: RecordAuthor,
     /// Its process was told that it is stored, and knows.
     told: bool,
@@ -28,7 +28,7 @@ struct Stored {
 
 #[derive(Debug, Default)]
 struct RowHistory {
-    stored: Vec<Stored>,
+    stored: Vec<StoredCopy>,
     /// The broker has refused it for its own sake.
     refused: bool,
     /// It is among the dead letters.
@@ -39,7 +39,7 @@ struct RowHistory {
     closed_in: Option<u64>,
 }
 
-/// See the module.
+/// Records the history of each row, and checks it against the guarantees.
 pub struct Ledger {
     histories: Vec<RowHistory>,
     /// Transactions before this one need not be looked at again.
@@ -95,8 +95,8 @@ impl Ledger {
         self.history(row).discarded = true;
     }
 
-    /// The row is in Kafka's log once more. `excused`: by a request that nobody waits for any more and that cannot be called
-    /// back, or from the table, where it may be still when it is published.
+    /// The row is in Kafka's log once more. `excused`: by a request that nobody waits for any more and that cannot be
+    /// called back, or from the table, where it may be still when it is published.
     pub fn stored(&mut self, log: &mut Log, row: RowId, by: RecordAuthor, excused: bool) -> Result<(), String> {
         let Row { kind, lost_in, .. } = log.rows[row];
         if kind != Kind::Plain {
@@ -107,7 +107,7 @@ impl Ledger {
         }
         let history = self.history(row);
         let first = history.stored.is_empty();
-        let same = |stored: &&Stored| stored.by.epoch == by.epoch && stored.by.streamed && !excused;
+        let same = |stored: &&StoredCopy| stored.by.epoch == by.epoch && stored.by.streamed && !excused;
         if let Some(before) =
             history.stored.iter().filter(same).find(|stored| stored.told && stored.by.process == by.process)
         {
@@ -116,7 +116,7 @@ impl Ledger {
         if history.closed_in == Some(by.epoch) && !excused {
             return Err(format!("row {row} is repeated although a relay ended in order after it: {by:?}"));
         }
-        history.stored.push(Stored { by, told: false });
+        history.stored.push(StoredCopy { by, told: false });
         if !first {
             self.repeats += 1;
         }
@@ -125,7 +125,8 @@ impl Ledger {
 
     /// Every earlier row of its key must have arrived, or never will.
     fn arrive(&mut self, log: &mut Log, row: RowId) -> Result<(), String> {
-        let (topic, key) = (log.rows[row].topic, log.rows[row].key as usize);
+        let topic = log.rows[row].topic;
+        let key = log.rows[row].key as usize;
         loop {
             let line = &log.lines[topic][key];
             let Some(earlier) = line.rows.get(line.next).copied().filter(|earlier| *earlier < row) else {

@@ -1,5 +1,5 @@
-//! Postgres' write-ahead log as far as a walsender shows it: transactions with rows of ours, without, and what others write.
-//! And what may be said of it: which row stands where, and which of a key comes before which.
+//! Postgres' write-ahead log as far as a walsender shows it: transactions with rows of ours, without, and what others
+//! write. And what may be said of it: which row stands where, and which of a key comes before which.
 
 use std::ops::Range;
 
@@ -54,19 +54,19 @@ pub struct Transaction {
 
 /// The rows of one topic and key, in commit order.
 #[derive(Debug, Default)]
-pub struct Line {
+pub struct KeyRows {
     pub rows: Vec<RowId>,
     /// All before it have arrived, or never will.
     pub next: usize,
 }
 
-/// See the module.
+/// The simulated WAL, with all committed transactions and their rows.
 pub struct Log {
     pub rows: Vec<Row>,
     /// Those that are sent, in commit order.
     pub transactions: Vec<Transaction>,
     /// By topic, then key.
-    pub lines: Vec<Vec<Line>>,
+    pub lines: Vec<Vec<KeyRows>>,
     /// The end of what is on disk.
     pub end: Lsn,
 }
@@ -76,7 +76,7 @@ pub const BEGINNING: Lsn = Lsn(0x100_0000);
 
 impl Log {
     pub fn new(plan: &Plan) -> Log {
-        let lines = plan.topics.iter().map(|_| (0..plan.keys).map(|_| Line::default()).collect()).collect();
+        let lines = plan.topics.iter().map(|_| (0..plan.keys).map(|_| KeyRows::default()).collect()).collect();
         Log { rows: Vec::new(), transactions: Vec::new(), lines, end: BEGINNING }
     }
 

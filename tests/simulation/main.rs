@@ -1,5 +1,5 @@
-//! The loop in a world of its own: the real session, tracker, router and sink between a scripted Postgres and a scripted
-//! Kafka, in virtual time, with faults that a seed decides.
+//! The loop in a world of its own: the real session, tracker, router and sink between a scripted Postgres and a
+//! scripted Kafka, in virtual time, with faults that a seed decides.
 //!
 //! ```text
 //!  plan       what a seed decides about the world      rng       the only source of randomness
@@ -73,7 +73,8 @@ fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) 
     });
 }
 
-/// Rare histories beyond the usual seeds: the first checkpoint is lost; a message is parked late; a stall ends by read-back.
+/// Rare histories beyond the usual seeds: the first checkpoint is lost; a message is parked late; a stall ends by
+/// read-back.
 #[test]
 fn rare_seeds_keep_the_guarantees() {
     for seed in [43_293, 55_399, 149_851] {
@@ -88,7 +89,8 @@ fn every_seed_keeps_the_guarantees() {
         assert_eq!(run(seed, None, Trace::Print).broken, None);
         return;
     }
-    let (from, count) = (number("WALPOST_SIM_FROM").unwrap_or(0), number("WALPOST_SIM_SEEDS").unwrap_or(SEEDS));
+    let from = number("WALPOST_SIM_FROM").unwrap_or(0);
+    let count = number("WALPOST_SIM_SEEDS").unwrap_or(SEEDS);
     let began = Instant::now();
     let failures = Mutex::new(Vec::new());
     let sum = Mutex::new((0, 0, Duration::ZERO));
@@ -141,7 +143,8 @@ fn each_injected_bug_is_found() {
 #[test]
 fn a_seed_gives_the_same_history_twice() {
     for seed in 0..40 {
-        let (once, again) = (run(seed, None, Trace::Keep(Vec::new())), run(seed, None, Trace::Keep(Vec::new())));
+        let once = run(seed, None, Trace::Keep(Vec::new()));
+        let again = run(seed, None, Trace::Keep(Vec::new()));
         assert!(once.trace.len() > 10, "seed {seed} does something");
         assert_eq!(once.trace, again.trace, "seed {seed}");
     }

@@ -1,5 +1,5 @@
-//! `walpost.parked_messages`, and the person who decides on what is in it. As the statements of sql/ do, but for the system
-//! identifier, which never changes here.
+//! `walpost.parked_messages`, and the person who decides on what is in it. As the statements of sql/ do, but for the
+//! system identifier, which never changes here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -93,7 +93,8 @@ impl ParkedTable {
             let unit = aside.row.as_ref().and_then(|row| reroute::unit(row, config, &mut router, |_| None));
             if let Some(OrderingScope { topic, key }) = unit {
                 let aside = Arc::make_mut(aside);
-                (aside.topic, aside.key) = (Some(topic), Some(key));
+                aside.topic = Some(topic);
+                aside.key = Some(key);
             }
         }
         let mut heads: Vec<(OrderingScope, Option<walpost::store::parked_queues::StreamPosition>)> = Vec::new();
@@ -237,7 +238,8 @@ impl State {
         let mut said = Vec::new();
         for index in 0..self.parked.messages.len() {
             let message = &self.parked.messages[index];
-            let (row, waits) = (message.row(), message.resolution == Decision::Parked);
+            let row = message.row();
+            let waits = message.resolution == Decision::Parked;
             let poison = row.is_some_and(|row| self.log.rows[row].kind != Kind::Plain);
             if !waits || !self.calm && !self.rng.permille(odds) {
                 continue;

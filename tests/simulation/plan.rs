@@ -89,7 +89,7 @@ pub struct FaultRates {
     pub start_fails: u32,
 }
 
-/// See the module.
+/// The workload, the settings and the faults that a seed selects.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// How long there are faults.

@@ -1,5 +1,5 @@
-//! The server's side: the slot, the record in `walpost.checkpoint`, restarts, failovers. What a status frame or a record
-//! says is checked here at once.
+//! The server's side: the slot, the record in `walpost.checkpoint`, restarts, failovers. What a status frame or a
+//! record says is checked here at once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const RECORD_WITHIN: Duration = Duration::from_secs(30);
 /// What a commit of the record adds to the log.
 const RECORD_BYTES: u64 = 200;
 
-/// See the module.
+/// The simulated server, with its slot and the checkpoint table.
 pub struct Postgres {
     pub timeline: u32,
     pub confirmed: Lsn,
@@ -44,8 +44,8 @@ pub struct Postgres {
     pub blocked_until: Instant,
     /// A person has to decide: what a relay must say then.
     pub person: Option<status::State>,
-    /// Nothing is written before these relays have had a look at the server: what grows again meanwhile looks to them like
-    /// what was lost.
+    /// Nothing is written before these relays have had a look at the server: what grows again meanwhile looks to them
+    /// like what was lost.
     pub unaware: BTreeSet<u32>,
     /// Somebody has moved the slot.
     pub moved: bool,

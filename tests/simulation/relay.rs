@@ -1,5 +1,5 @@
-//! One process: the real session over the real sink, again and again, with a scripted look at the server between. It may
-//! die at any await point.
+//! One process: the real session over the real sink, again and again, with a scripted look at the server between. It
+//! may die at any await point.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub struct Relay {
     /// Was stopped for a while, and knew nothing of it.
     pub was_frozen: bool,
     /// Of its newest connection.
-    pub reins: Option<Arc<WalsenderHandle>>,
+    pub walsender: Option<Arc<WalsenderHandle>>,
     pub said_goodbye: bool,
     /// It took the slot from a relay that did not sign off, and may neither send nor sign off before this time.
     pub must_wait_until: Option<Instant>,
@@ -125,7 +125,7 @@ pub fn new(world: &Shared, kill_switch: &Arc<KillSwitch>) -> (u32, watch::Receiv
         stop,
         alive: true,
         was_frozen: false,
-        reins: None,
+        walsender: None,
         said_goodbye: false,
         must_wait_until: None,
         session: 0,
@@ -392,7 +392,9 @@ impl Process {
                 (begun.epoch, begun.confirmed_lsn)
             }
         };
-        let (identity, record, now) = (&again.identity, again.record.as_ref(), Instant::now());
+        let identity = &again.identity;
+        let record = again.record.as_ref();
+        let now = Instant::now();
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
         if record
@@ -410,7 +412,9 @@ impl Process {
         let mut state = self.world.lock();
         let session = 1 + state.relays.iter().map(|relay| relay.session).max().unwrap_or(0);
         let relay = &mut state.relays[self.number as usize];
-        (relay.session, relay.streams, relay.window) = (session, true, Window::default());
+        relay.session = session;
+        relay.streams = true;
+        relay.window = Window::default();
         relay.protocol = protocol;
         relay.delivered_at = Instant::now();
         state.postgres.asked_at = None;

@@ -135,7 +135,8 @@ async fn seat(world: Shared) {
             let mut state = world.lock();
             state.note(|| format!("relay {number}: is gone: {ended:?}"));
             let relay = &mut state.relays[number as usize];
-            (relay.alive, relay.streams) = (false, false);
+            relay.alive = false;
+            relay.streams = false;
             if ended.is_none() {
                 state.note(|| format!("relay {number}: was killed"));
             }
@@ -155,7 +156,8 @@ async fn calm_down(world: &Shared) {
         state.calm = true;
         state.postgres.blocked_until = now;
         for broker in &mut state.kafka.brokers {
-            (broker.up, broker.frozen_until) = (true, now);
+            broker.up = true;
+            broker.frozen_until = now;
         }
         for topic in &mut state.kafka.topics {
             topic.authorised = true;
@@ -303,7 +305,8 @@ impl State {
     }
 
     fn missing(&mut self) -> String {
-        let (confirmed, end) = (self.postgres.confirmed, self.log.end);
+        let confirmed = self.postgres.confirmed;
+        let end = self.log.end;
         let row = self.ledger.missing(&self.log);
         format!("confirmed {confirmed} of {end}, the first row that is missing: {row:?}")
     }

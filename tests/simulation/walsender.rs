@@ -1,5 +1,5 @@
-//! The other end of the replication connection: sends what comes from the asked position on, takes status frames, and goes
-//! when it is told to or cut.
+//! The other end of the replication connection: sends what comes from the asked position on, takes status frames, and
+//! goes when it is told to or cut.
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
@@ -49,9 +49,9 @@ pub fn start(world: &Shared, relay: u32, from: Lsn, streams: bool) -> DuplexStre
     let connection = state.postgres.connections;
     state.postgres.connections += 1;
     state.postgres.holder = Some(connection);
-    let reins = Arc::new(WalsenderHandle::default());
+    let handle = Arc::new(WalsenderHandle::default());
     let held = &mut state.relays[relay as usize];
-    held.reins = Some(reins.clone());
+    held.walsender = Some(handle.clone());
     held.said_goodbye = false;
     held.cannot_confirm = None;
     // So many bytes pass, if that is how this connection ends.
@@ -60,12 +60,12 @@ pub fn start(world: &Shared, relay: u32, from: Lsn, streams: bool) -> DuplexStre
     let streamer = state.streaming.as_ref().filter(|_| streams).map(|plan| Streamer::new(plan, relay, connection));
     drop(state);
     let sender =
-        Sender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new(), streamer };
-    tokio::spawn(sender.run(theirs, begin, reins));
+        Walsender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new(), streamer };
+    tokio::spawn(sender.run(theirs, begin, handle));
     ours
 }
 
-struct Sender {
+struct Walsender {
     world: Shared,
     relay: u32,
     connection: u64,
@@ -86,16 +86,17 @@ enum ConnectionEnd {
     Hung,
 }
 
-impl Sender {
-    async fn run(mut self, socket: DuplexStream, begin: Lsn, reins: Arc<WalsenderHandle>) {
+impl Walsender {
+    async fn run(mut self, socket: DuplexStream, begin: Lsn, handle: Arc<WalsenderHandle>) {
         let (mut reading, mut writing) = split(socket);
-        let (world, relay) = (self.world.clone(), self.relay);
+        let world = self.world.clone();
+        let relay = self.relay;
         let mut server = world.server.subscribe();
         let reply = std::mem::take(&mut self.reply);
         let over = tokio::select! {
             biased;
-            () = reins.cut.notified() => ConnectionEnd::Gone,
-            () = reins.hang.notified() => ConnectionEnd::Hung,
+            () = handle.cut.notified() => ConnectionEnd::Gone,
+            () = handle.hang.notified() => ConnectionEnd::Hung,
             _ = server.wait_for(|server| *server == Server::Down) => ConnectionEnd::Gone,
             over = take_status(&world, relay, &mut reading, &reply) => over,
             () = self.send(&mut writing, begin, &reply) => ConnectionEnd::Gone,
@@ -264,7 +265,8 @@ async fn take_status(world: &Shared, relay: u32, socket: &mut ReadHalf<DuplexStr
             match message.tag {
                 b'd' if body.len() == 34 => {
                     body.advance(1);
-                    let (write, flush) = (Lsn(body.get_u64()), Lsn(body.get_u64()));
+                    let write = Lsn(body.get_u64());
+                    let flush = Lsn(body.get_u64());
                     let mut state = world.lock();
                     if heard_at.elapsed() > STATUS_WITHIN && !state.relays[relay as usize].was_frozen {
                         state.violated(format!("relay {relay} said nothing for {:?}", heard_at.elapsed()));

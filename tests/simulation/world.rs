@@ -1,5 +1,5 @@
-//! Everything there is in a run beside the relays themselves, behind one lock that is never held across an await; and the
-//! finding of a broken promise.
+//! Everything there is in a run beside the relays themselves, behind one lock that is never held across an await; and
+//! the finding of a broken promise.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::relay::Relay;
 use crate::rng::Rng;
 use crate::streaming::StreamingPlan;
 
-/// See the module.
+/// The simulated servers and the signals between them, which all tasks of a run share.
 pub struct World {
     state: Mutex<State>,
     /// The log has grown, or a walsender has something else to do.
@@ -73,7 +73,8 @@ pub struct State {
 
 impl World {
     pub fn new(seed: u64, trace: Trace) -> Shared {
-        let (mut rng, mut topic_dice) = (Rng::of(seed), Rng::of(!seed));
+        let mut rng = Rng::of(seed);
+        let mut topic_dice = Rng::of(!seed);
         let plan = Plan::of(&mut rng);
         let now = Instant::now();
         let state = State {

@@ -1,5 +1,5 @@
-//! What was committed against what is in Kafka, read by the kit alone; and, where that does not agree, the history of the
-//! keys concerned, for whoever has to find out why.
+//! What was committed against what is in Kafka, read by the kit alone; and, where that does not agree, the history of
+//! the keys concerned, for whoever has to find out why.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Write as _;
@@ -48,7 +48,8 @@ impl Audit {
 /// Writes every fault, and for some of their keys all that was committed and all that arrived.
 pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) {
     let by_id: HashMap<&str, &ExpectedRecord> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
-    let (mut text, mut keys) = (String::new(), BTreeSet::new());
+    let mut text = String::new();
+    let mut keys = BTreeSet::new();
     for (name, list) in audit.faults() {
         let _ = writeln!(text, "{name}: {}", list.len());
         for entry in list {
@@ -83,7 +84,9 @@ pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str]
             let id = seen.header("id").unwrap_or_default();
             let sequence = by_id.get(id.as_str()).map_or(0, |row| row.sequence);
             let token = seen.header("token").unwrap_or_default();
-            let (partition, offset, at) = (seen.partition, seen.offset, seen.timestamp);
+            let partition = seen.partition;
+            let offset = seen.offset;
+            let at = seen.timestamp;
             let _ = writeln!(text, "  {sequence} {id} at {partition}@{offset}, {at} ms, token {token}");
         }
     }

@@ -260,7 +260,9 @@ impl Cluster {
     /// Sets or, with None, restores the topics' limit, on a thread of its own: the controller may be away.
     pub fn alter_topics(&mut self, limit: Option<u64>) {
         assert!(self.altering.is_none(), "one at a time");
-        let (client, topics, limit) = (self.kafka.client_config(), self.topics.clone(), limit.map(|it| it.to_string()));
+        let client = self.kafka.client_config();
+        let topics = self.topics.clone();
+        let limit = limit.map(|it| it.to_string());
         self.altering = Some(thread::spawn(move || {
             let configs: Vec<_> = limit.as_deref().map(|limit| ("max.message.bytes", limit)).into_iter().collect();
             for topic in &topics {
@@ -349,7 +351,8 @@ impl Cluster {
     /// Before the load: what stood still until then does not count.
     pub fn begin_measuring(&mut self) {
         let now = Instant::now();
-        (self.progress.moved_at, self.progress.standstill) = (now, (Duration::ZERO, now));
+        self.progress.moved_at = now;
+        self.progress.standstill = (Duration::ZERO, now);
     }
 }
 

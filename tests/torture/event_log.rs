@@ -45,6 +45,7 @@ impl EventLog {
 /// UTC, to the millisecond.
 fn clock() -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (seconds, millis) = (now.as_secs() % 86_400, now.subsec_millis());
+    let seconds = now.as_secs() % 86_400;
+    let millis = now.subsec_millis();
     format!("{:02}:{:02}:{:02}.{millis:03}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }

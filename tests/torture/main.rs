@@ -102,7 +102,8 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     let tortured = began.elapsed();
     cluster.event_log.note("no more faults: all components are restored");
     lanes.give_up_waiting();
-    let (restoring, idle) = (Instant::now(), IdleTimer::start());
+    let restoring = Instant::now();
+    let idle = IdleTimer::start();
     while !lanes.is_quiet() {
         assert!(idle.elapsed() < RESTORE_WITHIN, "the components were not restored within {RESTORE_WITHIN:?}");
         turn(&mut cluster, &mut lanes);
@@ -119,7 +120,8 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     if !audit.is_good() {
         audit::write_evidence(&folder().join("evidence.txt"), &audit, &cluster.kafka, &topics, &expected);
     }
-    let (progress, findings) = (&cluster.progress, &cluster.event_log.findings);
+    let progress = &cluster.progress;
+    let findings = &cluster.event_log.findings;
     let run = report::RunSummary {
         seed,
         mix,

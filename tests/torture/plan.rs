@@ -22,7 +22,8 @@ pub enum Fault {
         bytes: u64,
         lasting: Duration,
     },
-    /// Rows for topics that do not exist: the brokers make them when they are asked for, where enough brokers are there.
+    /// Rows for topics that do not exist: the brokers make them when they are asked for, where enough brokers are
+    /// there.
     NewTopics,
 }
 
@@ -164,7 +165,8 @@ impl Plan {
         Plan { random: Random::new(seed), mix, chosen: 0 }
     }
 
-    /// Every few seconds; one in four right behind the one before; now and then a pause in which everything can recover.
+    /// Every few seconds; one in four right behind the one before; now and then a pause in which everything can
+    /// recover.
     fn gap(&mut self) -> Duration {
         self.chosen += 1;
         match self.random.below(4) {
@@ -177,8 +179,8 @@ impl Plan {
         }
     }
 
-    /// Mostly short, sometimes longer than the five seconds that a relay waits when it takes over, sometimes longer than
-    /// any time-out of the servers.
+    /// Mostly short, sometimes longer than the five seconds that a relay waits when it takes over, sometimes longer
+    /// than any time-out of the servers.
     fn lasting(&mut self) -> Duration {
         match self.random.below(20) {
             0..10 => self.between(200, 4_000),

@@ -135,7 +135,8 @@ async fn hosts_are_tried_in_order_and_all_named() {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     // Takes connections and never says a word.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, silent) = (server.port, mute.local_addr().unwrap().port());
+    let port = server.port;
+    let silent = mute.local_addr().unwrap().port();
     let sockets = server.path("sockets");
     let rows = [
         (format!("host={sockets}"), "plain"),
@@ -216,7 +217,9 @@ async fn prepare(server: &Server, publication: &str) -> SqlSession {
 
 /// Reads up to the `count`th Commit; returns the pgoutput messages and the last end position.
 async fn read_commits(stream: &mut Stream, count: usize) -> (Vec<bytes::Bytes>, Lsn) {
-    let (mut messages, mut commits, mut end) = (Vec::new(), 0, Lsn::INVALID);
+    let mut messages = Vec::new();
+    let mut commits = 0;
+    let mut end = Lsn::INVALID;
     let work = async {
         while commits < count {
             match stream.next().unwrap() {

@@ -60,7 +60,8 @@ pub struct Server {
 impl Server {
     pub async fn start(settings: &[&str]) -> Server {
         let bin = PathBuf::from(std::env::var_os("WALPOST_TEST_POSTGRES_BIN").expect(
-            "set WALPOST_TEST_POSTGRES_BIN to the folder of initdb and postgres (14 to 19); this test needs a real server",
+            "set WALPOST_TEST_POSTGRES_BIN to the folder of initdb and postgres (14 to 19); this test needs a real \
+             server",
         ));
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();

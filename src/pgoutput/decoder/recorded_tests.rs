@@ -61,7 +61,8 @@ fn told(messages: &[Vec<u8>]) -> String {
                             let value = String::from_utf8(row.frame[range.clone()].to_vec()).unwrap();
                             match value.char_indices().nth(80) {
                                 Some((cut, _)) => {
-                                    let (shown, bytes) = (&value[..cut], value.len());
+                                    let shown = &value[..cut];
+                                    let bytes = value.len();
                                     write!(text, " {}={shown:?}... {bytes} bytes", column.name).unwrap();
                                 }
                                 None => write!(text, " {}={value:?}", column.name).unwrap(),

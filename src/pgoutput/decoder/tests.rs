@@ -152,7 +152,8 @@ fn a_row_of_another_shape_than_its_relation_is_an_error() {
 #[test]
 fn a_value_that_cannot_be_is_told_by_its_columns_name() {
     let toast = feed(&mut inside(), encode::insert(5, &["1".into(), Cell::UnchangedToast])).unwrap_err();
-    let (table, column) = ("public.outbox".to_owned(), "payload".to_owned());
+    let table = "public.outbox".to_owned();
+    let column = "payload".to_owned();
     assert_eq!(toast, DecodeError::UnchangedToast { table: table.clone(), column: column.clone() });
     let binary = feed(&mut inside(), encode::insert(5, &["1".into(), Cell::Binary(vec![0])])).unwrap_err();
     assert_eq!(binary, DecodeError::BinaryValue { table, column });

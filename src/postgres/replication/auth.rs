@@ -152,7 +152,8 @@ fn parse_request(mut body: bytes::Bytes) -> Result<AuthRequest, ConnectionFailur
         3 => Ok(AuthRequest::Cleartext),
         5 => Ok(AuthRequest::Md5(body.try_get_u32().map_err(short)?.to_be_bytes())),
         10 => {
-            let (mut rest, mut mechanisms) = (&body[..], Vec::new());
+            let mut rest = &body[..];
+            let mut mechanisms = Vec::new();
             while rest.first().is_some_and(|byte| *byte != 0) {
                 mechanisms.push(take_text(&mut rest)?);
             }
@@ -188,7 +189,8 @@ mod tests {
     #[test]
     fn the_strongest_scram_that_both_sides_can_is_chosen() {
         use ChannelBinding::*;
-        let (plain, plus) = (sasl::SCRAM_SHA_256, sasl::SCRAM_SHA_256_PLUS);
+        let plain = sasl::SCRAM_SHA_256;
+        let plus = sasl::SCRAM_SHA_256_PLUS;
         let table: [(&[&str], bool, ChannelBinding, Option<&str>); 11] = [
             (&[plus, plain], true, Prefer, Some(plus)),
             (&[plus, plain], true, Require, Some(plus)),

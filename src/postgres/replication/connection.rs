@@ -1,5 +1,5 @@
-//! A replication connection up to the moment when it streams: startup as a walsender of one database, the few
-//! commands that a walsender knows, and simple queries. The extended query protocol does not exist there.
+//! A replication connection before it starts streaming. It logs in as a walsender of one database, and runs replication
+//! commands and simple queries. A walsender does not support the extended query protocol.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,37 +21,37 @@ use crate::postgres::socket::Socket;
 use crate::postgres::{Connector, after_login, options_lost, version_number};
 use crate::units::Lsn;
 
-/// No answer to a command is larger, and what is no Postgres is not trusted with memory.
+/// The size limit for responses to commands, which protects against a peer that is not Postgres.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// A new piece of memory is begun when less than the second is left of the old one, so that reads never get tiny. Rows point
-/// into it, and it is free when the last of them is gone.
+/// A new buffer is allocated when less than [`ROOM_BYTES_MIN`] is left, so that reads never become tiny. Rows point
+/// into a buffer, which is freed with the last of them.
 const CHUNK_BYTES: usize = 64 * 1024;
 const ROOM_BYTES_MIN: usize = 8 * 1024;
 
 /// IDENTIFY_SYSTEM and START_REPLICATION wait for nothing on the server.
 const COMMAND_WITHIN: Duration = Duration::from_secs(30);
 
-/// What IDENTIFY_SYSTEM tells.
+/// The result of IDENTIFY_SYSTEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemIdentity {
     /// Differs between clusters; survives a failover, not a dump and restore.
     pub system_identifier: String,
     /// Grows by one at each failover.
     pub timeline: u32,
-    /// How far the server's log is flushed.
+    /// The position up to which the server has flushed its WAL.
     pub xlogpos: Lsn,
     pub dbname: String,
 }
 
-/// A walsender that waits for commands.
+/// A connection to a walsender that is ready for commands.
 pub struct Connection {
     wire: MessageSocket,
     identity: ConnectionInfo,
     options: PgoutputOptions,
 }
 
-/// For error texts.
+/// The details of a connection that its error messages name.
 struct ConnectionInfo {
     target: String,
     user: String,
@@ -65,7 +65,7 @@ impl Connection {
         dial::connect(&address, &ReplicationLogin { application_name }).await
     }
 
-    /// Which cluster, which timeline, how far.
+    /// Returns the server's system identifier, timeline and WAL position.
     pub async fn identify_system(&mut self) -> Result<SystemIdentity, ConnectError> {
         const COMMAND: &str = "IDENTIFY_SYSTEM";
         let outcome = tokio::time::timeout(COMMAND_WITHIN, self.wire.query(COMMAND)).await;
@@ -73,8 +73,8 @@ impl Connection {
         outcome.map_err(|failure| self.identity.failed(COMMAND, no_walsender(failure)))
     }
 
-    /// Runs SQL, or a replication command, and returns the rows of all its statements as text. Waits as long as the
-    /// server does. After an error of the server the connection is good for more.
+    /// Runs SQL or a replication command, and returns the rows of all its statements as text. There is no timeout. The
+    /// connection remains usable after an error from the server.
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, ConnectError> {
         self.wire.query(sql).await.map_err(|failure| self.identity.failed(sql, failure))
     }
@@ -89,7 +89,7 @@ impl Connection {
         self.wire.data_row(MESSAGE_BYTES_MAX, "reading the rows of a query").await
     }
 
-    /// The error of something that was done over this connection.
+    /// Builds the error for an operation that failed on this connection.
     pub(crate) fn failed(&self, operation: &str, failure: ConnectionFailure) -> ConnectError {
         self.identity.failed(operation, failure)
     }
@@ -114,7 +114,7 @@ impl Connection {
         self.wire.socket.is_tls
     }
 
-    /// Has the stream tell of logical messages, too.
+    /// Makes the server also send logical decoding messages.
     pub fn ask_for_messages(&mut self, wanted: bool) {
         self.options.messages = wanted;
     }
@@ -124,13 +124,13 @@ impl Connection {
         self.options.streaming = wanted;
     }
 
-    /// Starts streaming. `at` is the last position that we confirmed, or 0/0 for the slot's own: never one ahead of
-    /// that, the server would skip to it.
+    /// Starts streaming. `at` is the last confirmed position, or 0/0 for the slot's own. It must never be ahead of
+    /// that, because the server would skip to it.
     pub async fn start_replication(self, slot: &str, publication: &str, at: Lsn) -> Result<Stream, ConnectError> {
         self.start_replication_of(slot, &[publication], at).await
     }
 
-    /// The same with several publications, of which all have to send the same columns.
+    /// Starts streaming from several publications, which must all publish the same columns.
     pub async fn start_replication_of(
         mut self,
         slot: &str,
@@ -157,8 +157,8 @@ impl Connection {
     }
 }
 
-/// A server that does not know the replication commands is no walsender: the startup parameter did not get through to
-/// Postgres.
+/// A server that does not know the replication commands is not a walsender, so a pooler must have dropped the startup
+/// parameter.
 fn no_walsender(failure: ConnectionFailure) -> ConnectionFailure {
     match failure {
         ConnectionFailure::Server(error) if error.sqlstate == "42601" => ConnectionFailure::Pooler(error),
@@ -195,7 +195,7 @@ fn identity(rows: Vec<Vec<Option<String>>>) -> Result<SystemIdentity, Connection
             dbname: next().unwrap_or_default(),
         })
     })();
-    parsed.ok_or_else(|| ProtocolError::Other("IDENTIFY_SYSTEM returned no such row as Postgres does".into()).into())
+    parsed.ok_or_else(|| ProtocolError::Other("IDENTIFY_SYSTEM returned a row in an unexpected format".into()).into())
 }
 
 struct ReplicationLogin<'a> {
@@ -217,15 +217,15 @@ impl Login for ReplicationLogin<'_> {
         let mut connection = Connection { wire, identity, options: PgoutputOptions::default() };
         connection.wire.query(after_login(connection.server_version())).await.map_err(options_lost)?;
         if connection.parameter("server_encoding") == Some("SQL_ASCII") {
-            // Such a database checks no text. Asked for UTF-8 the server would refuse, again and again, to send the first
-            // row that is none; Kafka's values are bytes and take it as it is.
+            // Such a database does not validate text. If asked for UTF-8, the server would always fail at the first
+            // invalid row. Kafka's values are bytes, so they need no conversion.
             connection.wire.query("SET client_encoding = 'SQL_ASCII'").await?;
         }
         Ok(connection)
     }
 }
 
-/// Socket and read buffer; takes in what the server may say at any time.
+/// A socket with its read buffer. It handles the messages that the server may send at any time.
 pub(crate) struct MessageSocket {
     pub(super) socket: Socket,
     /// The error of the query whose rows are being read; returned at its end.
@@ -246,13 +246,13 @@ impl MessageSocket {
         self.socket.flush().await.map_err(|error| ConnectionFailure::io(during, error))
     }
 
-    /// The next message that is an answer to something. An error of the server is returned as a message: some callers
-    /// have to read on after it.
+    /// Returns the next response. An error from the server is returned as a message, because some callers must continue
+    /// to read after it.
     pub(crate) async fn message(&mut self, during: &'static str) -> Result<Message, ConnectionFailure> {
         self.message_up_to(ANSWER_BYTES_MAX, during).await
     }
 
-    /// The same, with another bound on its size. Cancel-safe: what was read is kept.
+    /// Returns the next response, with another size limit. This is cancel-safe.
     async fn message_up_to(&mut self, bytes_max: usize, during: &'static str) -> Result<Message, ConnectionFailure> {
         loop {
             while message_bytes(&self.buffer, bytes_max)?.is_none_or(|total| self.buffer.len() < total) {

@@ -1,6 +1,5 @@
-//! The frames of the streaming replication protocol, and the few rules of the frontend/backend protocol that carry
-//! them. Pure: bytes in, values out. Nothing here trusts a length or a count that came over the wire, and nothing
-//! panics on input.
+//! Encodes and decodes the frames of the streaming replication protocol, and the messages that carry them. This module
+//! performs no I/O, trusts no length or count from the wire, and never panics on input.
 //!
 //! ```text
 //!  message  = tag (1 byte), length (4 bytes, counts itself), body
@@ -17,7 +16,8 @@ use crate::units::Lsn;
 /// The first version whose slots may be marked to be copied to standbys.
 const FAILOVER_SLOTS: u32 = 170_000;
 
-/// Postgres builds no message above 1 GiB (its largest allocation); what is longer is not Postgres, or not in step.
+/// Postgres builds no message above 1 GiB, so a longer one means that the peer is not Postgres or the stream is
+/// corrupt.
 pub const MESSAGE_BYTES_MAX: usize = (1 << 30) + 1024;
 
 /// Tag and length.
@@ -26,12 +26,12 @@ const HEADER_BYTES: usize = 5;
 /// Postgres counts microseconds from 2000-01-01; this is how far that lies after the Unix epoch.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 
-/// What the server sends inside CopyData.
+/// A frame that the server sends inside CopyData.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// A piece of the decoded log: one pgoutput message.
+    /// One `pgoutput` message.
     XLogData {
-        /// Position of the change. A row's is inside its transaction: never confirm it.
+        /// The position of the change. A row's position lies inside its transaction and must never be confirmed.
         start: Lsn,
         wal_end: Lsn,
         /// The server's clock when it sent the frame.
@@ -43,7 +43,7 @@ pub enum Frame {
 }
 
 impl Frame {
-    /// The furthest position that the frame tells of; what status frames report as written.
+    /// Returns the furthest position in the frame, which status updates report as written.
     pub fn received(&self) -> Lsn {
         match self {
             Frame::XLogData { start, wal_end, .. } => (*start).max(*wal_end),
@@ -74,12 +74,12 @@ impl Frame {
     }
 }
 
-/// What we tell the server of our progress.
+/// A report of the client's progress to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StandbyStatusUpdate {
-    /// Received: only a number in `pg_stat_replication`.
+    /// The received position, which the server only shows in `pg_stat_replication`.
     pub write: Lsn,
-    /// Confirmed: the server may forget everything before it.
+    /// The confirmed position. The server may discard everything before it.
     pub flush: Lsn,
     /// Equal to `flush` here; `remote_apply` would wait for it.
     pub apply: Lsn,
@@ -96,8 +96,8 @@ impl StandbyStatusUpdate {
         Self { write, flush: confirmed, apply: confirmed, sent: SystemTime::now(), reply_requested: false }
     }
 
-    /// The same without a flushed position. A slot keeps the one that it was told before, and Postgres takes a walsender whose latest
-    /// frame has none for no standby.
+    /// Removes the flushed position. The slot keeps its previous one, and Postgres does not count a walsender as a
+    /// synchronous standby if its latest update has none.
     pub fn without_flush(self) -> Self {
         Self { flush: Lsn::INVALID, apply: Lsn::INVALID, reply_requested: false, ..self }
     }
@@ -117,7 +117,7 @@ impl StandbyStatusUpdate {
     }
 }
 
-/// One message of the server, still unread.
+/// A message from the server whose body has not been parsed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub tag: u8,
@@ -218,8 +218,8 @@ pub fn create_temporary_slot(slot: &str) -> String {
     format!("CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput NOEXPORT_SNAPSHOT", quote_identifier(slot))
 }
 
-/// The command that makes a pgoutput slot whose consistent point is the snapshot of the transaction in which it runs: that
-/// transaction then sees what committed before that point and nothing else. `version` is the server's.
+/// The command that makes a pgoutput slot whose consistent point is the snapshot of the transaction in which it runs:
+/// that transaction then sees what committed before that point and nothing else. `version` is the server's.
 pub fn create_slot_with_snapshot(slot: &str, version: u32) -> String {
     let options = if version >= FAILOVER_SLOTS { "(SNAPSHOT 'use', FAILOVER)" } else { "USE_SNAPSHOT" };
     format!("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}", quote_identifier(slot))
@@ -250,7 +250,7 @@ fn postgres_micros(time: SystemTime) -> i64 {
     }
 }
 
-/// The bytes are not what the protocol allows: the other side is no Postgres, or the stream is out of step.
+/// The server's bytes violate the protocol, so the peer is not Postgres or the stream is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     #[error("a {0} message ends too early")]

@@ -1,9 +1,8 @@
-//! A replication connection in CopyBoth mode: bytes in, frames out, status frames back. One task owns it.
+//! A replication connection in CopyBoth mode, which receives frames and sends status updates. One task owns it.
 //!
-//! Reading has two halves, so that the loop above can put any of its work between them: `readable` waits and fills
-//! the buffer, `next` takes frames out of it and does no I/O. The loop drains `next` until it is None before it waits
-//! again; when it waits it may first pause for a moment, and then gets more at once, which is what keeps the
-//! walsender cheap.
+//! Reading is split in two, so that the caller can do other work in between. `readable` waits and fills the buffer, and
+//! `next` takes frames from it without I/O. The caller drains `next` before it waits again. It may pause first, so that
+//! each read returns more data, which reduces the walsender's load.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -22,7 +21,7 @@ use crate::postgres::replication::protocol::{
 use crate::postgres::socket::{Socket, SocketKind};
 use crate::units::Lsn;
 
-/// One chunk of memory. Frames point into it, and it is free when the last of them is gone.
+/// The size of one buffer. Frames point into a buffer, which is freed with the last of them.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// A new chunk is begun when less than this is left of the old one, so that reads never get tiny.
@@ -31,13 +30,13 @@ const ROOM_BYTES_MIN: usize = 16 * 1024;
 /// A server that does not take 39 bytes in this time is gone, or hangs.
 const WRITE_WITHIN: Duration = Duration::from_secs(5);
 
-/// For the whole of a clean end; the server may still have a socket full of rows for us.
+/// The time limit for ending the stream cleanly. The socket may still be full of rows.
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
 
-/// The peer is gone; what it said has come already or never will.
+/// The time to wait for an error message from a server that has closed the connection.
 const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a stream runs over.
+/// The connection over which a stream runs.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// See [`Stream::listen`]. What is read is the same with and without it.
     fn listen(&self, _listening: bool) {}
@@ -64,7 +63,7 @@ impl Transport for tokio::io::DuplexStream {
     }
 }
 
-/// The stream of one slot. `S` is the socket.
+/// Reads the frames of one slot from the transport `S`, and sends status updates over it.
 pub struct Stream<S = Socket> {
     socket: S,
     buffer: BytesMut,
@@ -97,8 +96,8 @@ impl<S: Transport> Stream<S> {
         self.socket.kind()
     }
 
-    /// Whether what comes is wanted at once. While it is not, the server's sends, one for each row, wake nobody: that is most of what
-    /// they cost it and us where rows come fast. To be called before [`Stream::readable`] is waited for.
+    /// Sets whether arriving data wakes this thread. The server sends each row separately, and at a high rate the
+    /// wake-ups are most of the cost on both sides. This must be enabled before [`Stream::readable`] is awaited.
     pub fn listen(&mut self, listening: bool) {
         if self.listening != listening {
             self.listening = listening;
@@ -106,9 +105,8 @@ impl<S: Transport> Stream<S> {
         }
     }
 
-    /// Waits until something has come, takes what is there, at most a chunk or the rest of one large frame, and returns how
-    /// many bytes it was. Returns at once, with 0, when the buffer is full of frames that nobody has taken. Cancel-safe: what
-    /// was read is kept.
+    /// Waits for data, reads at most one buffer or the rest of one large frame, and returns the number of bytes.
+    /// Returns 0 immediately if the buffer is full of unread frames. This is cancel-safe.
     pub async fn readable(&mut self) -> Result<usize, StreamError> {
         let limit = self.make_room()?;
         if limit == 0 {
@@ -117,7 +115,8 @@ impl<S: Transport> Stream<S> {
         let Stream { socket, buffer, .. } = self;
         let count = poll_fn(|cx| {
             let mut total = 0;
-            // With TLS every row is a record of its own, and a read returns one; without, the second turn costs nothing.
+            // With TLS every row is a record of its own, and a read returns one; without, the second turn costs
+            // nothing.
             while total < limit {
                 let mut room = (&mut *buffer).limit(limit - total);
                 match pin!(socket.read_buf(&mut room)).poll(cx) {
@@ -158,8 +157,8 @@ impl<S: Transport> Stream<S> {
         }
     }
 
-    /// Tells the server how far we are. Not to be cancelled: half a frame would put the stream out of step, so never
-    /// put it into a `select!`. It has its own deadline, after which the stream is of no more use.
+    /// Sends a status update. This is not cancel-safe, because half a frame would corrupt the stream. It has its own
+    /// timeout, after which the stream is unusable.
     pub async fn send_status(&mut self, update: &StandbyStatusUpdate) -> Result<(), StreamError> {
         self.out.clear();
         update.encode(&mut self.out);
@@ -171,13 +170,13 @@ impl<S: Transport> Stream<S> {
         }
     }
 
-    /// The furthest position that a taken frame told of: what status frames carry as `write`.
+    /// Returns the furthest position in any frame that was taken, which status updates report as `write`.
     pub fn received(&self) -> Lsn {
         self.received
     }
 
-    /// Ends the stream in good order: everything that was sent before is known to have arrived when this returns Ok.
-    /// Frames that still come are dropped, unconfirmed.
+    /// Ends the stream cleanly. If this returns Ok, the server has received all earlier status updates. Frames that
+    /// still arrive are dropped without being confirmed.
     pub async fn finish(mut self) -> Result<(), StreamError> {
         let within = self.finish_within;
         self.listen(true);
@@ -207,7 +206,8 @@ impl<S: Transport> Stream<S> {
         tokio::time::timeout(within, ending).await.unwrap_or_else(late)
     }
 
-    /// A server says why before it closes. When a write is the first to notice, that word lies unread behind the rows.
+    /// Looks for the error that a server sends before it closes the connection. If a write fails first, that error is
+    /// still unread behind the rows.
     async fn final_error(&mut self) -> Option<StreamError> {
         self.listen(true);
         let reading = async {
@@ -265,8 +265,8 @@ impl<S: Transport> Stream<S> {
         }
     }
 
-    /// Makes sure that reading gets on, and says how much may be read: up to the end of the chunk, or of the one frame
-    /// that is larger than a chunk; 0 when a whole frame waits and there is no room beside it.
+    /// Ensures that reading can make progress, and returns how many bytes may be read. That is the rest of the buffer
+    /// or of one oversized frame, or 0 if the buffer is full and holds a complete frame.
     fn make_room(&mut self) -> Result<usize, StreamError> {
         let held = self.buffer.len();
         let needed = message_bytes(&self.buffer, MESSAGE_BYTES_MAX)?.unwrap_or(0);
@@ -287,7 +287,7 @@ impl<S: Transport> Stream<S> {
         Ok(room(&self.buffer).min(CHUNK_BYTES))
     }
 
-    /// Goes on in a chunk of `bytes`: the old one if no frame points into it and it has that size, else a new one.
+    /// Continues in a buffer of `bytes`. The old buffer is reused if it has that size and no frame points into it.
     fn renew(&mut self, bytes: usize) {
         let held = self.buffer.len();
         let bytes = bytes.max(held + ROOM_BYTES_MIN);
@@ -307,7 +307,7 @@ impl<S> std::fmt::Debug for Stream<S> {
     }
 }
 
-/// What a message was.
+/// The meaning of a message in the replication stream.
 enum StreamMessage {
     Frame(Frame),
     Ignored,

@@ -1,16 +1,16 @@
-//! What was delivered above the watermark when a session ended, for the next one.
+//! The rows that were delivered but not confirmed when a session ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::units::Lsn;
 
-/// Rows that an earlier session of this process delivered. Those above what was recorded come again on the same history
-/// and need not be produced twice. As large as the window at most, for each session.
+/// Identifies the rows that earlier sessions of this process have delivered. The server sends those after the
+/// checkpoint again, and they need not be published twice. Each session adds at most one window of rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeliveredRows {
-    /// Everything that committed before it.
+    /// All rows that committed before this position were delivered.
     pub(super) watermark: Lsn,
-    /// By commit LSN: all ordinals below the first number, and those of the set.
+    /// For each commit LSN, the ordinals below the number and those in the set were delivered.
     pub(super) transactions: BTreeMap<Lsn, (u32, BTreeSet<u32>)>,
 }
 
@@ -20,8 +20,7 @@ impl DeliveredRows {
         commit_lsn < self.watermark || self.transactions.get(&commit_lsn).is_some_and(in_part)
     }
 
-    /// Adds what `later`, a session that saw some of the same transactions again, has delivered. A transaction that
-    /// `later` saw only in part was still skipped over by it up to there, so the two are joined.
+    /// Adds the rows that a later session has delivered, which may belong to the same transactions.
     pub fn merge(&mut self, later: DeliveredRows) {
         self.watermark = self.watermark.max(later.watermark);
         for (commit_lsn, (settled, delivered)) in later.transactions {
@@ -33,14 +32,14 @@ impl DeliveredRows {
         }
     }
 
-    /// Forgets what lies below a confirmed position: it will not come again. A transaction whose commit record begins
-    /// exactly there does.
+    /// Forgets the transactions that committed before a confirmed position. The server still sends a transaction whose
+    /// commit record begins exactly there.
     pub fn forget_below(&mut self, confirmed: Lsn) {
         self.transactions = self.transactions.split_off(&confirmed);
     }
 
-    /// Forgets the latest until at most `most` are left, transactions and rows counted. Sessions that are cut again and
-    /// again while one partition stands still would add a window each; what is forgotten costs a repeat.
+    /// Forgets the newest entries until at most `most` transactions and rows are left. Otherwise, repeated reconnects
+    /// while a partition is blocked would each add a window. A forgotten row may be duplicated.
     pub fn shorten(&mut self, most: usize) {
         let mut left = most;
         self.transactions.retain(|_, (settled, delivered)| {
@@ -54,12 +53,8 @@ impl DeliveredRows {
         });
     }
 
-    /// Whether some of it, delivered and not confirmed, comes again to a session that has read up to `position`.
+    /// Returns whether a session that has read up to `position` will still receive any of these rows.
     pub fn awaits(&self, position: Lsn) -> bool {
         position < self.watermark || self.transactions.last_key_value().is_some_and(|(last, _)| *last >= position)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.transactions.is_empty()
     }
 }

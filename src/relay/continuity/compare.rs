@@ -43,7 +43,8 @@ fn placed_keys(config: &Config, sample: &TopicSample) -> Vec<(u32, Vec<u8>)> {
 
 pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> Vec<Finding> {
     let theirs = Vec::from_iter(sample.records.iter().filter(|record| !is_own(config, record)));
-    let (topic, keys) = (&*own.topic, placed_keys(config, sample));
+    let topic = &*own.topic;
+    let keys = placed_keys(config, sample);
     let key = own.key.as_deref().filter(|key| !key.is_empty());
     let follows_key = key.is_some_and(|key| hash(config.route.partitioner, key) == own.partition_hash);
     let mut findings = Vec::new();
@@ -60,8 +61,8 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
     findings
 }
 
-/// The severity of a proof that keys differ. No key can move within one partition, and in a topic that walpost has written to,
-/// the keys have moved already.
+/// The severity of a proof that keys differ. No key can move within one partition, and in a topic that walpost has
+/// written to, the keys have moved already.
 fn proof(config: &Config, sample: &TopicSample) -> Severity {
     let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
     if can_move { Severity::KeysMove } else { Severity::Differs }
@@ -69,14 +70,17 @@ fn proof(config: &Config, sample: &TopicSample) -> Severity {
 
 /// Compares the partitions of existing keys with those that walpost chooses. Returns None if that tells nothing.
 pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<Finding> {
-    let (keys, partitions, own) = (placed_keys(config, sample), sample.partitions, config.route.partitioner);
+    let keys = placed_keys(config, sample);
+    let partitions = sample.partitions;
+    let own = config.route.partitioner;
     let finding = |severity, reason, remedy: &str| {
         Some(Finding { check: "kafka.partitioner", severity, diagnosis: Diagnosis::new(reason, remedy) })
     };
     let fitting =
         |partitioner| keys.iter().filter(|(at, key)| hash(partitioner, key) % partitions.max(1) == *at).count();
     let name = PARTITIONERS.iter().find(|(known, _)| *known == own).map_or("", |(_, name)| name);
-    let (right, all) = (fitting(own), counted(keys.len() as u64, "key"));
+    let right = fitting(own);
+    let all = counted(keys.len() as u64, "key");
     if partitions < 2 || right == keys.len() && right < KEYS_MIN {
         return None;
     }
@@ -102,8 +106,8 @@ pub fn placement(config: &Config, topic: &str, sample: &TopicSample) -> Option<F
     }
     // A producer that spreads one key over several partitions has kept no order that could be lost.
     let is_stable = keys.iter().map(|(_, key)| key).collect::<HashSet<_>>().len() == keys.len();
-    let remedy = "walpost knows murmur2, crc32 and fnv1a, and none of them fits; let the application write the partition into a \
-                  column, and name that with columns.partition";
+    let remedy = "walpost knows murmur2, crc32 and fnv1a, and none of them fits; let the application write the \
+                  partition into a column, and name that with columns.partition";
     finding(
         if is_stable && right * 4 < keys.len() * 3 { proven } else { Severity::Differs },
         format!("{seen}, so {OVERTAKES}"),
@@ -149,7 +153,8 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
         _ => QuotedBytes(key).to_string(),
     };
     let seen = format!("{topic}: an existing key is {}, and one of walpost's is {}", shown(example), shown(own));
-    let (theirs, ours) = (KeyForm::of(example), KeyForm::of(own));
+    let theirs = KeyForm::of(example);
+    let ours = KeyForm::of(own);
     if keys.iter().any(|(_, key)| KeyForm::of(key) == ours) {
         let is_uuid = |key: &[u8]| key.split(|byte| *byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12]);
         let shape = |key: &[u8]| is_uuid(plain_key(key).as_ref().map_or(key, |(_, text)| text.as_bytes()));
@@ -162,7 +167,8 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Severi
     }
     let remedy = match (theirs, ours) {
         (KeyForm::JsonWithSchema(_), KeyForm::JsonWithSchema(_)) => {
-            "the schemas differ; check that columns.aggregate_id names the same column, with the same type, NOT NULL and default"
+            "the schemas differ; check that columns.aggregate_id names the same column, with the same type, NOT NULL \
+             and default"
         }
         (KeyForm::JsonWithSchema(_), _) => "set connect.key = \"json_with_schema\"",
         (KeyForm::Json, _) => "set connect.key = \"json\"",
@@ -203,7 +209,8 @@ fn header_names(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option
         names.filter(|name| !is_of_debezium(name) && !own.headers.iter().any(|header| *header.name == **name));
     let missing = Vec::from_iter(missing.take(10).map(|name| Printable(name).to_string())).join(", ");
     let reason = format!("{topic}: every existing record has headers that walpost does not write: {missing}");
-    let remedy = "rename walpost's own with headers.id and headers.event_type, and add others with headers.columns or headers.fixed";
+    let remedy = "rename walpost's own with headers.id and headers.event_type, and add others with headers.columns or \
+         headers.fixed";
     let diagnosis = Diagnosis::new(reason, remedy);
     (!missing.is_empty()).then_some(Finding { check: "kafka.headers", severity: Severity::Differs, diagnosis })
 }
@@ -219,8 +226,10 @@ mod tests {
     fn written(keys: u32, form: &str, partition_of: impl Fn(&[u8], u32) -> u32) -> TopicSample {
         let record = |number| {
             let key = form.replace("KEY", &format!("key-{number}")).into_bytes();
-            let (partition, value) = (partition_of(&key, number).cast_signed(), Some(b"{}".to_vec()));
-            let (topic, headers) = ("t".to_owned(), Vec::new());
+            let partition = partition_of(&key, number).cast_signed();
+            let value = Some(b"{}".to_vec());
+            let topic = "t".to_owned();
+            let headers = Vec::new();
             ConsumedRecord {
                 topic,
                 partition,
@@ -242,7 +251,8 @@ mod tests {
     /// The severity and the remedy of each difference from a record with this key.
     fn differences(sample: &TopicSample, key: &'static str) -> Vec<(Severity, String)> {
         let partition_hash = hash(Partitioner::Murmur2, key.as_bytes());
-        let (key, value) = (Some(key.into()), Some("{}".into()));
+        let key = Some(key.into());
+        let value = Some("{}".into());
         let own = Record { topic: "t".into(), key, value, headers: Vec::new(), partition_hash, timestamp: None };
         let found = findings(&Config::default(), sample, &own).into_iter().filter(|it| it.severity != Severity::Match);
         found.map(|finding| (finding.severity, finding.diagnosis.remedy)).collect()

@@ -45,8 +45,15 @@ pub enum Admission {
 
 impl TopicGate {
     pub fn new(config: Arc<Config>, database: Option<Connector>, was_refused: bool) -> TopicGate {
-        let (admitted, first_admitted_at, checking, refusal) = Default::default();
-        let state = GateState { config, database, was_refused, admitted, first_admitted_at, checking, refusal };
+        let state = GateState {
+            config,
+            database,
+            was_refused,
+            admitted: Vec::new(),
+            first_admitted_at: None,
+            checking: None,
+            refusal: None,
+        };
         TopicGate(Arc::new(Mutex::new(state)))
     }
 
@@ -81,8 +88,9 @@ impl TopicGate {
 
 impl GateState {
     fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
-        let (config, database, was_refused) =
-            (self.config.clone(), self.database.clone(), std::mem::take(&mut self.was_refused));
+        let config = self.config.clone();
+        let database = self.database.clone();
+        let was_refused = std::mem::take(&mut self.was_refused);
         let when =
             if self.admitted.is_empty() { TopicRefusal::BeforeAnyRecord } else { TopicRefusal::AfterOtherTopics };
         let (sender, receiver) = oneshot::channel();

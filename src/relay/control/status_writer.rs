@@ -7,7 +7,7 @@ use crate::postgres::{Client, QueryError};
 use crate::status::{State, Telemetry};
 use crate::store::leader::{self, LeaderReport};
 
-/// See the module.
+/// Publishes the state of the leader in its checkpoint, and skips the write if nothing has changed.
 pub struct StatusWriter {
     telemetry: Arc<Telemetry>,
     holder: String,

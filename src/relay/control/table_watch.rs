@@ -70,8 +70,9 @@ impl WatchedTable {
             updated > before && (config.after_publish != AfterPublish::Mark || updated > inserted + inserted / 2);
         if is_updated && !std::mem::replace(&mut self.warned_of_updates, true) {
             tracing::warn!(
-                "rows of {} are being updated, and walpost publishes each row as it was inserted, even if the same transaction \
-                 updates it; this is harmless only if the updates leave the event's columns alone, as a polling relay's marks do",
+                "rows of {} are being updated, and walpost publishes each row as it was inserted, even if the same \
+                 transaction updates it; this is harmless only if the updates leave the event's columns alone, as a \
+                 polling relay's marks do",
                 self.facts.sql()
             );
         }
@@ -83,8 +84,8 @@ impl WatchedTable {
         let attached: Vec<u32> = query::read(client, "the partitions").all(&statement, &[]).await?;
         if self.attached.as_ref().is_some_and(|known| attached.iter().any(|oid| !known.contains(oid))) {
             tracing::warn!(
-                "an existing table was attached to {} as a partition: the rows that it already held are not published, and \
-                 clean-up keeps them",
+                "an existing table was attached to {} as a partition: the rows that it already held are not \
+                 published, and cleanup keeps them",
                 self.facts.sql()
             );
         }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -22,37 +23,39 @@ use crate::store::{definition, leader, shard_layout};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
-/// A connection that lasted for so long was a good one.
+/// The reconnect delay is reset if a connection has lasted this long.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
-const RECONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
 
+/// Executes the requests of one session over an SQL connection, which it reopens whenever it is lost.
 pub(super) struct ControlWorker {
     connector: Connector,
     config: Arc<Config>,
     slot: String,
-    /// Whose log is streamed.
+    /// The server whose WAL is streamed.
     server: DatabaseIdentity,
-    /// The furthest position that the stream has led to, and the last that was recorded.
+    /// The furthest position that the stream has reached, and the last one that was checkpointed.
     received: Lsn,
     recorded: Lsn,
     table_oid: u32,
     checkpointing: Checkpointing,
-    /// None: nothing is parked.
+    /// None if parking is unavailable.
     store: Option<ParkedStore>,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
     status: StatusWriter,
     requests: mpsc::UnboundedReceiver<ControlRequest>,
     events: mpsc::UnboundedSender<ControlEvent>,
-    /// Requested and not committed.
+    /// A checkpoint that was requested but is not committed yet.
     wanted: Option<Lsn>,
-    /// The other requests, until they are carried out: they survive the connection.
+    /// The other requests. They remain queued across reconnects until they have been executed.
     todo: VecDeque<ControlRequest>,
     /// A change of the table was requested, and its answer may have been lost.
     uncertain: bool,
 }
 
-/// Why a session is over.
+/// The reason why the worker has stopped using a connection.
 enum ConnectionEnd {
     /// The task has nothing more to do.
     Finished,
@@ -99,7 +102,7 @@ impl ControlWorker {
     }
 
     pub(super) async fn run(mut self, mut session: SqlSession) {
-        let mut pause = RECONNECT.0;
+        let mut delays = reconnect_delays();
         loop {
             let began = Instant::now();
             let Err(ConnectionEnd::Lost { kind, text }) = self.serve(session).await else { return };
@@ -108,10 +111,10 @@ impl ControlWorker {
                 self.emit(ControlEvent::Disconnected(text));
             }
             if began.elapsed() > STEADY_AFTER {
-                pause = RECONNECT.0;
+                delays = reconnect_delays();
             } else if kind == ErrorKind::Other {
                 // A statement that fails will fail again.
-                back_off(&mut pause).await;
+                sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             }
             // Reconnecting at once distinguishes a server that shuts down from one that only ended this session.
             session = loop {
@@ -124,7 +127,7 @@ impl ControlWorker {
                 let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
                 let event = if stopping { ControlEvent::ServerStopping } else { ControlEvent::Disconnected };
                 self.emit(event(error.text()));
-                back_off(&mut pause).await;
+                sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             };
             self.emit(ControlEvent::Connected);
         }
@@ -177,8 +180,7 @@ impl ControlWorker {
             return Ok(());
         }
         self.emit(ControlEvent::CheckpointLost(
-            "the address leads to another server than the one that is streamed from, or to one that has lost some of its log"
-                .to_owned(),
+            "the connection string now leads to a different server, or the server has lost part of its WAL".to_owned(),
         ));
         Err(ConnectionEnd::Finished)
     }
@@ -196,7 +198,8 @@ impl ControlWorker {
         }
     }
 
-    /// Before anything is committed: where the relay counts as a standby, the commit would wait for a confirmation that waits for it.
+    /// This must precede any commit. If the relay counts as a synchronous standby, the commit and its confirmation
+    /// would wait for each other.
     async fn poll_standbys(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
@@ -260,7 +263,7 @@ impl ControlWorker {
             self.todo.pop_front();
             self.emit(event);
         }
-        // Also where the requests are all carried out, and the connection was lost before this.
+        // This is also needed if the connection was lost after the last request had been executed.
         if let (true, Some(store)) = (self.uncertain, &self.store) {
             let size = within(parked::size(session, &store.slot)).await?;
             self.uncertain = false;
@@ -274,7 +277,8 @@ impl ControlWorker {
         Ok(within(receipts.flush(session)).await?)
     }
 
-    /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped tables differ.
+    /// Runs a statement that compares the publication with the checkpoint, and runs it again if only dropped tables
+    /// differ.
     async fn unless_tables_were_dropped<F>(
         &self,
         session: &SqlSession,
@@ -308,7 +312,7 @@ impl ControlWorker {
         Ok(())
     }
 
-    /// What an answer means to the loop.
+    /// Converts the result of a checkpoint statement to an event for the main loop.
     async fn event_for(&self, session: &SqlSession, answer: CheckpointOutcome, lsn: Lsn) -> ControlEvent {
         match answer {
             CheckpointOutcome::Done => ControlEvent::Checkpointed(lsn),
@@ -328,7 +332,7 @@ impl ControlWorker {
         }
     }
 
-    /// Whether the checkpoint belongs to another process now, or the publication no longer matches it. None: neither.
+    /// Returns an event if the checkpoint now belongs to another process, or if the publication no longer matches it.
     async fn changed(&self, session: &SqlSession) -> Result<Option<ControlEvent>, ConnectionEnd> {
         match &self.checkpointing {
             Checkpointing::Enabled(recorder) => {
@@ -366,19 +370,20 @@ impl ControlWorker {
     }
 }
 
-async fn back_off(pause: &mut Duration) {
-    sleep(*pause).await;
-    *pause = (*pause * 2).min(RECONNECT.1);
+fn reconnect_delays() -> ExponentialBackoff {
+    let builder = ExponentialBuilder::default().with_min_delay(RECONNECT_DELAY_MIN).with_max_delay(RECONNECT_DELAY_MAX);
+    builder.without_max_times().build()
 }
 
 fn publication_changed(recorded: &str, now: &str) -> ControlEvent {
     ControlEvent::PublicationChanged(Diagnosis {
-        reason: format!("what is published was changed while rows were read: {}", difference(recorded, now)),
+        reason: format!("the publication was changed while rows were being read: {}", difference(recorded, now)),
         remedy: PUBLICATION_CHANGED_REMEDY.to_owned(),
     })
 }
 
 /// What to do in the state `publication_changed`.
-const PUBLICATION_CHANGED_REMEDY: &str = "see with `walpost doctor` whether the publication carries the table as it should; rows committed while it did not \
-     are not in the stream; then `walpost recover` publishes them again from the table, or `walpost setup --accept-gap` \
-     prints what may be missing and continues without them";
+const PUBLICATION_CHANGED_REMEDY: &str = "run `walpost doctor` to check that the publication includes the table, \
+    because rows that were committed while it did not are missing from the stream; then run `walpost recover` to \
+    publish them from the table, or `walpost setup --accept-gap` to list the rows that may be missing and continue \
+    without them";

@@ -1,5 +1,5 @@
-//! `on_poison` and `on_route_error`: whether a message that cannot be sent is parked, becomes a dead letter, is skipped, or stops
-//! the publisher.
+//! `on_poison` and `on_route_error`: whether a message that cannot be sent is parked, becomes a dead letter, is
+//! skipped, or stops the publisher.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::relay::dead_letter;
 use crate::store::parked_queues::{ParkedLimits, ParkedState, StreamPosition};
 use crate::store::receipts::UnsentOutcome;
 
-/// Why a row cannot become a record.
+/// A row that cannot be converted to a record, with the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("a row cannot be published: {description}: {poison}")]
 pub struct PoisonRow {
@@ -33,13 +33,14 @@ impl PoisonRow {
     }
 
     pub fn unroutable(message: &OutboxMessage, poison: Poison) -> Box<PoisonRow> {
-        let (description, message_id) = (message.describe(), Some(message.message_id.clone()));
+        let description = message.describe();
+        let message_id = Some(message.message_id.clone());
         Box::new(PoisonRow { description, poison, message_id, message: Some(message.clone()) })
     }
 }
 
 impl<O: PublishObserver> Publisher<'_, O> {
-    /// `on_poison`, as far as it can be followed.
+    /// Returns the effective `on_poison`, which is `stop` if parking is configured but unavailable.
     pub fn policy(&self) -> OnPoison {
         match self.config.on_poison {
             OnPoison::Park if !self.parking.enabled => OnPoison::Stop,
@@ -56,7 +57,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         now: Instant,
     ) {
         let PoisonRow { description, poison, message_id, message } = bad;
-        let (reason, token) = (poison.reason.as_str(), self.token_text(position));
+        let reason = poison.reason.as_str();
+        let token = self.token_text(position);
         self.observer.failed(reason);
         match (self.policy(), self.source) {
             (OnPoison::Park, _) => {
@@ -67,9 +69,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }
             (OnPoison::DeadLetter, source) => {
-                tracing::error!(reason, token, "sent a row that cannot be published to the dead-letter topic: {description}: {poison}");
+                tracing::error!(
+                    reason,
+                    token,
+                    "sent a row that cannot be published to the dead-letter topic: {description}: {poison}"
+                );
                 let record = match source {
-                    RowSource::Stream { epoch } => self.router.fallback_record(row, message.as_ref(), position.token(epoch)),
+                    RowSource::Stream { epoch } => {
+                        self.router.fallback_record(row, message.as_ref(), position.token(epoch))
+                    }
                     RowSource::Table(origin) => self.router.fallback_record_from_table(row, message.as_ref(), origin),
                 };
                 let ticket = self.ticket(row, position);
@@ -90,14 +98,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
                 format!("a row cannot be published: {description} (token {}): {poison}", position.token(epoch)),
-                "the WAL holds the row as it was written, so updating it in the table changes nothing: change the setting that the \
-                 reason names and restart walpost; or insert a corrected row, stop walpost, leave this one out with \
-                 WALPOST_ON_POISON=skip walpost run --until-caught-up, and start it again as before",
+                "the WAL holds the row as it was written, so updating it in the table changes nothing: change the \
+                 setting that the reason names and restart walpost; or insert a corrected row, stop walpost, skip \
+                 this row with WALPOST_ON_POISON=skip walpost run --until-caught-up, and start it again as before",
             )),
             (OnPoison::Stop, RowSource::Table(_)) => self.stop(Diagnosis::new(
                 bad.to_string(),
-                "correct the row in the table, or change the setting that the reason names; or leave it out: run this with \
-                 WALPOST_ON_POISON=skip",
+                "correct the row in the table, or change the setting that the reason names; or skip the row by \
+                 running this command with WALPOST_ON_POISON=skip",
             )),
         }
     }
@@ -108,7 +116,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if self.on_retry_refused(ticket, reason, error) {
             return;
         }
-        let (description, message_id) = (record.describe(), self.router.message_id(&record));
+        let description = record.describe();
+        let message_id = self.router.message_id(&record);
         match self.policy() {
             OnPoison::Park => {
                 if !self.park_refused(ticket, reason, error) {
@@ -140,7 +149,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.observer.skipped();
                 self.rows_settled = true;
             }
-            // Also a dead letter that is refused itself.
+            // This includes a dead letter that is itself rejected.
             OnPoison::Stop | OnPoison::DeadLetter => {
                 self.sink.freeze(ticket);
                 let fix = if reason == "too_large" {
@@ -154,7 +163,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RowSource::Stream { .. } => "restart it with on_poison = \"skip\"",
                     RowSource::Table(_) => "run this with WALPOST_ON_POISON=skip",
                 };
-                let remedy = format!("{fix} and {}, or {skip} to leave the message out", self.restart());
+                let remedy = format!("{fix} and {}, or {skip} to omit the message", self.restart());
                 self.stop(Diagnosis::new(format!("Kafka refuses a message: {description}: {error}"), remedy));
             }
         }
@@ -168,7 +177,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         // Only a refusal counts: unreachable brokers are not the topic's fault.
         let refused = self.sink.refusing_topics(TOPIC_PATIENCE);
         let Some(blocked) = refused.first() else { return };
-        let (topic, problem) = (&blocked.topic, &blocked.problem);
+        let topic = &blocked.topic;
+        let problem = &blocked.problem;
         if policy == OnRouteError::Stop || !self.parking.enabled {
             self.sink.freeze_all();
             self.stop(blocked.diagnosis_with(&format!("then {}, because on_route_error is \"stop\"", self.restart())));
@@ -178,7 +188,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    /// The first cause is the one that is shown.
+    /// Stops accepting rows. If this is called more than once, the first cause is reported.
     pub fn stop(&mut self, cause: Diagnosis) {
         self.stopped.get_or_insert(cause);
     }
@@ -188,8 +198,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let ParkedLimits { max_rows, max_bytes } = self.config.parked;
         let remedy = match self.source {
             RowSource::Stream { .. } => {
-                "publish or discard it (walpost parked retry, walpost parked discard), or raise the limits and restart walpost; it \
-                 resumes automatically as soon as there is room"
+                "publish or discard it (walpost parked retry, walpost parked discard), or raise the limits and \
+                 restart walpost; it resumes automatically as soon as there is space"
             }
             RowSource::Table(_) => "or raise parked.max_rows and parked.max_bytes",
         };

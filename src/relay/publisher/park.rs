@@ -32,13 +32,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 topic = message.topic.as_deref(),
                 message_id = message.message_id.as_deref(),
                 commit_lsn = %message.position.commit_lsn,
-                "parked a message that cannot be sent as it is; later ones of its topic and key wait behind it (see walpost \
-                 parked list): {error}"
+                "parked a message that cannot be sent as it is; later messages with its topic and key wait behind it \
+                 (see walpost parked list): {error}"
             );
         }
         self.observer.parked(&message.state);
         let StreamPosition { commit_lsn, ordinal } = message.position;
-        let (slot, id) = (&self.config.postgres.slot, message.message_id.as_deref().unwrap_or_default());
+        let slot = &self.config.postgres.slot;
+        let id = message.message_id.as_deref().unwrap_or_default();
         self.receipts.issue(ticket, || ReceiptOutcome::Parked(format!("{slot} {commit_lsn} {ordinal} {id}")));
         self.retries.on_parked();
         self.parking.add(ticket, message);
@@ -73,14 +74,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.park(ticket, message);
     }
 
-    /// A ticket for a row that bypasses the sink. None if there is no room to park it.
+    /// Returns a ticket for a row that bypasses the sink, or None if there is no space to park the row.
     fn reserve(&mut self, row: &Row, position: StreamPosition, bytes: u64) -> Option<Ticket> {
         let ticket = self.parking.has_room(self.config.parked, 1, bytes).then(|| self.ticket(row, position))?;
         self.sink.pass(ticket);
         Some(ticket)
     }
 
-    /// A new record whose key is held.
+    /// Parks a new record whose key is blocked.
     pub(super) fn park_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
         let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
             return self.stop_full(&record.describe());
@@ -106,7 +107,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
     ) {
         let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
         let locator = mapping.and_then(|mapping| ValueLocator::of(row, mapping));
-        let (json, headers) = (self.row_json(row, locator.as_ref()), Vec::new());
+        let json = self.row_json(row, locator.as_ref());
+        let headers = Vec::new();
         let message = ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(json), state };
         match self.reserve(row, position, message.bytes()) {
             Some(ticket) => self.park(ticket, message),
@@ -127,8 +129,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.park_row((row, None), position, message_id, (Some(topic), Some(key)), state, &description);
     }
 
-    /// A refused record, and the later ones of its topic and key. False if not all fit. The oldest are parked even then, so
-    /// that the user has something to discard.
+    /// Parks a rejected record and the later ones with its topic and key. Returns false if not all of them fit. The
+    /// oldest are parked even then, so that the user has something to discard.
     pub(super) fn park_refused(&mut self, refused: Ticket, reason: &str, error: &str) -> bool {
         let Some(record) = self.sink.held(refused) else { return true };
         let scope = OrderingScope::of(&record.topic, record.key.as_ref());
@@ -168,9 +170,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         true
     }
 
-    /// The oldest `wanted` records that there is room for, and whether those are all.
+    /// Returns the oldest `wanted` records for which there is space, and whether that includes all of them.
     fn unsent_that_fit(&self, wanted: impl Fn(Ticket, &Record) -> bool) -> (Vec<Ticket>, bool) {
-        let (mut tickets, mut bytes) = (Vec::new(), 0);
+        let mut tickets = Vec::new();
+        let mut bytes = 0;
         for (ticket, record) in self.unsent().filter(|(ticket, record)| wanted(*ticket, record)) {
             bytes += kept_bytes(record.value.as_ref());
             if !self.parking.has_room(self.config.parked, tickets.len() + 1, bytes) {
@@ -181,10 +184,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
         (tickets, true)
     }
 
-    /// What to write to the table next; [`Publisher::on_parked`] follows.
+    /// Returns the next batch to write to the table. The caller then calls [`Publisher::on_parked`].
     ///
-    /// A message waits while an earlier record of its topic and key is in flight. If that one were refused too, and the process
-    /// died between the two commits, the later one could be retried first.
+    /// A message waits while an earlier record of its topic and key is in flight. If that one were refused too, and the
+    /// process died between the two commits, the later one could be retried first.
     pub fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
         self.parking.next_batch(|ticket, message| {
             let must_wait = match message.scope().filter(|_| message.state != ParkedState::Waiting) {
@@ -204,7 +207,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
         })
     }
 
-    /// The batch is committed. Returns its length.
+    /// Corrects the size of the parked table. Returns whether that has made space after the limits were reached.
+    pub fn on_parked_size(&mut self, size: ParkedSize) -> bool {
+        let queues = &mut self.parking.queues;
+        let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
+        queues.resize(size.messages, size.bytes);
+        self.parking.full && has_shrunk
+    }
+
+    /// Settles the rows of the batch that was committed, and returns their number.
     pub fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) -> u64 {
         let tickets = self.parking.on_committed(added, flushed);
         let count = tickets.len() as u64;

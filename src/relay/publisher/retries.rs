@@ -1,5 +1,5 @@
-//! Carries out `walpost parked retry` and `discard`. Parked messages are published in queue order, between transactions,
-//! through the same window as all other rows.
+//! Carries out `walpost parked retry` and `discard`. Parked messages are published in queue order, between
+//! transactions, through the same window as all other rows.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -24,18 +24,18 @@ const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// The value of the header `origin`.
 const ORIGIN: &[u8] = b"parked";
 
-/// One round of parked messages that are published again.
+/// The state of the current round of retries of parked messages.
 #[derive(Default)]
-pub struct ParkedRetries {
+pub(super) struct ParkedRetries {
     phase: RetryPhase,
     poll_at: Option<Instant>,
     count_at: Option<Instant>,
-    /// By id and queue, in order.
+    /// The records that are not sent yet, in order, each with its id and queue.
     waiting: VecDeque<(i64, Option<OrderingScope>, Record)>,
     in_flight: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
     outcome: RetryOutcome,
     /// No new transaction is read until a poll finds nothing to do.
-    pub exclusive: bool,
+    exclusive: bool,
     /// The round includes the queue of a whole table.
     has_table: bool,
     /// How many more messages may be parked before the round ends, if the queues must shrink.
@@ -71,13 +71,21 @@ impl ParkedRetries {
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Whether reading must wait for the current round. If the previous session ran out of room, it always must.
     ///
-    /// While the table is more than half full, or the queue of a whole table is emptied, reading continues until it has parked
-    /// half as many messages as the last round removed. The queues then shrink, and rows of other keys do not wait.
+    /// While the table is more than half full, or the queue of a whole table is emptied, reading continues until it has
+    /// parked half as many messages as the last round removed. The queues then shrink, and rows of other keys do not
+    /// wait.
     pub fn retries_come_first(&self) -> bool {
-        let (queues, limits, retries) = (&self.parking.queues, self.config.parked, &self.retries);
+        let queues = &self.parking.queues;
+        let limits = self.config.parked;
+        let retries = &self.retries;
         let tight = || queues.messages() * 2 > limits.max_rows || queues.bytes() * 2 > limits.max_bytes;
         let outgrows = || retries.phase != RetryPhase::Idle && retries.allowance <= 0 && (retries.has_table || tight());
         !queues.is_empty() && (retries.exclusive || outgrows())
+    }
+
+    /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
+    pub fn retry_before_reading(&mut self) {
+        self.retries.exclusive = true;
     }
 
     /// Advances the round. Returns what the control connection must do for it.
@@ -119,7 +127,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         {
             // If that message is part of this round, the row just waits for the next one.
             if !self.retries.outcome.scopes.contains(&own) {
-                let (topic, key) = (&own.topic, QuotedBytes(&own.key));
+                let topic = &own.topic;
+                let key = QuotedBytes(&own.key);
                 let error =
                     format!("a message of topic {topic:?} and key {key} is parked: publish or discard that one first");
                 self.retries.outcome.failed.push((id, PoisonReason::BadTable.as_str().to_owned(), error));
@@ -143,7 +152,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.retries.has_table = false;
         let mut blocked = Vec::new();
         for message in messages {
-            let (id, queue) = (message.id, message.scope());
+            let id = message.id;
+            let queue = message.scope();
             if let Some(queue) = &queue {
                 if injected_bug!(OpensAKeyEarly) {
                     self.parking.queues.open(queue);
@@ -196,7 +206,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RouteResult::Skip(_) if with_table => return Ok(None),
                     RouteResult::Skip(_) => {
                         let why =
-                            "the settings leave such rows out now: discard the parked one (walpost parked discard)";
+                            "the current settings skip such rows: discard the parked message (walpost parked discard)";
                         return Err(Poison::new(PoisonReason::BadHeaders, why));
                     }
                 }
@@ -204,7 +214,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
             (_, Some(topic), value) => {
                 let by_key = || self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
                 let partition_hash = stored_hash.unwrap_or_else(by_key);
-                let (mut headers, name) = (parked.headers, &self.config.headers.token);
+                let mut headers = parked.headers;
+                let name = &self.config.headers.token;
                 // The epoch may have advanced since the record was parked.
                 for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {
                     if let Some(token) =
@@ -244,8 +255,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         true
     }
 
-    /// A streamed record of `scope` is about to be parked. Its queue must wait for it, and so must whole tables with a row in
-    /// that scope.
+    /// A streamed record of `scope` is about to be parked. Its queue must wait for it, and so must whole tables with a
+    /// row in that scope.
     pub(super) fn withdraw_retries_to(&mut self, scope: &OrderingScope) {
         let records = self.unsent().filter(|(_, record)| scope.contains(record));
         let queues = records.filter_map(|(ticket, _)| self.retries.in_flight.get(&ticket)?.1.clone());

@@ -16,7 +16,8 @@ fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>))
     configure(&mut config);
     for source in [RowSource::Stream { epoch: 1 }, RowSource::Table(Origin::Replay)] {
         let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
-        let (mut router, mut tally) = (Router::new(&config).unwrap(), RowCounts::default());
+        let mut router = Router::new(&config).unwrap();
+        let mut tally = RowCounts::default();
         let parking = Parking::new(Some(ParkedQueues::default()));
         let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
@@ -32,7 +33,8 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
         let json = serde_json::json!(columns.map(|(name, text)| (name, 25, text))).to_string();
         let (row, mapping) =
             crate::store::parked_queues::reroute::read(&json, publisher.config, publisher.router, |_| None).unwrap();
-        let (message, position) = (mapping.message(&row).unwrap(), StreamPosition { commit_lsn: Lsn(9), ordinal });
+        let message = mapping.message(&row).unwrap();
+        let position = StreamPosition { commit_lsn: Lsn(9), ordinal };
         let routed = match letter.is_lowercase() {
             true => Ok(publisher.router.route(&message, &row, position.token(1)).unwrap()),
             false => Err(PoisonRow::unroutable(&message, Poison::new(PoisonReason::BadHeaders, "bad"))),

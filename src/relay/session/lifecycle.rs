@@ -1,4 +1,4 @@
-//! What a session starts with, and how it ends.
+//! The inputs and the results of a session.
 
 use super::KnownTables;
 use crate::config::Config;
@@ -20,7 +20,7 @@ use crate::status::{Telemetry, TopicMetrics};
 use crate::store::parked_queues::ParkedQueues;
 use crate::units::Lsn;
 
-/// What a session borrows from the relay, which outlives it.
+/// The components that a session borrows from the relay, which outlives it.
 pub struct SessionContext<'a> {
     pub config: &'a Config,
     pub telemetry: &'a Telemetry,
@@ -28,11 +28,11 @@ pub struct SessionContext<'a> {
     pub router: &'a mut Router,
     pub topics: &'a mut Vec<TopicMetrics>,
     pub shutdown: &'a mut Shutdown,
-    /// What the server repeatedly failed to send in earlier sessions.
+    /// Describes a transaction that the server repeatedly failed to send in earlier sessions.
     pub unreadable: Option<&'a Diagnosis>,
 }
 
-/// Where a session begins.
+/// The connections and the positions with which a session begins.
 pub struct SessionStart<S = Socket> {
     pub stream: Stream<S>,
     /// The protocol with which `stream` was started.
@@ -43,16 +43,16 @@ pub struct SessionStart<S = Socket> {
     pub remembered: DeliveredRows,
     /// Nothing is produced earlier: the slot's previous holder may still have requests in flight.
     pub quiet_until: Option<tokio::time::Instant>,
-    /// End once this is confirmed.
+    /// The session ends when this position is confirmed.
     pub until: Option<Lsn>,
-    /// Nothing is read that committed here or later.
+    /// Transactions that committed at or after this position are not read.
     pub ends_before: Option<Lsn>,
     /// The slot has nothing to send that committed later: other shards have taken over.
     pub closes_at: Option<Lsn>,
     pub tables: KnownTables,
-    /// What is parked. None if there is no table to park in.
+    /// The parked queues, or None if parking is unavailable.
     pub queues: Option<ParkedQueues>,
-    /// Retry parked messages before reading anything: the previous session ran out of room.
+    /// Whether parked messages are retried before anything is read, because the parking limits were reached.
     pub parked_first: bool,
     pub receipts: ReceiptIssuer,
     /// None if the slot has been streamed from before this run.
@@ -62,7 +62,7 @@ pub struct SessionStart<S = Socket> {
 /// Why a session ended.
 #[derive(Debug)]
 pub enum SessionEnd {
-    /// Told to stop, or caught up.
+    /// The relay was asked to stop, or has caught up.
     Drained(DrainResult),
     Failed(SessionError),
     /// The server is shutting down and must not wait for us.
@@ -71,7 +71,7 @@ pub enum SessionEnd {
     PublicationChanged(Diagnosis),
     /// A manual decision is required. Only for a relay that is to end when caught up.
     Stopped(Diagnosis),
-    /// Parking was full, and a retry or a discard may make room.
+    /// The parking limits were reached, and a retry or a discard may now make space.
     RoomAgain,
     /// Other shards have taken over, and everything that this slot had to send is confirmed.
     Closed,
@@ -79,12 +79,12 @@ pub enum SessionEnd {
     SwitchesProtocol(ProtocolSwitch),
 }
 
-/// How far a graceful stop got.
+/// The outcome of a graceful stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrainResult {
-    /// Rows that Kafka did not confirm in time.
+    /// The number of rows that Kafka did not acknowledge in time.
     pub undelivered: usize,
-    /// Everything that was read is confirmed to Postgres: nothing will repeat.
+    /// Whether everything that was read is confirmed to Postgres, so that there will be no duplicates.
     pub confirmed: bool,
     /// The relay had stopped at a row, which is not among the undelivered ones.
     pub stopped: bool,
@@ -106,18 +106,18 @@ pub enum SessionError {
     CheckpointLost(String),
 }
 
-/// What a session leaves to the next one.
+/// The state that a session leaves to the next one.
 pub struct SessionResult {
     pub confirmed: Lsn,
     /// The furthest WAL position that the server has reported, read or written for us.
     pub received: Lsn,
-    /// Known to be committed to the checkpoint.
+    /// The last position that is known to be committed to the checkpoint.
     pub recorded: Lsn,
     /// None if no row may be skipped when it comes again, whatever was delivered.
     pub remembered: Option<DeliveredRows>,
     /// The confirmed position moved.
     pub progressed: bool,
-    /// It ended with [`SessionEnd::RoomAgain`].
+    /// Whether the session ended with [`SessionEnd::RoomAgain`].
     pub makes_room: bool,
     /// Set if the session has fallen back to protocol version 1: see [`Protocol::Fallback`].
     pub fallback_until: Option<Lsn>,
@@ -137,7 +137,10 @@ pub(super) async fn close_gracefully<S: Transport>(
         Err(error) => Err(error),
     };
     if let Err(error) = closed {
-        tracing::warn!(error = error.text(), "the server did not confirm the end of the stream; some rows may repeat");
+        tracing::warn!(
+            error = error.text(),
+            "the server did not confirm the end of the stream; some rows may be duplicated"
+        );
     }
     if sign_off {
         control.sign_off().await;

@@ -1,5 +1,5 @@
-//! The stream's rows in metrics and traces. Consecutive equal deliveries (rows of one transaction, records acknowledged
-//! together) are observed at once, because a histogram costs more than the tracker.
+//! Records the streamed rows in metrics and traces. Consecutive deliveries with equal values are observed together,
+//! because updating a histogram costs more than tracking a row.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, Traces};
 /// Keeps the buffer of deliveries within the CPU cache.
 const FLUSH_AT: usize = 512;
 
-/// See the module.
+/// Observes a session's publisher, and updates the metrics and exports spans for its rows.
 pub(super) struct StreamMetrics<'a> {
     config: &'a Config,
     pub(super) metrics: &'a Metrics,
@@ -23,13 +23,14 @@ pub(super) struct StreamMetrics<'a> {
     traces: Option<Arc<Traces>>,
     /// Records in flight that continue a trace, with topic and message id.
     spans: HashMap<Ticket, (Trace, Arc<str>, Option<String>)>,
-    /// Since the last flush.
+    /// The records that were delivered since the last flush.
     delivered: Vec<DeliveredRecord>,
 }
 
 impl<'a> StreamMetrics<'a> {
     pub(super) fn new(config: &'a Config, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
-        let (metrics, traces) = (&telemetry.metrics, telemetry.traces());
+        let metrics = &telemetry.metrics;
+        let traces = telemetry.traces();
         StreamMetrics { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
     }
 
@@ -50,7 +51,8 @@ impl<'a> StreamMetrics<'a> {
             self.metrics.observe_publish(run[0].publish_latency, run.len() as u64);
         }
         for run in self.delivered.chunk_by(|a, b| (a.topic, a.commit_time, a.age) == (b.topic, b.commit_time, b.age)) {
-            let (topic, messages) = (&self.topics[run[0].topic.0 as usize], run.len() as u64);
+            let topic = &self.topics[run[0].topic.0 as usize];
+            let messages = run.len() as u64;
             let latency = run[0].commit_time.and_then(|at| now.duration_since(at).ok()).unwrap_or(Duration::ZERO);
             let latency = latency.saturating_sub(run[0].age);
             topic.published(messages, run.iter().map(|record| record.bytes as u64).sum());
@@ -101,15 +103,19 @@ mod tests {
 
     #[test]
     fn every_delivery_is_counted_once_however_they_are_grouped() {
-        let (config, telemetry) = (Config::default(), Telemetry::new("0", &[]));
+        let config = Config::default();
+        let telemetry = Telemetry::new("0", &[]);
         let metrics = &telemetry.metrics;
         let topics = [metrics.topic("a"), metrics.topic("b")];
         let mut known = topics.to_vec();
-        let (clock, mut observer) = (SystemTime::now(), StreamMetrics::new(&config, &telemetry, &mut known));
+        let clock = SystemTime::now();
+        let mut observer = StreamMetrics::new(&config, &telemetry, &mut known);
         let at = |seconds| Some(clock - Duration::from_secs(seconds));
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {
-            let (ticket, topic, publish_latency) = (Ticket(0), TopicId(topic), Duration::from_millis(millis));
+            let ticket = Ticket(0);
+            let topic = TopicId(topic);
+            let publish_latency = Duration::from_millis(millis);
             let age = Duration::from_secs(topic.0.into());
             observer.delivered.push(DeliveredRecord { ticket, topic, bytes: 10, publish_latency, age, commit_time });
         }

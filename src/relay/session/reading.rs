@@ -24,9 +24,9 @@ const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 impl<S: Transport> Session<'_, S> {
     pub(super) fn may_read(&self) -> bool {
-        self.gate.is_open(self.publisher.parking.is_passed(self.stream.received()))
+        self.gate.is_open(self.publisher.parking().is_passed(self.stream.received()))
             && self.publisher.can_send()
-            && self.publisher.stopped.is_none()
+            && self.publisher.stopped().is_none()
             && self.unconvertible.is_none()
             // Retries run between transactions, so an open transaction is read to its end.
             && (self.gate.next_row.is_some() || !self.publisher.retries_come_first())
@@ -46,7 +46,7 @@ impl<S: Transport> Session<'_, S> {
                 Ok(None) => {
                     if let Some(frame) = self.server.take_last_frame(self.gate.next_row.is_none(), now) {
                         self.coalescer.on_decoded(frame, now);
-                        self.publisher.sink.on_lag(frame.lag);
+                        self.publisher.sink_mut().on_lag(frame.lag);
                     }
                     return Ok(Activity::WaitingForPostgres);
                 }
@@ -56,7 +56,7 @@ impl<S: Transport> Session<'_, S> {
                     // it, so the server sends them again, from their beginning, to the next connection.
                     self.gate.advance(wal_end);
                     self.server.on_keepalive(sent, reply_requested, now);
-                    self.publisher.tracker.keepalive(wal_end);
+                    self.publisher.keepalive(wal_end);
                 }
                 Err(StreamError::Server(error)) => self.on_server_error(error, now)?,
                 Err(error) => return Err(error.into()),
@@ -105,15 +105,14 @@ impl<S: Transport> Session<'_, S> {
     }
 
     fn on_event(&mut self, event: SourceEvent, now: Instant) {
-        let tracker = &mut self.publisher.tracker;
         match event {
             SourceEvent::Begin { final_lsn, commit_time, .. } => {
                 if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
                     // Transactions arrive in commit order, so everything before the end has been read.
                     self.gate.advance(end);
-                    return tracker.keepalive(end);
+                    return self.publisher.keepalive(end);
                 }
-                tracker.begin(final_lsn, commit_time);
+                self.publisher.begin(final_lsn, commit_time);
                 self.server.commit_time = Some(commit_time);
                 self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
@@ -131,7 +130,7 @@ impl<S: Transport> Session<'_, S> {
             SourceEvent::Commit { end_lsn, .. } => {
                 self.gate.next_row = None;
                 self.gate.advance(end_lsn);
-                tracker.commit(end_lsn);
+                self.publisher.commit(end_lsn);
             }
             SourceEvent::Ignored(kind) => {
                 self.telemetry.metrics.ignored(kind.as_str());

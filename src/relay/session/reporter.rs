@@ -1,4 +1,4 @@
-//! Shows a session in the status and the log.
+//! Reports the state of a session in the status and in the log.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,17 +15,18 @@ use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalS
 
 const RETAINED_WAL_WARNING_EVERY: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// Collects the facts from which the relay's state is derived, and warns while Postgres retains WAL for a blocked
+/// relay.
 #[derive(Default)]
 pub(super) struct StateReporter {
     pub(super) slot: Option<Box<SlotFacts>>,
-    /// What the server failed to send in earlier sessions. Cleared once anything is confirmed.
+    /// Describes a transaction that the server failed to send in earlier sessions, until anything is confirmed.
     pub(super) unreadable: Option<Diagnosis>,
     /// The record that has waited longest, and the first report that found it so.
     oldest: Option<(Ticket, Instant, SystemTime)>,
     /// When the retained WAL was last logged, and how much it was.
     retained_wal: Option<(Instant, u64)>,
-    /// Of a logical message that is not transactional.
+    /// Whether a non-transactional logical message has been logged.
     pub(super) warned_of_message: bool,
 }
 
@@ -37,7 +38,9 @@ impl StateReporter {
         gate: &ReadGate,
         server: &ServerWatch,
     ) {
-        let (sink, tracker, now) = (&publisher.sink, &publisher.tracker, Instant::now());
+        let sink = publisher.sink();
+        let tracker = publisher.tracker();
+        let now = Instant::now();
         let oldest = sink.oldest().map(|record| {
             self.oldest.take_if(|(ticket, ..)| *ticket != record.ticket);
             let (_, began, since) = *self.oldest.get_or_insert_with(|| (record.ticket, now, SystemTime::now()));
@@ -45,11 +48,11 @@ impl StateReporter {
         });
         let (connected, error) = sink.connection();
         let (state, Diagnosis { reason, remedy }) = condition::of(&SessionFacts {
-            stopped: publisher.stopped.as_ref(),
+            stopped: publisher.stopped(),
             draining: gate.is_draining(),
             waiting: sink.waiting(),
             rows_wait: tracker.in_flight().0 > 0 && !injected_bug!(NeverSaysStalled),
-            since_delivery: now - publisher.last_delivery,
+            since_delivery: now - publisher.last_delivery(),
             oldest,
             short: sink.short().cloned(),
             kafka_error: error.clone(),
@@ -90,25 +93,26 @@ impl StateReporter {
         }
         self.retained_wal = Some((now, retained));
         let grown = retained.saturating_sub(before);
-        let (held, grown) = (human_bytes(retained), human_bytes(grown));
+        let held = human_bytes(retained);
+        let grown = human_bytes(grown);
         match slot.safe_wal_size {
             Some(left) => tracing::warn!(
                 retained_wal_bytes = retained,
                 safe_wal_bytes = left,
-                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago; after {} more it invalidates the slot \
-                 (max_slot_wal_keep_size)",
+                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago; after {} more it \
+                 invalidates the slot (max_slot_wal_keep_size)",
                 human_bytes(u64::try_from(left).unwrap_or(0))
             ),
             None => tracing::warn!(
                 retained_wal_bytes = retained,
-                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago, and nothing bounds it but the \
-                 disk (max_slot_wal_keep_size is -1)"
+                "Postgres keeps {held} of WAL for the slot, {grown} more than a minute ago, and only disk space \
+                 limits it (max_slot_wal_keep_size is -1)"
             ),
         }
     }
 }
 
-/// Puts the slot as it was seen into the status; None: there is none.
+/// Copies the slot's facts into the status. `slot` is None if the slot does not exist.
 pub fn show_slot(telemetry: &Telemetry, slot: Option<&SlotFacts>) {
     telemetry.update(|status| {
         let name = status.slot.name.take();
@@ -121,7 +125,7 @@ pub fn show_slot(telemetry: &Telemetry, slot: Option<&SlotFacts>) {
     }
 }
 
-/// What the status shows of a slot.
+/// Converts a slot's facts to their form in the status.
 pub fn slot_status(slot: &SlotFacts) -> SlotStatus {
     SlotStatus {
         name: Some(slot.name.clone()),

@@ -30,7 +30,7 @@ impl<S: Transport> Session<'_, S> {
     /// Begins the return to streaming if the fallback is over and the relay has caught up.
     pub(super) fn resume_streaming_if_due(&mut self, slot: Option<&SlotFacts>, now: Instant) {
         let Protocol::Fallback { until } = self.protocol else { return };
-        let delay = self.publisher.tracker.oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
+        let delay = self.publisher.tracker().oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
         let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN) && self.may_read();
         if is_caught_up && self.gate.next_row.is_none() && !self.gate.is_ending() && protocol::is_past(slot, until) {
             tracing::info!("walpost reconnects with streaming, because the large transaction has ended");

@@ -1,4 +1,4 @@
-//! Why a session cannot begin now.
+//! The reasons why a session cannot begin now.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::units::Lsn;
 
 pub(super) const RETRIES: &str = "nothing: walpost retries automatically";
 
-/// Why a session cannot begin now.
+/// The reasons why a session cannot begin now.
 #[derive(Debug)]
 pub enum StartBlocked {
     /// Another relay holds the slot, or there is no shard for this one.
@@ -34,7 +34,7 @@ pub enum StartBlocked {
     Closed,
 }
 
-/// From where to ask the server to stream, if at all.
+/// Returns the position from which to stream, if the verdict allows streaming.
 pub(super) fn start_position(verdict: &ResumeVerdict) -> Result<Lsn, StartBlocked> {
     let (state, diagnosis) = match verdict.clone() {
         ResumeVerdict::Resume { start_lsn } => return Ok(start_lsn),
@@ -58,7 +58,7 @@ pub(super) fn transient(kind: ErrorKind, reason: impl Into<String>, remedy: &str
     StartBlocked::Transient(kind, Diagnosis::new(reason, remedy))
 }
 
-/// Another session reads the slot.
+/// Reports that another session is reading the slot.
 pub fn held(slot: &str, holder: &str) -> StartBlocked {
     StartBlocked::Standby { reason: format!("the slot {slot:?} is held by {holder}") }
 }
@@ -84,7 +84,7 @@ fn failed(sqlstate: Option<&str>, kind: ErrorKind, reason: String, remedy: &str)
     transient(kind, reason, remedy)
 }
 
-/// The slot is ours, but a statement that takes over the checkpoint does not finish.
+/// Diagnoses a statement that does not finish while the relay takes over the checkpoint.
 pub(super) async fn take_over_hangs(connector: &Connector, limit: Duration) -> StartBlocked {
     let text = format!("walpost.checkpoint could not be taken over within {} s, so nothing is read", limit.as_secs());
     if let Ok(session) = connector.sql(control::APPLICATION_NAME).await

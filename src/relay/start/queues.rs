@@ -1,6 +1,6 @@
 //! Loads the parked messages when a session begins.
 
-use super::{SessionStarter, Warning};
+use super::{SessionStarter, StartWarning};
 use crate::message::router::Router;
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::relay::session::KnownTables;
@@ -8,7 +8,7 @@ use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::{ParkedQueues, reroute};
 
 impl SessionStarter {
-    /// None: `walpost.parked_messages` is missing or forbidden.
+    /// Returns None if `walpost.parked_messages` is missing or may not be used.
     pub(super) async fn parked_queues(
         &mut self,
         control: &Client,
@@ -33,9 +33,10 @@ impl SessionStarter {
                 queues => return queues.map(Some),
             }
         };
-        if self.warned.insert(Warning::NoParking) {
+        if self.warned.insert(StartWarning::NoParking) {
             tracing::warn!(
-                "nothing can be parked in walpost.parked_messages, because {why}: a message that cannot be sent stops the relay"
+                "nothing can be parked in walpost.parked_messages, because {why}: a message that cannot be sent stops \
+                 the relay"
             );
         }
         Ok(None)

@@ -1,4 +1,4 @@
-//! What a relay does with its slot if the outbox is sharded, or new shards are taking over.
+//! Decides what a relay does with its slot if the outbox is sharded, or if new shards are taking over.
 
 use super::blocked::{StartBlocked, held};
 use crate::catalog::slot;
@@ -9,7 +9,8 @@ use crate::store::shard_layout::{self, ShardLayout, ShardState, ShardTask};
 use crate::store::{checkpoint, parked, shards};
 use crate::units::{Lsn, counted};
 
-/// Some: the slot's last row is already in the WAL, and it has to be streamed only up to that position.
+/// Returns a position if the slot's last row is already in the WAL, so that the slot must be read only up to that
+/// position.
 pub(super) async fn closes_at(
     client: &Client,
     config: &Config,
@@ -20,7 +21,8 @@ pub(super) async fn closes_at(
     let end = match (division.duty(slot), config.shard) {
         (ShardTask::Stream | ShardTask::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
-                "the outbox has {}, counted from 0, and this relay is for shard {shard}: it waits until that shard exists",
+                "the outbox has {}, counted from 0, and this relay is for shard {shard}: it waits until that shard \
+                 exists",
                 counted(count, "shard")
             );
             return Err(StartBlocked::Standby { reason });
@@ -33,8 +35,8 @@ pub(super) async fn closes_at(
                     "the outbox was resharded, and rows that the slots {} have to send come first",
                     former.join(", ")
                 ),
-                "nothing while the relays of those slots run: this one begins as soon as they are dropped; `walpost status` and \
-                 `walpost parked list` say what holds them up",
+                "nothing while the relays of those slots run: this one begins as soon as they are dropped; `walpost \
+                 status` and `walpost parked list` show what delays them",
             )));
         }
         (ShardTask::Close, _) => match shard_layout::closes_at(client, slot).await? {
@@ -49,8 +51,8 @@ pub(super) async fn closes_at(
     }
 }
 
-/// Drops the slot and then its checkpoint, if everything up to `end` is confirmed and nothing is parked. In this order, an interrupted
-/// attempt can be completed by the next one.
+/// Drops the slot and then its checkpoint, if everything up to `end` is confirmed and nothing is parked. In this order,
+/// an interrupted attempt can be completed by the next one.
 async fn close_if_drained(client: &Client, slot: &str, end: Lsn) -> Result<bool, StartBlocked> {
     let facts = slot::facts(client, slot).await?;
     let checkpoint = checkpoint::read(client, slot).await?;

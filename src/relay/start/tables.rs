@@ -1,8 +1,9 @@
-//! What a start does for each table: it warns about its columns, stores its definition, and decides whether it gets receipts.
+//! The steps of a session's start that concern each table: warning about its columns, storing its definition, and
+//! deciding whether it gets receipts.
 
 use std::sync::Arc;
 
-use super::{SessionStarter, StartBlocked, Warning};
+use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, columns};
 use crate::diagnosis::ErrorText as _;
@@ -18,14 +19,15 @@ impl SessionStarter {
     /// `publication` is described as it relates to the first table.
     pub(super) fn warn_about_tables(&mut self, tables: &[TableFacts], publication: Option<&PublicationFacts>) {
         for dropped in &self.config.additional_tables {
-            if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(Warning::Columns(oid))) {
+            if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(StartWarning::Columns(oid))) {
                 tracing::warn!("table {} was dropped; remove its section from the settings", dropped.name);
             }
         }
         let configs = self.config.tables();
         let tables = configs.iter().zip(tables);
-        for (config, table) in tables.filter(|(_, table)| self.warned.insert(Warning::Columns(table.oid))) {
-            let (name, relation) = (table.sql(), table.relation());
+        for (config, table) in tables.filter(|(_, table)| self.warned.insert(StartWarning::Columns(table.oid))) {
+            let name = table.sql();
+            let relation = table.relation();
             Mapping::warnings(&relation, config)
                 .into_iter()
                 .chain(table.unpublished_partitions())
@@ -42,7 +44,8 @@ impl SessionStarter {
                     );
                 }
                 (Ok(mapped), Some(publication)) if !publication.without(&mapped).is_empty() => tracing::warn!(
-                    "the publication's column list leaves out {} of {name}, so its records lack them; `walpost setup` adds them",
+                    "the publication's column list leaves out {} of {name}, so its records lack them; `walpost setup` \
+                     adds them",
                     publication.without(&mapped).join(", ")
                 ),
                 (Ok(_), _) => {}
@@ -50,7 +53,8 @@ impl SessionStarter {
         }
     }
 
-    /// Also completes a schema of an earlier release, and records what `walpost setup` would have for a slot that SQL created.
+    /// Also completes a schema of an earlier release, and records what `walpost setup` would have for a slot that SQL
+    /// created.
     pub(super) async fn store_definitions(
         &self,
         client: &Client,
@@ -65,7 +69,8 @@ impl SessionStarter {
                 .await?
                 .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
             let (None, Ok(mapping)) = (&inspection.checkpoint, columns::mapping(config, table)) else { continue };
-            let (outbox, slot) = (config.postgres.outbox(), &config.postgres.slot);
+            let outbox = config.postgres.outbox();
+            let slot = &config.postgres.slot;
             first_rows::forget(client, outbox, Some(table.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
             let _ = first_rows::record(client, outbox, table, &mapping).await;
@@ -98,7 +103,8 @@ impl SessionStarter {
         version: u32,
         tables: &[TableFacts],
     ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
-        let (access, mut policies) = (receipts::access(client).await?, Vec::new());
+        let access = receipts::access(client).await?;
+        let mut policies = Vec::new();
         if access == ReceiptAccess::Writable {
             for (config, table) in self.config.tables().iter().zip(tables) {
                 let publication =
@@ -106,10 +112,10 @@ impl SessionStarter {
                 let row_filter = publication.as_ref().and_then(PublicationFacts::row_filter);
                 policies.extend(ReceiptPolicy::read(client, config, table, row_filter).await?.map(Arc::new));
             }
-        } else if self.warned.insert(Warning::NoReceipts) {
+        } else if self.warned.insert(StartWarning::NoReceipts) {
             tracing::warn!(
-                "walpost.receipts is missing or may not be written, so the mapping is not stored and clean-up has only the horizon \
-                 as evidence; run `walpost setup --grants ROLE` as the owner, and restart the relay"
+                "walpost.receipts is missing or may not be written, so the mapping is not stored and cleanup has only \
+                 the horizon as evidence; run `walpost setup --grants ROLE` as the owner, and restart the relay"
             );
         }
         let outbox = self.config.postgres.outbox().to_owned();

@@ -109,7 +109,7 @@ fn a_row_that_the_server_cannot_send_is_named_and_its_remedy_works() {
     insert(2);
     relay.wait_state("stalled", seconds(120));
     let (ready, said) = relay.readyz();
-    assert!(!ready && said.contains("again and again") && said.contains("memory alloc"), "{said}");
+    assert!(!ready && said.contains("repeatedly ends the stream") && said.contains("memory alloc"), "{said}");
     assert!(said.contains("pg_drop_replication_slot") && said.contains("walpost recover"), "{said}");
     assert_eq!(kafka.count(&[&outbox.topic]), 1);
     let attempts = relay.metric("walpost_retries_total", "session").unwrap_or(0.0);

@@ -46,7 +46,7 @@ fn a_full_log_disk_stops_no_row_and_logging_resumes() {
     wait_for(seconds(30), "a log that goes on", || size() > 64 << 10);
     relay.stop();
     let text = fs::read_to_string(&log).expect("the log");
-    assert!(text.contains("nothing will repeat"), "its last words are not there");
+    assert!(text.contains("there will be no duplicates"), "its last words are not there");
 }
 
 /// A control group with a memory limit, in either version of cgroups.

@@ -85,8 +85,8 @@ fn a_stop_that_cannot_confirm_announces_duplicates() {
     relay.stop();
     holder.execute("rollback");
     let last = relay.log();
-    assert!(!last.contains("nothing will repeat"), "{last}");
-    assert!(last.contains("comes again with the next start"), "{last}");
+    assert!(!last.contains("there will be no duplicates"), "{last}");
+    assert!(last.contains("the next start reads"), "{last}");
     fixture.walpost("run --until-caught-up").env("WALPOST_READ_BACK", "false").succeeds(seconds(40));
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();
@@ -129,7 +129,7 @@ fn a_stop_right_after_parking_causes_no_duplicates() {
         let relay = walpost("run").spawn();
         relay.wait_published(50, seconds(40));
         relay.stop();
-        assert!(relay.log().contains("nothing will repeat"), "{}", relay.log_tail());
+        assert!(relay.log().contains("there will be no duplicates"), "{}", relay.log_tail());
         let parked = fixture.sql().number("select count(*) from walpost.parked_messages");
         assert_eq!(parked, round);
     }

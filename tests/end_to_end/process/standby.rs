@@ -33,7 +33,8 @@ fn a_standby_takes_over_from_a_killed_relay_and_from_a_stopped_one() {
     third.wait_state("standby", seconds(20));
     second.stop();
     third.wait_published(1, seconds(20));
-    let waited = |relay: &Walpost| relay.log().contains("waiting a few seconds for requests of its last holder");
+    let waited =
+        |relay: &Walpost| relay.log().contains("waiting a few seconds for the requests of the previous leader");
     assert_eq!((waited(&second), waited(&third)), (true, false), "only a killed relay's requests are waited for");
 
     let expected = load.stop();

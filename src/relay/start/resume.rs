@@ -1,0 +1,82 @@
+//! Continues the checkpoint's epoch, or begins a new one, after the relay has acquired the slot.
+
+use std::time::UNIX_EPOCH;
+
+use tokio::time::Instant;
+
+use super::{SessionStarter, StartPlan};
+use crate::catalog::Inspection;
+use crate::catalog::history::ResumeVerdict;
+use crate::postgres::{QueryError, SqlSession};
+use crate::relay::resume_state::AcquiredSlot;
+use crate::store::checkpoint::{self, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::epoch;
+use crate::units::Lsn;
+
+impl SessionStarter {
+    /// Returns the epoch of the new session, and the confirmed position.
+    pub(super) async fn enter_epoch(
+        &mut self,
+        control: &SqlSession,
+        plan: &StartPlan,
+        kafka_cluster_id: Option<&str>,
+    ) -> Result<(i64, Lsn), QueryError> {
+        let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
+        let slot = &self.config.postgres.slot;
+        let record = checkpoint.as_ref();
+        let kept = checkpoint_error.is_none();
+        let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
+        let same_history = matches!(plan.verdict, ResumeVerdict::Resume { .. });
+        let (epoch, confirmed) = match (checkpoint, same_history) {
+            (Some(checkpoint), true) => {
+                if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
+                    checkpoint::set_kafka_cluster(control, slot, id).await?;
+                }
+                let epoch = epoch::resume(control, checkpoint, self.resume_state.holder()).await?;
+                (epoch, self.resume_state.confirmed(checkpoint.confirmed_lsn))
+            }
+            (None, true) => {
+                let confirmed = self.resume_state.memory().map_or(slot_at, |memory| memory.confirmed);
+                (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
+            }
+            (_, false) if kept => {
+                let relay = &self.config.name;
+                let table_oid = plan.tables[0].oid;
+                let state = CheckpointState::Streaming;
+                let replaces = ReplacedCheckpoint::seen(record);
+                let new =
+                    NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
+                let begun = checkpoint::begin(control, new).await?;
+                (begun.epoch, begun.confirmed_lsn)
+            }
+            (_, false) => (unix_seconds().max(self.resume_state.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
+        };
+        match &plan.verdict {
+            ResumeVerdict::NewEpoch { why } => {
+                tracing::warn!(epoch, from = %slot_at, "a new epoch begins, and some rows may be duplicated: {why}");
+            }
+            ResumeVerdict::FirstUse { streams_from } => tracing::info!(
+                epoch,
+                from = %streams_from,
+                "the slot {slot:?} is used for the first time: it streams what committed after {streams_from}; rows \
+                 that were in the table before are not published"
+            ),
+            _ => tracing::info!(epoch, from = %confirmed, "streaming resumes after {confirmed}"),
+        }
+        self.resume_state.begin(&AcquiredSlot {
+            identity,
+            record,
+            kept,
+            same_history,
+            epoch,
+            confirmed,
+            now: Instant::now(),
+        });
+        Ok((epoch, confirmed))
+    }
+}
+
+fn unix_seconds() -> i64 {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+}
