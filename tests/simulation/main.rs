@@ -13,6 +13,7 @@
 //!
 //! `WALPOST_SIM_SEED=7` replays one seed and prints each step; `WALPOST_SIM_SEEDS=100000` runs so many, from
 //! `WALPOST_SIM_FROM` on. A failure names its seed and the command that replays it.
+//! `WALPOST_SIM_BUGS=StartsAhead,TrustsNoOffset` restricts the test of the injected bugs to those named.
 
 mod control;
 mod rng;
@@ -124,7 +125,10 @@ fn each_injected_bug_is_found() {
         return;
     }
     let mut missed = Vec::new();
-    for bug in Bug::ALL {
+    let only = std::env::var("WALPOST_SIM_BUGS").ok();
+    let is_chosen =
+        |bug: &&Bug| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{bug:?}")));
+    for bug in Bug::ALL.iter().filter(is_chosen) {
         let found = Mutex::new(None);
         run_all(0, SEEDS_FOR_A_BUG, Some(*bug), |seed, outcome| {
             let Some(text) = outcome.broken else { return true };
