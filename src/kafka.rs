@@ -102,7 +102,7 @@ impl BlockedTopic {
     pub fn diagnosis_with(&self, next_step: &str) -> Diagnosis {
         let BlockedTopic { topic, problem, fix, .. } = self;
         let remedy = if self.retry_suffices { format!("{fix}; {next_step}") } else { fix.clone() };
-        Diagnosis::new(format!("the topic {topic:?} takes no records: {problem}"), remedy)
+        Diagnosis::new(format!("the topic {topic:?} does not accept records: {problem}"), remedy)
     }
 }
 

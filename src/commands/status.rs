@@ -73,12 +73,21 @@ fn installed_runbook() -> String {
 
 /// Returns a warning if the relay that responded is not the configured one.
 fn other_slot_note(config: &Config, answer: &StatusResponse) -> Option<String> {
-    let slot = answer.status.slot.name.as_ref().filter(|slot| **slot != config.postgres.slot)?;
+    let slot = answer.status.slot.name.as_ref().filter(|slot| !is_configured(config, slot))?;
     Some(format!(
         "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is \
          the status of another relay. Pass the address of the intended relay with --http.",
         answer.from, config.postgres.slot
     ))
+}
+
+/// Whether `slot` is the configured slot or one of its shards, whose names end with a generation and an index.
+fn is_configured(config: &Config, slot: &str) -> bool {
+    let shard_index = || {
+        let (generation, index) = slot.strip_prefix(&config.postgres.slot)?.strip_prefix('_')?.split_once('_')?;
+        generation.parse::<u32>().and(index.parse::<u32>()).ok()
+    };
+    slot == config.postgres.slot || shard_index().is_some_and(|index| config.shard.is_none_or(|own| own == index))
 }
 
 fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
@@ -92,10 +101,6 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
             "Run `walpost setup --accept-gap`, which prints the rows that may be missing and creates a new slot. Then \
              start the relay with `walpost run`."
         }
-        _ if slot.active == Some(true) => {
-            reason += ". However, the slot is in use, so a relay is running elsewhere";
-            "Pass the address of that relay with --http."
-        }
         (
             RequestError::Unauthorized(_)
             | RequestError::Token(..)
@@ -103,6 +108,10 @@ fn without_relay(config: &Config, error: &RequestError, found: Option<(SlotStatu
             | RequestError::Certificate { .. },
             _,
         ) => "Run this command with the relay's http settings, or pass the address of another relay with --http.",
+        _ if slot.active == Some(true) => {
+            reason += ". However, the slot is in use, so a relay is running elsewhere";
+            "Pass the address of that relay with --http."
+        }
         (RequestError::Timeout(..) | RequestError::Unexpected(..), _) => {
             "Pass the address of the relay with --http, or start a relay with `walpost run`."
         }
@@ -238,6 +247,13 @@ mod tests {
         let text = printed(&config(Some(server.address())), false, None).await;
         assert!(text.starts_with("note") && text.contains("reads slot \"other\" instead of"), "{text}");
         server.stop().await;
+    }
+
+    #[test]
+    fn the_relay_of_a_single_shard_is_the_configured_one() {
+        let config = Config { shard: Some(1), ..Config::default() };
+        let slots = ["walpost", "walpost_3_1", "walpost_3_0", "walpost_eu_1", "walpost2_3_1"];
+        assert_eq!(slots.map(|slot| is_configured(&config, slot)), [true, true, false, false, false]);
     }
 
     #[tokio::test]

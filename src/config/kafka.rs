@@ -221,12 +221,14 @@ pub fn unknown(name: &str) -> String {
 pub fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
     let set =
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
-    (!properties.contains_key(PROTOCOL)).then(|| {
-        format!(
+    match properties.get(PROTOCOL).map(Secret::expose) {
+        None => Some(format!(
             "{set} is ignored, because {PROTOCOL} is not set, so walpost connects to Kafka without encryption or \
              authentication. Set {PROTOCOL} to sasl_ssl, or to sasl_plaintext for authentication without encryption"
-        )
-    })
+        )),
+        Some("ssl") => Some(format!("{set} is ignored, because {PROTOCOL} is ssl. Set it to sasl_ssl to log in")),
+        Some(_) => None,
+    }
 }
 
 /// Returns the missing property and its error message if librdkafka would accept the properties, but could never log in
@@ -414,6 +416,8 @@ mod tests {
         }
         let mut properties = BTreeMap::from([("sasl.username".to_owned(), Secret::new("u"))]);
         assert!(unused_login(&properties).is_some_and(|text| text.contains(PROTOCOL)));
+        properties.insert(PROTOCOL.to_owned(), Secret::new("ssl"));
+        assert!(unused_login(&properties).is_some_and(|text| text.contains("sasl_ssl")));
         properties.insert(PROTOCOL.to_owned(), Secret::new("plaintext"));
         assert_eq!(unused_login(&properties), None);
     }

@@ -109,11 +109,11 @@ fn digest(message_id: &[u8], commit_lsn: Lsn) -> u128 {
 /// Why a topic could not be read back. This only causes a warning, because the worst result is a duplicate.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TailError {
-    #[error("records cannot be identified: headers.{0} is switched off")]
+    #[error("records cannot be identified: headers.{0} is disabled")]
     NoHeader(&'static str),
     #[error(
         "reading the topic {topic:?} is not allowed ({code}): grant walpost's principal READ and DESCRIBE on it \
-         (no right on a consumer group is needed)"
+         (no ACL on a consumer group is needed)"
     )]
     NotAllowed { topic: Arc<str>, code: RDKafkaErrorCode },
     #[error("the topic {topic:?} could not be read within {} s: {reason}", within.as_secs())]

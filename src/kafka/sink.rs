@@ -247,7 +247,7 @@ impl KafkaSink {
             let delay = human_estimate(delay.as_secs_f64());
             tracing::warn!(
                 throttle_ms,
-                "Kafka throttles walpost by {delay}, because it exceeds a quota of the cluster"
+                "Kafka is throttling walpost by {delay}, because it exceeds a quota of the cluster"
             );
         }
         for report in inbox.failed.drain(..) {

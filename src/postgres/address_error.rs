@@ -116,7 +116,7 @@ impl AddressError {
             AddressError::Count { .. } => "give one value, or one for each host".into(),
             AddressError::User => "add user=... to the connection string, or set PGUSER".into(),
             AddressError::TokenWithoutTls => {
-                "use a host name instead of a Unix socket, and set sslmode=verify-full".into()
+                "set sslmode=verify-full, and connect to a host name rather than a Unix socket".into()
             }
             AddressError::File { .. } => "check the path and that walpost's user may read the file".into(),
         }

@@ -119,7 +119,9 @@ impl TlsError {
     pub(crate) fn remedy(&self) -> String {
         match self {
             TlsError::Refused(_) => {
-                "set ssl = on in postgresql.conf, or use sslmode=prefer if the network is trusted".into()
+                "set ssl = on in postgresql.conf, or use sslmode=prefer if the network is trusted. A login with a \
+                 token always requires TLS, even with sslmode=prefer"
+                    .into()
             }
             TlsError::Handshake(_) => {
                 "see the server's log: it may require a client certificate (sslcert, sslkey), or other TLS versions"

@@ -72,7 +72,7 @@ pub const COMMITS_WAIT: (&str, &str) = (
 );
 
 const THROTTLED: (&str, &str) = (
-    "Kafka throttles walpost, because it exceeds a quota of the cluster",
+    "Kafka is throttling walpost, because it exceeds a quota of the cluster",
     "raise the quota (producer_byte_rate) of walpost's principal or client.id, or the throughput of the hosted cluster",
 );
 
@@ -143,7 +143,7 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         (Some(short @ UnderMinIsr { topic, partition, in_sync, wanted, .. }), _) if short.is_certain() => {
             Diagnosis::new(
                 format!(
-                    "partition {partition} of the topic {topic:?} takes no records: it has {} in sync, and \
+                    "partition {partition} of the topic {topic:?} does not accept records: it has {} in sync, and \
                      min.insync.replicas asks for {wanted}{last_error}",
                     counted(*in_sync as u64, "replica")
                 ),
@@ -178,7 +178,7 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     };
     let rows = match (&facts.oldest, &facts.waiting) {
         (_, Some(WaitReason::Rebuild { reason, .. })) => {
-            format!("rows wait while the Kafka client is restarted: {reason}")
+            format!("rows wait while walpost restarts the Kafka producer: {reason}")
         }
         (Some(OldestRecord { record: OldestPendingRecord { topic, partition, .. }, since, .. }), _) => {
             format!("rows wait, the oldest since {}, for partition {partition} of the topic {topic:?}", utc(*since))

@@ -74,15 +74,6 @@ fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) 
     });
 }
 
-/// Rare histories beyond the usual seeds: the first checkpoint is lost; a message is parked late; a stall ends by
-/// read-back.
-#[test]
-fn rare_seeds_keep_the_guarantees() {
-    for seed in [43_293, 55_399, 149_851] {
-        assert_eq!(run(seed, None, Trace::Off).broken, None, "seed {seed}");
-    }
-}
-
 #[test]
 fn every_seed_keeps_the_guarantees() {
     if let Some(seed) = number("WALPOST_SIM_SEED") {

@@ -57,6 +57,7 @@ pub struct Relay {
     /// At the last look.
     published: u64,
     streamed: [u64; 3],
+    producers: u64,
     state: String,
 }
 
@@ -88,6 +89,8 @@ pub struct Progress {
     pub starts: usize,
     /// The streamed transactions for each of [`STREAM_OUTCOMES`]. A relay that is killed may have counted more.
     pub streamed: [u64; 3],
+    /// How often a relay's pool of producers was seen to grow, and to shrink.
+    pub pool_changes: (u64, u64),
     /// Of Postgres, fast.
     pub shutdown_longest: Duration,
     /// From SIGTERM to the end of a relay.
@@ -114,6 +117,7 @@ impl Cluster {
             frozen: false,
             published: 0,
             streamed: [0; 3],
+            producers: 1,
             state: String::new(),
         };
         let now = Instant::now();
@@ -137,6 +141,7 @@ impl Cluster {
                 memory_peak: 0,
                 starts: 0,
                 streamed: [0; 3],
+                pool_changes: (0, 0),
                 shutdown_longest: Duration::ZERO,
                 stop_longest: Duration::ZERO,
             },
@@ -180,6 +185,7 @@ impl Cluster {
         self.progress.starts += 1;
         relay.published = 0;
         relay.streamed = [0; 3];
+        relay.producers = 1;
         relay.frozen = false;
         relay.state.clear();
     }
@@ -305,6 +311,11 @@ impl Cluster {
             if published > relay.published {
                 relay.published = published;
                 self.progress.moved_at = now;
+            }
+            if let Some(producers) = status["producers"]["count"].as_u64().filter(|count| *count > 0) {
+                self.progress.pool_changes.0 += u64::from(producers > relay.producers);
+                self.progress.pool_changes.1 += u64::from(producers < relay.producers);
+                relay.producers = producers;
             }
             let metrics = process.get("/metrics").map(|(_, text)| text).unwrap_or_default();
             for (index, outcome) in STREAM_OUTCOMES.iter().enumerate() {

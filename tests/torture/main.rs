@@ -136,6 +136,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
         memory_peak: progress.memory_peak,
         starts: progress.starts,
         streamed: progress.streamed,
+        pool_changes: progress.pool_changes,
         shutdown_longest: progress.shutdown_longest,
         stop_longest: progress.stop_longest,
         counted: &counted(),
@@ -146,6 +147,9 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     assert!(findings.is_empty(), "found on the way: {findings:#?}\n{}", audit.report);
     audit.report.assert_at_least_once();
     assert!(!progress.streamed.contains(&0), "each of {STREAM_OUTCOMES:?} must occur: {:?}", progress.streamed);
+    // The pool grows only after some seconds without a failure, which a short run may not have.
+    let (grew, shrank) = progress.pool_changes;
+    assert!(tortured < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
 }
 
 fn turn(cluster: &mut Cluster, lanes: &mut Lanes) {
@@ -196,7 +200,7 @@ fn counted() -> Vec<(&'static str, usize)> {
         "streaming resumes after",
         "a new epoch begins",
         "walpost reconnects with streaming",
-        "the Kafka client is restarted",
+        "walpost restarts the Kafka producer",
         "it has had no answer for",
         "it was acknowledged without an offset",
         "lost between walpost and librdkafka",

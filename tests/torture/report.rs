@@ -30,6 +30,8 @@ pub struct RunSummary<'a> {
     pub starts: usize,
     /// The streamed transactions for each of [`STREAM_OUTCOMES`].
     pub streamed: [u64; 3],
+    /// How often a pool of producers grew, and how often it shrank.
+    pub pool_changes: (u64, u64),
     pub shutdown_longest: Duration,
     pub stop_longest: Duration,
     /// Lines of the relays' logs that contain the text.
@@ -73,6 +75,7 @@ impl RunSummary<'_> {
         for (outcome, count) in STREAM_OUTCOMES.iter().zip(self.streamed) {
             line(&format!("streamed transactions: {outcome}"), count.to_string());
         }
+        line("pool of producers", format!("grew {} times, shrank {} times", self.pool_changes.0, self.pool_changes.1));
         line("faults", self.struck.len().to_string());
         line(
             "kills (SIGKILL of relays, brokers, Postgres)",

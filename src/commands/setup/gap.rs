@@ -34,6 +34,11 @@ impl Setup<'_> {
         let slot = &config.postgres.slot;
         database.infer_checkpoint(client, config, true).await?;
         refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
+        if let Some(Diagnosis { reason, remedy }) = database.misnamed_publication(client, config).await?
+            && !self.args.accept_gap
+        {
+            return refuse(reason, format!("{remedy}. To replace that publication, drop it and repeat this command"));
+        }
         let (diagnosis, keeps_slot) = match database.verdict(config, None) {
             ResumeVerdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),
             ResumeVerdict::NotSetUp(_)

@@ -51,9 +51,12 @@ impl Setup<'_> {
             // insufficient_privilege
             Err(error) if error.sqlstate() == Some("42501") => {
                 let role = server::role(client, None).await?.name;
-                return Err(
-                    CommandError::from(error).with_remedy(replication_remedy(&role, self.args.grants.as_deref()))
-                );
+                let remedy = if config.postgres.sharded_slot.is_some() {
+                    sharding_remedy(&role)
+                } else {
+                    replication_remedy(&role, self.args.grants.as_deref())
+                };
+                return Err(CommandError::from(error).with_remedy(remedy));
             }
             created => created?,
         };
@@ -81,6 +84,16 @@ fn replication_remedy(role: &str, relay: Option<&str>) -> String {
         "role {role} lacks the REPLICATION attribute. Everything except the slot exists now: run `walpost setup` again \
          with the connection string of {relay}. Alternatively, have a superuser run ALTER ROLE {role} REPLICATION \
          (Amazon RDS: GRANT rds_replication TO {role}), and repeat this command"
+    )
+}
+
+/// Returns the remedy for a `role` that may not create the slot of a shard. Another role cannot finish the job.
+fn sharding_remedy(role: &str) -> String {
+    let role = quote_ident(role);
+    format!(
+        "`walpost setup --shards` requires a role that both owns the table and has the REPLICATION attribute. Have a \
+         superuser run ALTER ROLE {role} REPLICATION (Amazon RDS: GRANT rds_replication TO {role}), and repeat this \
+         command"
     )
 }
 

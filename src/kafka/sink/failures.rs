@@ -81,9 +81,12 @@ impl KafkaSink {
             return;
         }
         if purge {
-            tracing::warn!(reason, "the Kafka client is restarted, and resends unconfirmed records in order: {text}");
+            tracing::warn!(
+                reason,
+                "walpost restarts the Kafka producer, and resends the unacknowledged records in order: {text}"
+            );
         } else {
-            tracing::info!(reason, "the Kafka client is restarted: {text}");
+            tracing::info!(reason, "walpost restarts the Kafka producer: {text}");
         }
         self.rebuilds.push(reason);
         // Returned records must go before those in the topic queues.
@@ -253,8 +256,8 @@ impl KafkaSink {
         if let Some(topic) = result.missing {
             // librdkafka retries for half a minute before it reports this. If the topic is recreated meanwhile, the
             // broker does not know this producer there: see `partitions`.
-            self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it is gone (deleted)"), now);
-            self.drain("route", format!("the topic {topic:?} is gone"), true, now);
+            self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it has been deleted"), now);
+            self.drain("route", format!("the topic {topic:?} has been deleted"), true, now);
         }
         if result.healthy
             && let Some(silence) = self.brokers.take_stall(self.producers.silent_since(), now)

@@ -143,7 +143,7 @@ impl Topics {
     pub fn on_delivery(&mut self, id: TopicId) {
         let topic = &mut self.list[id.0 as usize];
         if topic.failure.take().is_some() {
-            tracing::info!(topic = &*topic.name, "the topic {:?} takes records again", topic.name);
+            tracing::info!(topic = &*topic.name, "the topic {:?} accepts records again", topic.name);
             self.failing.remove(&id);
         }
     }
@@ -280,7 +280,12 @@ impl Topic {
         let (since, attempts, refused_since) = match &self.failure {
             Some(failure) => (failure.since, failure.attempts.saturating_add(1), failure.refused_since),
             None => {
-                tracing::warn!(topic = &*self.name, "the topic {:?} takes no records: {}", self.name, problem.text);
+                tracing::warn!(
+                    topic = &*self.name,
+                    "the topic {:?} does not accept records: {}",
+                    self.name,
+                    problem.text
+                );
                 (now, 0, None)
             }
         };

@@ -184,7 +184,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             self.stop(blocked.diagnosis_with(&format!("then {}, because on_route_error is \"stop\"", self.restart())));
         } else if !self.park_topics(&refused) && !self.park_topics(&refused[..1]) {
             self.sink.freeze_all();
-            self.stop_full(&format!("a row for the topic {topic:?}, which takes no records: {problem}"));
+            self.stop_full(&format!("a row for the topic {topic:?}, which does not accept records: {problem}"));
         }
     }
 

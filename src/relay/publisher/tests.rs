@@ -4,6 +4,8 @@ use super::*;
 use crate::config::OnPoison;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{Poison, PoisonReason};
+use crate::relay::control::ControlRequest;
+use crate::relay::read_gate::ReadGate;
 use crate::relay::table_publisher::RowCounts;
 use crate::store::parked_queues::ParkedQueues;
 
@@ -81,6 +83,9 @@ fn without_room_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher_
             refuse_first(publisher);
             assert_eq!(parked(publisher), [(0, false), (1, true)]);
             assert!(publisher.parking.full && publisher.stopped.is_some());
+            // The slot's previous holder may still delete messages, which only a new count reveals.
+            let request = publisher.retry_parked(&ReadGate::default(), Instant::now());
+            assert!(matches!(request, Some(ControlRequest::CountParked)));
         },
     );
 }

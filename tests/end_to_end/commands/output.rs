@@ -85,7 +85,8 @@ fn a_prompt_shows_the_word_to_type_and_explains_a_wrong_answer() {
 
 #[test]
 fn a_restart_of_the_kafka_client_is_logged() {
-    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let kafka = Kafka::shared();
+    let postgres = Postgres::start_major(MAJOR);
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let relay = outbox.fixture.walpost("run").spawn();
     outbox.insert([1]);
@@ -94,7 +95,7 @@ fn a_restart_of_the_kafka_client_is_logged() {
     kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "100")]);
     wait_for(seconds(60), "a log line about the restart", || {
         outbox.insert([2]);
-        relay.log().contains("the Kafka client is restarted")
+        relay.log().contains("walpost restarts the Kafka producer")
     });
     relay.stop();
 }

@@ -37,7 +37,7 @@ const REQUEST_TIMEOUT: &str = "--kafka request.timeout.ms=3000";
 #[track_caller]
 fn assert_names(relay: &Walpost, topic: &str) {
     let cause = format!(
-        "of the topic {topic:?} takes no records: it has 2 replicas in sync, and min.insync.replicas asks for 3"
+        "of the topic {topic:?} does not accept records: it has 2 replicas in sync, and min.insync.replicas asks for 3"
     );
     wait_for(seconds(60), "a relay that says what is wrong with which partition", || {
         let Ok((code, said)) = relay.get("/readyz") else { return false };
@@ -48,7 +48,8 @@ fn assert_names(relay: &Walpost, topic: &str) {
 
 #[test]
 fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
-    let (kafka, mut postgres) = (&two_of_three(), Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start());
+    let kafka = &two_of_three();
+    let mut postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
     let workloads = [(); 2].map(|()| fixture.workload().writers(2).transactions_per_second(30));
     let [_, stuck] = workloads[0].topics();
@@ -102,7 +103,8 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
         let report = kafka.verify(workload, expected);
         println!("{report}");
         report.assert_at_least_once();
-        // What the leader had stored, and no other replica yet, cannot be read back: requests under way when it got stuck.
+        // What the leader had stored, and no other replica yet, cannot be read back: requests under way when it got
+        // stuck.
         assert!(report.repeated.iter().all(|place| place.contains(&stuck)) && report.repeated.len() < 200, "{report}");
     }
 }
@@ -112,7 +114,8 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown() {
 fn a_large_transaction_passes_when_the_stuck_partition_recovers() {
     const KEYS: usize = 1_000;
     let rows: usize = std::env::var("WALPOST_TEST_ROWS").ok().and_then(|rows| rows.parse().ok()).unwrap_or(200_000);
-    let (kafka, postgres) = (&two_of_three(), Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start());
+    let kafka = &two_of_three();
+    let postgres = Postgres::builder(MAJOR).conf("wal_sender_timeout = 4s").start();
     let fixture = OutboxFixture::new(&postgres, kafka, Table::Walpost);
     let topics = ["a", "b", "c"].map(|name| format!("{name}-{}", fixture.name));
     topics.iter().for_each(|topic| create(kafka, topic));
@@ -146,7 +149,8 @@ fn a_large_transaction_passes_when_the_stuck_partition_recovers() {
     relay.wait_streaming();
     relay.stop();
 
-    let (mut latest, mut count) = (HashMap::new(), 0);
+    let mut latest = HashMap::new();
+    let mut count = 0;
     kafka.scan(&topics.each_ref().map(String::as_str), |record| {
         let value: serde_json::Value = serde_json::from_slice(&record.value.expect("a value")).expect("JSON");
         let n = value["n"].as_u64().expect("a number");

@@ -200,7 +200,10 @@ fn a_misspelt_publication_points_to_the_setting_and_needs_no_recovery() {
     let misspelt = |arguments| fixture.walpost(arguments).env("WALPOST_PUBLICATION", "walpots").output(seconds(60));
     let (run, doctor) = (misspelt("run --until-caught-up"), misspelt("doctor"));
     assert_eq!((run.code, doctor.code), (78, 1), "{run:?}\n{doctor:?}");
-    for text in [run.stderr, doctor.stdout] {
+    let setup = misspelt("setup");
+    assert_ne!(setup.code, 0, "{setup:?}");
+    assert_eq!(fixture.sql().number("select count(*) from pg_publication where pubname = 'walpots'"), 0);
+    for text in [run.stderr, doctor.stdout, setup.stderr] {
         assert!(text.contains("set postgres.publication") && !text.contains("walpost recover"), "{text}");
     }
     fixture.catch_up(seconds(60));

@@ -35,10 +35,8 @@ spec:
   template:
     metadata:
       labels:
-        {{- print $labels $shardLabel | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- /* The labels of the selector cannot be overridden. */}}
+        {{- merge (print $selector $shardLabel | fromYaml) (.Values.podLabels | default dict) (fromYaml $labels) | toYaml | nindent 8 }}
       annotations:
         # walpost reads its settings only at startup, so a change must replace the pods.
         checksum/config: {{ .Values.config | sha256sum }}
