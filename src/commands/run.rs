@@ -36,7 +36,7 @@ pub struct RunArgs {
     /// First create any missing objects, as `walpost setup` does
     #[arg(long)]
     pub setup: bool,
-    /// Exit once every row that was committed before the start has been published
+    /// Exit once every row that was committed before the start has been published, parked or skipped
     #[arg(long)]
     pub until_caught_up: bool,
     /// Print the records as JSON lines at the end instead of sending them, for tests without Kafka; the slot still

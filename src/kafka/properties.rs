@@ -106,6 +106,12 @@ pub(super) fn producer(config: &Config, kind: ProducerKind) -> ClientConfig {
         .set("message.max.bytes", if is_event_hubs { EVENT_HUBS_BYTES_MAX } else { "100000000" })
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
+    let lookup = config.kafka.properties.get("client.dns.lookup").map(|value| value.expose());
+    if lookup == Some("resolve_canonical_bootstrap_servers_only") {
+        // A new bootstrap would resolve the names while it holds the client's lock, which the relay's loop needs. The
+        // sink replaces a producer that hangs, and the new one bootstraps in the background.
+        defaults.set("metadata.recovery.strategy", "none");
+    }
     let mut client = common(config, defaults);
     client
         // An acknowledgement must mean that all in-sync replicas have stored the record.

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::world::{Server, Shared, State};
+use crate::world::{ServerState, Shared, State};
 
 /// As in the real one.
 const STATEMENT_WITHIN: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ pub fn start(world: &Shared, holder: String, streamed: DatabaseIdentity, epoch: 
     let server = world.server.subscribe();
     let world = world.clone();
     ControlConnection::over(move |orders, events| {
-        let worker = Worker {
+        let worker = ControlWorker {
             world,
             holder,
             streamed,
@@ -46,7 +46,7 @@ pub fn start(world: &Shared, holder: String, streamed: DatabaseIdentity, epoch: 
     })
 }
 
-struct Worker {
+struct ControlWorker {
     world: Shared,
     holder: String,
     streamed: DatabaseIdentity,
@@ -59,14 +59,14 @@ struct Worker {
     /// Ordered and not committed.
     wanted: Option<Lsn>,
     /// The other orders, until they are carried out: they survive the connection.
-    todo: VecDeque<Task>,
+    todo: VecDeque<ControlTask>,
     /// The answer to a change of the table may have been lost.
     uncertain: bool,
 }
 
 /// An order that a statement can own.
 #[derive(Clone)]
-enum Task {
+enum ControlTask {
     CheckPublication,
     Park(Vec<Arc<ParkedMessage>>),
     FindResolved,
@@ -80,13 +80,13 @@ enum ConnectionEnd {
     Lost,
 }
 
-impl Worker {
+impl ControlWorker {
     async fn run(mut self) {
         while let ConnectionEnd::Lost = self.serve().await {
             if self.events.is_closed() {
                 return;
             }
-            if *self.server.borrow() == Server::Stopping {
+            if *self.server.borrow() == ServerState::Stopping {
                 self.tell(ControlEvent::ServerStopping("terminating connection".to_owned()));
             }
             self.tell(ControlEvent::Disconnected("the connection was lost".to_owned()));
@@ -95,11 +95,11 @@ impl Worker {
             loop {
                 let server = *self.server.borrow_and_update();
                 match server {
-                    Server::Up => break,
-                    Server::Stopping => {
+                    ServerState::Up => break,
+                    ServerState::Stopping => {
                         self.tell(ControlEvent::ServerStopping("the database system is shutting down".to_owned()));
                     }
-                    Server::Down => self.tell(ControlEvent::Disconnected("connection refused".to_owned())),
+                    ServerState::Down => self.tell(ControlEvent::Disconnected("connection refused".to_owned())),
                 }
                 if self.server.changed().await.is_err() {
                     return;
@@ -131,7 +131,7 @@ impl Worker {
         loop {
             let order = tokio::select! {
                 biased;
-                _ = self.server.wait_for(|server| *server != Server::Up) => return ConnectionEnd::Lost,
+                _ = self.server.wait_for(|server| *server != ServerState::Up) => return ConnectionEnd::Lost,
                 order = self.orders.recv() => order,
             };
             let Some(order) = order else { return ConnectionEnd::Finished };
@@ -167,16 +167,16 @@ impl Worker {
                 }
                 return;
             }
-            ControlRequest::Park(asides) => Task::Park(asides.into_iter().map(Arc::new).collect()),
-            ControlRequest::CheckPublication => Task::CheckPublication,
-            ControlRequest::FindResolved => Task::FindResolved,
+            ControlRequest::Park(asides) => ControlTask::Park(asides.into_iter().map(Arc::new).collect()),
+            ControlRequest::CheckPublication => ControlTask::CheckPublication,
+            ControlRequest::FindResolved => ControlTask::FindResolved,
             ControlRequest::CountParked => {
                 self.uncertain = true;
                 return;
             }
-            ControlRequest::Settle(outcome) => Task::Settle(Arc::new(outcome)),
-            ControlRequest::SignOff => Task::SignOff,
-            ControlRequest::ReserveSlot => Task::ReserveSlot,
+            ControlRequest::Settle(outcome) => ControlTask::Settle(Arc::new(outcome)),
+            ControlRequest::SignOff => ControlTask::SignOff,
+            ControlRequest::ReserveSlot => ControlTask::ReserveSlot,
         });
     }
 
@@ -187,17 +187,17 @@ impl Worker {
         while let Some(task) = self.todo.front().cloned() {
             let epoch = self.epoch;
             let event = match task {
-                Task::SignOff => {
+                ControlTask::SignOff => {
                     let holder = self.holder.clone();
                     let _ = statement(&self.world, move |state| state.sign(epoch, &holder, false)).await;
                     return Err(ConnectionEnd::Finished);
                 }
-                Task::ReserveSlot => {
+                ControlTask::ReserveSlot => {
                     self.commit(|_| ()).await?;
                     self.tell(ControlEvent::SlotReserved);
                     return Err(ConnectionEnd::Finished);
                 }
-                Task::Park(asides) => {
+                ControlTask::Park(asides) => {
                     let count = asides.len() as u64;
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let holder = self.holder.clone();
@@ -209,11 +209,11 @@ impl Worker {
                     self.uncertain = before || added.messages < count;
                     ControlEvent::Parked { added, flushed }
                 }
-                Task::CheckPublication => {
+                ControlTask::CheckPublication => {
                     self.commit(|_| ()).await?;
                     ControlEvent::PublicationUnchanged
                 }
-                Task::FindResolved => {
+                ControlTask::FindResolved => {
                     let found = self.commit(|state| state.parked.work()).await?;
                     if !found.is_empty() {
                         let what: Vec<_> =
@@ -222,7 +222,7 @@ impl Worker {
                     }
                     ControlEvent::Resolved(found)
                 }
-                Task::Settle(outcome) => {
+                ControlTask::Settle(outcome) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (gone, empty) = self.commit(move |state| state.settle(&outcome)).await?;
                     self.uncertain = before;
@@ -302,7 +302,7 @@ pub async fn statement<T: Send + 'static>(
         tokio::select! {
             biased;
             // A server that goes takes its statements with it.
-            _ = server.wait_for(|server| *server != Server::Up) => {}
+            _ = server.wait_for(|server| *server != ServerState::Up) => {}
             () = tokio::time::sleep_until(at) => {
                 let result = work(&mut there.lock());
                 there.log_grown.notify_waiters();

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::log::BEGINNING;
 use crate::plan::Fault;
-use crate::world::{Server, Shared, State};
+use crate::world::{ServerState, Shared, State};
 
 /// Writes to the outbox, and to other tables, until there are no faults any more.
 pub async fn write(world: Shared) {
@@ -33,7 +33,7 @@ pub async fn write(world: Shared) {
             if left == 0 || state.calm {
                 return;
             }
-            let held = state.is_log_held() || *world.server.borrow() != Server::Up;
+            let held = state.is_log_held() || *world.server.borrow() != ServerState::Up;
             if !held {
                 state.write();
                 left -= 1;
@@ -98,7 +98,7 @@ enum WalLoss {
 
 async fn restart(world: &Shared) {
     world.lock().note(|| "Postgres: restarts".to_owned());
-    world.server.send_replace(Server::Stopping);
+    world.server.send_replace(ServerState::Stopping);
     // The server waits for its walsenders, and a relay must not make it wait.
     for _ in 0..50 {
         world.pass(Duration::from_millis(100)).await;
@@ -106,7 +106,7 @@ async fn restart(world: &Shared) {
             break;
         }
     }
-    world.server.send_replace(Server::Down);
+    world.server.send_replace(ServerState::Down);
     let pause = {
         let mut state = world.lock();
         let unheard = state.plan.has(Fault::HangStream) || state.plan.has(Fault::FreezeRelay);
@@ -125,7 +125,7 @@ async fn restart(world: &Shared) {
 
 async fn kill(world: &Shared, loss: WalLoss) {
     world.lock().note(|| "Postgres: dies".to_owned());
-    world.server.send_replace(Server::Down);
+    world.server.send_replace(ServerState::Down);
     let pause = {
         let mut state = world.lock();
         state.postgres.holder = None;
@@ -148,7 +148,7 @@ async fn kill(world: &Shared, loss: WalLoss) {
 async fn come_back(world: &Shared, pause: Duration) {
     world.pass(pause).await;
     world.lock().note(|| "Postgres: is back".to_owned());
-    world.server.send_replace(Server::Up);
+    world.server.send_replace(ServerState::Up);
 }
 
 /// A process stands still for a while, and goes on without knowing.

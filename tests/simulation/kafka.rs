@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::plan::Plan;
+use crate::plan::SeedPlan;
 use crate::world::{Shared, State};
 
 pub mod answers;
@@ -61,7 +61,7 @@ pub enum KafkaEvent {
 }
 
 impl Kafka {
-    pub fn new(plan: &Plan, now: Instant) -> Kafka {
+    pub fn new(plan: &SeedPlan, now: Instant) -> Kafka {
         Kafka {
             agenda: BTreeMap::new(),
             put: 0,

@@ -10,11 +10,11 @@ use tokio::time::Instant;
 /// Kills or freezes a [`Killable`] from outside.
 #[derive(Default)]
 pub struct KillSwitch {
-    inner: Mutex<Inner>,
+    inner: Mutex<KillSwitchState>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct KillSwitchState {
     dead: bool,
     /// It dies after so many more steps.
     steps_left: Option<u64>,
@@ -23,7 +23,7 @@ struct Inner {
 }
 
 impl KillSwitch {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, KillSwitchState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use walpost::config::OnPoison;
 use walpost::units::Lsn;
 
-use crate::log::{Kind, Log, Row, RowId};
+use crate::log::{Row, RowId, RowKind, SimulatedWal};
 
 /// Who stored a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ struct RowHistory {
 }
 
 /// Records the history of each row, and checks it against the guarantees.
-pub struct Ledger {
+pub struct DeliveryLedger {
     histories: Vec<RowHistory>,
     /// Transactions before this one need not be looked at again.
     settled: usize,
@@ -51,9 +51,9 @@ pub struct Ledger {
     pub repeats: u64,
 }
 
-impl Ledger {
-    pub fn new(policy: OnPoison) -> Ledger {
-        Ledger { histories: Vec::new(), settled: 0, policy, shelved: BTreeSet::new(), repeats: 0 }
+impl DeliveryLedger {
+    pub fn new(policy: OnPoison) -> DeliveryLedger {
+        DeliveryLedger { histories: Vec::new(), settled: 0, policy, shelved: BTreeSet::new(), repeats: 0 }
     }
 
     fn history(&mut self, row: RowId) -> &mut RowHistory {
@@ -68,15 +68,15 @@ impl Ledger {
     }
 
     /// Whether Kafka has it, or need not have it.
-    fn is_settled(&self, log: &Log, row: RowId) -> bool {
+    fn is_settled(&self, log: &SimulatedWal, row: RowId) -> bool {
         let history = self.histories.get(row);
         let is = |what: fn(&RowHistory) -> bool| history.is_some_and(what);
         let kind = log.rows[row].kind;
-        let skipped = self.policy == OnPoison::Skip && (kind == Kind::NoKey || is(|history| history.refused));
+        let skipped = self.policy == OnPoison::Skip && (kind == RowKind::NoKey || is(|history| history.refused));
         match kind {
-            Kind::Unwanted => true,
-            Kind::Plain => self.has_arrived(row) || is(|history| history.discarded) || self.shelved.contains(&row),
-            Kind::NoKey | Kind::TooLarge | Kind::Invalid => {
+            RowKind::Unwanted => true,
+            RowKind::Plain => self.has_arrived(row) || is(|history| history.discarded) || self.shelved.contains(&row),
+            RowKind::NoKey | RowKind::TooLarge | RowKind::Invalid => {
                 skipped || is(|history| history.buried || history.discarded) || self.shelved.contains(&row)
             }
         }
@@ -97,9 +97,15 @@ impl Ledger {
 
     /// The row is in Kafka's log once more. `excused`: by a request that nobody waits for any more and that cannot be
     /// called back, or from the table, where it may be still when it is published.
-    pub fn stored(&mut self, log: &mut Log, row: RowId, by: RecordAuthor, excused: bool) -> Result<(), String> {
+    pub fn stored(
+        &mut self,
+        log: &mut SimulatedWal,
+        row: RowId,
+        by: RecordAuthor,
+        excused: bool,
+    ) -> Result<(), String> {
         let Row { kind, lost_in, .. } = log.rows[row];
-        if kind != Kind::Plain {
+        if kind != RowKind::Plain {
             return Err(format!("row {row} was published, which is {kind:?}"));
         }
         if lost_in.is_some_and(|epoch| by.epoch > epoch) {
@@ -124,7 +130,7 @@ impl Ledger {
     }
 
     /// Every earlier row of its key must have arrived, or never will.
-    fn arrive(&mut self, log: &mut Log, row: RowId) -> Result<(), String> {
+    fn arrive(&mut self, log: &mut SimulatedWal, row: RowId) -> Result<(), String> {
         let topic = log.rows[row].topic;
         let key = log.rows[row].key as usize;
         loop {
@@ -142,13 +148,13 @@ impl Ledger {
     }
 
     /// Whether later rows of its key may arrive. One that is parked holds them.
-    fn may_be_passed(&self, kind: Kind, row: RowId) -> bool {
+    fn may_be_passed(&self, kind: RowKind, row: RowId) -> bool {
         let discarded = || self.histories.get(row).is_some_and(|history| history.discarded);
         match kind {
-            Kind::Plain => self.has_arrived(row) || discarded(),
+            RowKind::Plain => self.has_arrived(row) || discarded(),
             // Without a key there is no order.
-            Kind::Unwanted | Kind::NoKey => true,
-            Kind::TooLarge | Kind::Invalid => self.policy != OnPoison::Park || discarded(),
+            RowKind::Unwanted | RowKind::NoKey => true,
+            RowKind::TooLarge | RowKind::Invalid => self.policy != OnPoison::Park || discarded(),
         }
     }
 
@@ -168,7 +174,7 @@ impl Ledger {
     }
 
     /// A relay has ended in order, with everything confirmed that lies before `confirmed`.
-    pub fn close(&mut self, log: &Log, confirmed: Lsn, epoch: u64) {
+    pub fn close(&mut self, log: &SimulatedWal, confirmed: Lsn, epoch: u64) {
         for (row, history) in self.histories.iter_mut().enumerate() {
             if log.rows[row].exists() && log.rows[row].commit_lsn < confirmed && !history.stored.is_empty() {
                 history.closed_in = Some(epoch);
@@ -186,7 +192,7 @@ impl Ledger {
     }
 
     /// The first row that the server would not send again to one who confirms `lsn`, and that is not settled.
-    pub fn lost_by(&mut self, log: &Log, lsn: Lsn) -> Option<RowId> {
+    pub fn lost_by(&mut self, log: &SimulatedWal, lsn: Lsn) -> Option<RowId> {
         while let Some(transaction) = log.transactions.get(self.settled).filter(|next| next.commit_lsn < lsn) {
             let missing = transaction.rows.clone().find(|row| !self.is_settled(log, *row));
             if missing.is_some() {
@@ -198,19 +204,19 @@ impl Ledger {
     }
 
     /// Whether a row is not in Kafka, nor known to need not be there.
-    pub fn is_nowhere(&self, log: &Log, row: RowId) -> bool {
+    pub fn is_nowhere(&self, log: &SimulatedWal, row: RowId) -> bool {
         !self.is_settled(log, row)
     }
 
     /// The first row of all that is not settled.
-    pub fn missing(&mut self, log: &Log) -> Option<RowId> {
+    pub fn missing(&mut self, log: &SimulatedWal) -> Option<RowId> {
         self.lost_by(log, Lsn(u64::MAX))
     }
 
     /// Whether the first row that is not settled is one at which a relay must stop.
-    pub fn stands_at_poison(&mut self, log: &Log) -> bool {
+    pub fn stands_at_poison(&mut self, log: &SimulatedWal) -> bool {
         self.policy == OnPoison::Stop
-            && self.missing(log).is_some_and(|row| !matches!(log.rows[row].kind, Kind::Plain | Kind::Unwanted))
+            && self.missing(log).is_some_and(|row| !matches!(log.rows[row].kind, RowKind::Plain | RowKind::Unwanted))
     }
 
     /// How often rows were stored.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use walpost::units::Lsn;
 
-use crate::plan::Plan;
+use crate::plan::SeedPlan;
 use crate::rng::Rng;
 
 /// The number of a row over all histories of the log; its `message_id` is made of it.
@@ -13,7 +13,7 @@ pub type RowId = usize;
 
 /// What is special about a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RowKind {
     Plain,
     /// A tombstone: its payload is NULL, and the settings say that it is not published.
     Unwanted,
@@ -31,7 +31,7 @@ pub struct Row {
     pub ordinal: u32,
     pub topic: usize,
     pub key: u64,
-    pub kind: Kind,
+    pub kind: RowKind,
     /// Of the payload.
     pub bytes: usize,
     /// The server has lost it, in this epoch.
@@ -54,19 +54,19 @@ pub struct Transaction {
 
 /// The rows of one topic and key, in commit order.
 #[derive(Debug, Default)]
-pub struct KeyRows {
+pub struct RowsOfKey {
     pub rows: Vec<RowId>,
     /// All before it have arrived, or never will.
     pub next: usize,
 }
 
 /// The simulated WAL, with all committed transactions and their rows.
-pub struct Log {
+pub struct SimulatedWal {
     pub rows: Vec<Row>,
     /// Those that are sent, in commit order.
     pub transactions: Vec<Transaction>,
     /// By topic, then key.
-    pub lines: Vec<Vec<KeyRows>>,
+    pub lines: Vec<Vec<RowsOfKey>>,
     /// The end of what is on disk.
     pub end: Lsn,
 }
@@ -74,10 +74,10 @@ pub struct Log {
 /// Where the log begins, and the slot with it.
 pub const BEGINNING: Lsn = Lsn(0x100_0000);
 
-impl Log {
-    pub fn new(plan: &Plan) -> Log {
-        let lines = plan.topics.iter().map(|_| (0..plan.keys).map(|_| KeyRows::default()).collect()).collect();
-        Log { rows: Vec::new(), transactions: Vec::new(), lines, end: BEGINNING }
+impl SimulatedWal {
+    pub fn new(plan: &SeedPlan) -> SimulatedWal {
+        let lines = plan.topics.iter().map(|_| (0..plan.keys).map(|_| RowsOfKey::default()).collect()).collect();
+        SimulatedWal { rows: Vec::new(), transactions: Vec::new(), lines, end: BEGINNING }
     }
 
     /// Others write, or we ourselves in `walpost.checkpoint`.
@@ -86,22 +86,22 @@ impl Log {
     }
 
     /// A transaction commits that writes to the outbox.
-    pub fn commit(&mut self, plan: &Plan, rng: &mut Rng) {
+    pub fn commit(&mut self, plan: &SeedPlan, rng: &mut Rng) {
         let count = rng.within(1..=plan.rows_most);
         let first = self.rows.len();
         let commit_lsn = Lsn(self.end.0 + 100 * count);
         for ordinal in 0..count as u32 {
             let kind = match rng.below(3) {
-                _ if rng.permille(plan.odds.unwanted) => Kind::Unwanted,
-                0 if rng.permille(plan.odds.poison) => Kind::NoKey,
-                1 if rng.permille(plan.odds.poison) => Kind::TooLarge,
-                2 if rng.permille(plan.odds.poison) => Kind::Invalid,
-                _ => Kind::Plain,
+                _ if rng.permille(plan.odds.unwanted) => RowKind::Unwanted,
+                0 if rng.permille(plan.odds.poison) => RowKind::NoKey,
+                1 if rng.permille(plan.odds.poison) => RowKind::TooLarge,
+                2 if rng.permille(plan.odds.poison) => RowKind::Invalid,
+                _ => RowKind::Plain,
             };
             let topic = rng.below(plan.topics.len() as u64) as usize;
             let key = rng.below(plan.keys);
             let bytes = match kind {
-                Kind::TooLarge => plan.limit_bytes + rng.within(0..=500) as usize,
+                RowKind::TooLarge => plan.limit_bytes + rng.within(0..=500) as usize,
                 _ => rng.within(1..=150) as usize,
             };
             let row = self.rows.len();

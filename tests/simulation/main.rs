@@ -38,8 +38,8 @@ use std::time::{Duration, Instant};
 
 use walpost::injected_bug::Bug;
 
-use run::{Outcome, run};
-use world::Trace;
+use run::{SeedOutcome, run};
+use world::TraceMode;
 
 /// What the usual test run has time for.
 const SEEDS: u64 = 20_000;
@@ -53,7 +53,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs seeds on all processors, until one says that it is enough. Each seed is a world of its own on one thread.
-fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) -> bool + Sync) {
+fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, SeedOutcome) -> bool + Sync) {
     let next = AtomicU64::new(from);
     let enough = AtomicBool::new(false);
     let threads = thread::available_parallelism().map_or(1, |count| count.get());
@@ -65,7 +65,7 @@ fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) 
                     if seed >= from + count {
                         return;
                     }
-                    if !each(seed, run(seed, bug, Trace::Off)) {
+                    if !each(seed, run(seed, bug, TraceMode::Off)) {
                         enough.store(true, Ordering::Relaxed);
                     }
                 }
@@ -78,7 +78,7 @@ fn run_all(from: u64, count: u64, bug: Option<Bug>, each: impl Fn(u64, Outcome) 
 fn every_seed_keeps_the_guarantees() {
     if let Some(seed) = number("WALPOST_SIM_SEED") {
         show_logs();
-        assert_eq!(run(seed, None, Trace::Print).broken, None);
+        assert_eq!(run(seed, None, TraceMode::Print).broken, None);
         return;
     }
     let from = number("WALPOST_SIM_FROM").unwrap_or(0);
@@ -138,8 +138,8 @@ fn each_injected_bug_is_found() {
 #[test]
 fn a_seed_gives_the_same_history_twice() {
     for seed in 0..40 {
-        let once = run(seed, None, Trace::Keep(Vec::new()));
-        let again = run(seed, None, Trace::Keep(Vec::new()));
+        let once = run(seed, None, TraceMode::Keep(Vec::new()));
+        let again = run(seed, None, TraceMode::Keep(Vec::new()));
         assert!(once.trace.len() > 10, "seed {seed} does something");
         assert_eq!(once.trace, again.trace, "seed {seed}");
     }

@@ -10,7 +10,7 @@ use walpost::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutco
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
 use walpost::units::Lsn;
 
-use crate::log::{Kind, RowId};
+use crate::log::{RowId, RowKind};
 use crate::world::{Shared, State};
 
 /// What one look for work brings at most.
@@ -32,11 +32,11 @@ struct ParkedEntry {
     id: i64,
     epoch: i64,
     aside: Arc<ParkedMessage>,
-    resolution: Decision,
+    resolution: OperatorDecision,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Decision {
+enum OperatorDecision {
     /// Waits for a person.
     Parked,
     /// Waits behind another one.
@@ -118,7 +118,7 @@ impl ParkedTable {
         let mut found = Vec::new();
         for message in all {
             let unit = message.aside.scope();
-            if message.resolution == Decision::Parked {
+            if message.resolution == OperatorDecision::Parked {
                 blocked.extend(unit);
             } else if unit.is_none_or(|unit| !blocked.contains(&unit)) && found.len() < WORK_MESSAGES {
                 found.push(work(message));
@@ -142,7 +142,11 @@ fn work(message: &ParkedEntry) -> ResolvedMessage {
         row: aside.row,
         large_columns: Vec::new(),
         missing: None,
-        resolution: if message.resolution == Decision::Discard { Resolution::Discard } else { Resolution::Publish },
+        resolution: if message.resolution == OperatorDecision::Discard {
+            Resolution::Discard
+        } else {
+            Resolution::Publish
+        },
     }
 }
 
@@ -166,8 +170,8 @@ impl State {
             }
             parked.made += 1;
             let resolution = match aside.state {
-                ParkedState::Parked { .. } => Decision::Parked,
-                ParkedState::Waiting => Decision::Waiting,
+                ParkedState::Parked { .. } => OperatorDecision::Parked,
+                ParkedState::Waiting => OperatorDecision::Waiting,
             };
             parked.messages.push(ParkedEntry { id: parked.made, epoch, aside: aside.clone(), resolution });
         }
@@ -192,7 +196,7 @@ impl State {
         parked.change(self.log.end);
         for message in &mut parked.messages {
             if outcome.failed.iter().any(|(id, _, _)| *id == message.id) {
-                message.resolution = Decision::Parked;
+                message.resolution = OperatorDecision::Parked;
             }
         }
         let (gone, left) = parked.messages.drain(..).partition(|message| outcome.done.contains(&message.id));
@@ -239,13 +243,14 @@ impl State {
         for index in 0..self.parked.messages.len() {
             let message = &self.parked.messages[index];
             let row = message.row();
-            let waits = message.resolution == Decision::Parked;
-            let poison = row.is_some_and(|row| self.log.rows[row].kind != Kind::Plain);
+            let waits = message.resolution == OperatorDecision::Parked;
+            let poison = row.is_some_and(|row| self.log.rows[row].kind != RowKind::Plain);
             if !waits || !self.calm && !self.rng.permille(odds) {
                 continue;
             }
             let discards = if self.calm { poison } else { self.rng.percent(if poison { 50 } else { 10 }) };
-            self.parked.messages[index].resolution = if discards { Decision::Discard } else { Decision::Retry };
+            self.parked.messages[index].resolution =
+                if discards { OperatorDecision::Discard } else { OperatorDecision::Retry };
             said.push((row, self.parked.messages[index].resolution));
             if let Some(row) = row.filter(|_| discards) {
                 // From now on the relay may pass it.
@@ -264,7 +269,7 @@ pub async fn look_after(world: Shared) {
     loop {
         world.pass(std::time::Duration::from_millis(1_100)).await;
         let mut state = world.lock();
-        if !state.parked.is_empty() && *world.server.borrow() == crate::world::Server::Up {
+        if !state.parked.is_empty() && *world.server.borrow() == crate::world::ServerState::Up {
             state.decide();
         }
     }

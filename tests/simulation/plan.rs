@@ -91,7 +91,7 @@ pub struct FaultRates {
 
 /// The workload, the settings and the faults that a seed selects.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct SeedPlan {
     /// How long there are faults.
     pub chaos: Duration,
     pub transactions: u64,
@@ -160,8 +160,8 @@ const FAULTS: [(Fault, u32); 21] = [
     (Fault::LowerLimit, 6),
 ];
 
-impl Plan {
-    pub fn of(rng: &mut Rng) -> Plan {
+impl SeedPlan {
+    pub fn of(rng: &mut Rng) -> SeedPlan {
         let small = rng.percent(70);
         let topics = (0..rng.within(1..=3)).map(|_| rng.within(1..=4) as u32).collect();
         let kafka_delay = match rng.below(10) {
@@ -181,7 +181,7 @@ impl Plan {
         let faults =
             FAULTS.iter().filter(|(_, chance)| rng.percent(*chance)).map(|(fault, _)| *fault).take(6).collect();
         let between_faults = if rng.percent(50) { 200..=3_000 } else { 1_000..=12_000 };
-        Plan {
+        SeedPlan {
             chaos: rng.millis(4_000..=15_000),
             transactions: if small { rng.within(3..=15) } else { rng.within(10..=40) },
             rows_most: if small { rng.within(1..=4) } else { rng.within(1..=12) },

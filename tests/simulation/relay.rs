@@ -33,7 +33,7 @@ use crate::log::RowId;
 use crate::postgres::{Inspection, SLOT};
 use crate::streaming;
 use crate::walsender::{self, WalsenderHandle};
-use crate::world::{Server, Shared};
+use crate::world::{ServerState, Shared};
 
 const NAME: &str = "orders";
 /// As in the real one.
@@ -65,7 +65,7 @@ pub struct Relay {
     pub fell_back_for: Vec<(u64, u32)>,
     /// The end of the first transaction on its newest connection that was too large for it to hold.
     pub cannot_confirm: Option<Lsn>,
-    pub window: Window,
+    pub window: ObservedWindow,
     pub delivered_at: Instant,
 }
 
@@ -77,12 +77,12 @@ impl Relay {
 
 /// Tickets of a session, as far as they can be seen from outside.
 #[derive(Default)]
-pub struct Window {
+pub struct ObservedWindow {
     open: BTreeMap<usize, RowId>,
     newest: usize,
 }
 
-impl Window {
+impl ObservedWindow {
     pub fn fed(&mut self, ticket: usize, row: RowId) {
         self.open.insert(ticket, row);
         self.newest = self.newest.max(ticket);
@@ -133,7 +133,7 @@ pub fn new(world: &Shared, kill_switch: &Arc<KillSwitch>) -> (u32, watch::Receiv
         protocol: Protocol::Plain,
         fell_back_for: Vec::new(),
         cannot_confirm: None,
-        window: Window::default(),
+        window: ObservedWindow::default(),
         delivered_at: Instant::now(),
     });
     (state.relays.len() as u32 - 1, stopped)
@@ -177,7 +177,7 @@ pub async fn live(world: Shared, number: u32, stopped: watch::Receiver<bool>) ->
 
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-fn settings(plan: &crate::plan::Plan, on_poison: OnPoison) -> Config {
+fn settings(plan: &crate::plan::SeedPlan, on_poison: OnPoison) -> Config {
     let mut config = Config { name: NAME.to_owned(), ..Config::default() };
     config.window.messages = plan.window_messages;
     config.window.bytes = plan.window_bytes;
@@ -358,7 +358,7 @@ impl Process {
         }
         let pause = self.world.lock().rng.delay(0..=30);
         self.world.pass(pause).await;
-        if *self.world.server.borrow() != Server::Up {
+        if *self.world.server.borrow() != ServerState::Up {
             return Err(StartBlocked::Transient);
         }
         if self.world.lock().postgres.holder.is_some() {
@@ -414,7 +414,7 @@ impl Process {
         let relay = &mut state.relays[self.number as usize];
         relay.session = session;
         relay.streams = true;
-        relay.window = Window::default();
+        relay.window = ObservedWindow::default();
         relay.protocol = protocol;
         relay.delivered_at = Instant::now();
         state.postgres.asked_at = None;
@@ -445,7 +445,7 @@ impl Process {
     fn stumble(&self) -> Result<(), StartBlocked> {
         let mut state = self.world.lock();
         let odds = state.plan.odds.start_fails;
-        if state.happens(odds) || *self.world.server.borrow() != Server::Up {
+        if state.happens(odds) || *self.world.server.borrow() != ServerState::Up {
             return Err(StartBlocked::Transient);
         }
         Ok(())

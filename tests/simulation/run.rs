@@ -17,7 +17,7 @@ use crate::kafka;
 use crate::killable::{KillSwitch, Killable};
 use crate::parked;
 use crate::relay;
-use crate::world::{Server, Shared, State, Trace, World};
+use crate::world::{ServerState, Shared, State, TraceMode, World};
 
 /// What has to be over by then, once there are no faults any more.
 const HEALED_WITHIN: Duration = Duration::from_secs(900);
@@ -31,7 +31,7 @@ const LAG_BYTES_MOST: u64 = (1 << 20) + 20_000;
 const STOPS_WITHIN: Duration = Duration::from_secs(60);
 
 /// How a run went.
-pub struct Outcome {
+pub struct SeedOutcome {
     pub broken: Option<String>,
     pub rows: usize,
     pub repeats: u64,
@@ -41,7 +41,7 @@ pub struct Outcome {
 }
 
 /// Runs one seed, of relays that have a bug or none. Equal seeds run equally.
-pub fn run(seed: u64, bug: Option<Bug>, trace: Trace) -> Outcome {
+pub fn run(seed: u64, bug: Option<Bug>, trace: TraceMode) -> SeedOutcome {
     inject(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async move {
@@ -55,14 +55,14 @@ pub fn run(seed: u64, bug: Option<Bug>, trace: Trace) -> Outcome {
         // The real session runs on one thread, and need not be able to move to another.
         LocalSet::new().run_until(play(&world)).await;
         let mut state = world.lock();
-        Outcome {
+        SeedOutcome {
             broken: state.broken.take(),
             rows: state.log.rows.len(),
             repeats: state.ledger.repeats,
             virtual_time: began.elapsed(),
-            trace: match std::mem::replace(&mut state.trace, Trace::Off) {
-                Trace::Keep(lines) => lines,
-                Trace::Off | Trace::Print => Vec::new(),
+            trace: match std::mem::replace(&mut state.trace, TraceMode::Off) {
+                TraceMode::Keep(lines) => lines,
+                TraceMode::Off | TraceMode::Print => Vec::new(),
             },
         }
     })
@@ -173,7 +173,7 @@ async fn calm_down(world: &Shared) {
     world.kafka_work.notify_one();
     world.log_grown.notify_waiters();
     // A fault of the server ends by itself.
-    while *world.server.borrow() != Server::Up {
+    while *world.server.borrow() != ServerState::Up {
         world.pass(LOOK_EVERY).await;
     }
 }

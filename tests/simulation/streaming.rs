@@ -30,13 +30,13 @@ const ROLLED_BACK_ID: &str = "rolled-back";
 #[derive(Clone)]
 pub struct StreamingPlan {
     seed: u64,
-    /// The percentage of streamed transactions that contain a [`Hazard`].
+    /// The percentage of streamed transactions that contain a [`FallbackCause`].
     hazards: u32,
 }
 
 /// A change in a streamed block that is never committed.
 #[derive(Clone, Copy, PartialEq)]
-enum Hazard {
+enum FallbackCause {
     /// A row that is rolled back to a savepoint. The server does not always report the rollback.
     SubtransactionRow,
     /// A logical message that is rolled back to a savepoint.
@@ -56,9 +56,9 @@ impl StreamingPlan {
     }
 
     /// Returns None if the transaction is not streamed, and otherwise its hazard.
-    fn transaction(&self, xid: u32) -> Option<Option<Hazard>> {
+    fn transaction(&self, xid: u32) -> Option<Option<FallbackCause>> {
         let mut rng = self.rng(xid.into());
-        let all = [Hazard::SubtransactionRow, Hazard::LogicalMessage, Hazard::UnconvertibleRow];
+        let all = [FallbackCause::SubtransactionRow, FallbackCause::LogicalMessage, FallbackCause::UnconvertibleRow];
         let (percent, hazards) = if xid > ABORTED_XIDS { (20, &all[..]) } else { (45, &all[..2]) };
         rng.percent(percent).then(|| rng.percent(self.hazards).then(|| *rng.pick(hazards)))
     }
@@ -75,7 +75,7 @@ struct OpenTransaction {
 }
 
 /// The streaming state of one walsender.
-pub struct Streamer {
+pub struct OpenTransactionSender {
     plan: StreamingPlan,
     rng: Rng,
     relay: u32,
@@ -86,9 +86,9 @@ pub struct Streamer {
     has_failed: bool,
 }
 
-impl Streamer {
-    pub fn new(plan: &StreamingPlan, relay: u32, connection: u64) -> Streamer {
-        Streamer {
+impl OpenTransactionSender {
+    pub fn new(plan: &StreamingPlan, relay: u32, connection: u64) -> OpenTransactionSender {
+        OpenTransactionSender {
             plan: plan.clone(),
             rng: plan.rng(10_000 + connection),
             relay,
@@ -202,14 +202,14 @@ impl Streamer {
             }
         }
         match hazard {
-            Some(Hazard::SubtransactionRow) => send(&in_block(SUBTRANSACTION_XIDS + xid, rolled_back)),
-            Some(Hazard::LogicalMessage) => {
+            Some(FallbackCause::SubtransactionRow) => send(&in_block(SUBTRANSACTION_XIDS + xid, rolled_back)),
+            Some(FallbackCause::LogicalMessage) => {
                 let content = serde_json::json!({
                     "message_id": ROLLED_BACK_ID, "aggregate_type": "t0", "aggregate_id": "k0", "payload": 1
                 });
                 send(&in_block(xid, encode::logical(true, 0, PREFIX, content.to_string().as_bytes())));
             }
-            Some(Hazard::UnconvertibleRow) => {
+            Some(FallbackCause::UnconvertibleRow) => {
                 self.has_failed = true;
                 return out.extend(message(b'E', b"SERROR\0VERROR\0C22P05\0Mcharacter has no equivalent\0\0"));
             }

@@ -13,9 +13,9 @@ use walpost::units::Lsn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::log::{Kind, RowId, Transaction};
-use crate::streaming::Streamer;
-use crate::world::{Server, Shared, State};
+use crate::log::{RowId, RowKind, Transaction};
+use crate::streaming::OpenTransactionSender;
+use crate::world::{ServerState, Shared, State};
 
 const TABLE: u32 = 16_400;
 /// Of the server's clock. No real clock shows it, so nothing depends on how long a run takes.
@@ -57,7 +57,8 @@ pub fn start(world: &Shared, relay: u32, from: Lsn, streams: bool) -> DuplexStre
     // So many bytes pass, if that is how this connection ends.
     let cuts = state.plan.has(crate::plan::Fault::CutStream) && !state.calm && state.rng.percent(30);
     let passes = if cuts { state.rng.within(0..=6_000) } else { u64::MAX };
-    let streamer = state.streaming.as_ref().filter(|_| streams).map(|plan| Streamer::new(plan, relay, connection));
+    let streamer =
+        state.streaming.as_ref().filter(|_| streams).map(|plan| OpenTransactionSender::new(plan, relay, connection));
     drop(state);
     let sender =
         Walsender { world: world.clone(), relay, connection, passes, sent: begin, reply: Notify::new(), streamer };
@@ -76,7 +77,7 @@ struct Walsender {
     /// The relay wants an answer.
     reply: Notify,
     /// None with protocol version 1.
-    streamer: Option<Streamer>,
+    streamer: Option<OpenTransactionSender>,
 }
 
 /// Why a connection is over on the server's side.
@@ -97,7 +98,7 @@ impl Walsender {
             biased;
             () = handle.cut.notified() => ConnectionEnd::Gone,
             () = handle.hang.notified() => ConnectionEnd::Hung,
-            _ = server.wait_for(|server| *server == Server::Down) => ConnectionEnd::Gone,
+            _ = server.wait_for(|server| *server == ServerState::Down) => ConnectionEnd::Gone,
             over = take_status(&world, relay, &mut reading, &reply) => over,
             () = self.send(&mut writing, begin, &reply) => ConnectionEnd::Gone,
         };
@@ -135,7 +136,7 @@ impl Walsender {
                 if state.relays[self.relay as usize].said_goodbye {
                     self.passes = u64::MAX;
                     Some(([message(b'c', b""), message(b'C', b"COPY 0\0"), message(b'Z', b"I")].concat(), FAREWELL))
-                } else if *server.borrow_and_update() == Server::Stopping {
+                } else if *server.borrow_and_update() == ServerState::Stopping {
                     Some(self.last_words(&mut state))
                 } else {
                     self.next(&mut state, &mut next, &mut told_table)
@@ -184,7 +185,7 @@ impl Walsender {
             }
             return Some((out, state.rng.delay(0..=600)));
         }
-        if self.streamer.as_ref().is_some_and(Streamer::has_failed) {
+        if self.streamer.as_ref().is_some_and(OpenTransactionSender::has_failed) {
             return None;
         }
         let index = *next;
@@ -326,9 +327,9 @@ pub fn cells(state: &State, id: RowId) -> [Cell; 6] {
         text(id.to_string()),
         text(id.to_string()),
         text(format!("t{}", row.topic)),
-        if row.kind == Kind::NoKey { Cell::Null } else { text(format!("k{}", row.key)) },
+        if row.kind == RowKind::NoKey { Cell::Null } else { text(format!("k{}", row.key)) },
         Cell::from("happened"),
-        if row.kind == Kind::Unwanted { Cell::Null } else { Cell::Text(vec![b'x'; row.bytes]) },
+        if row.kind == RowKind::Unwanted { Cell::Null } else { Cell::Text(vec![b'x'; row.bytes]) },
     ]
 }
 

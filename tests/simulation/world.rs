@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep_until};
 use walpost::config::OnPoison;
 
 use crate::kafka::Kafka;
-use crate::ledger::Ledger;
-use crate::log::Log;
+use crate::ledger::DeliveryLedger;
+use crate::log::SimulatedWal;
 use crate::parked::ParkedTable;
-use crate::plan::Plan;
+use crate::plan::SeedPlan;
 use crate::postgres::Postgres;
 use crate::relay::Relay;
 use crate::rng::Rng;
@@ -33,7 +33,7 @@ pub type Shared = Arc<World>;
 
 /// What Postgres does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Server {
+pub enum ServerState {
     Up,
     /// It says so before it goes.
     Stopping,
@@ -41,17 +41,17 @@ pub enum Server {
 }
 
 /// What is told of a run.
-pub enum Trace {
+pub enum TraceMode {
     Off,
     Print,
     Keep(Vec<String>),
 }
 
 pub struct State {
-    pub plan: Plan,
+    pub plan: SeedPlan,
     pub rng: Rng,
-    pub log: Log,
-    pub ledger: Ledger,
+    pub log: SimulatedWal,
+    pub ledger: DeliveryLedger,
     pub postgres: Postgres,
     pub parked: ParkedTable,
     pub kafka: Kafka,
@@ -63,7 +63,7 @@ pub struct State {
     /// No fault happens any more.
     pub calm: bool,
     pub broken: Option<String>,
-    pub trace: Trace,
+    pub trace: TraceMode,
     /// The walsender sends rows long after their commit, so relays pause between reads and hold records back.
     pub backlog: bool,
     /// None if `postgres.streaming` is off.
@@ -72,14 +72,14 @@ pub struct State {
 }
 
 impl World {
-    pub fn new(seed: u64, trace: Trace) -> Shared {
+    pub fn new(seed: u64, trace: TraceMode) -> Shared {
         let mut rng = Rng::of(seed);
         let mut topic_dice = Rng::of(!seed);
-        let plan = Plan::of(&mut rng);
+        let plan = SeedPlan::of(&mut rng);
         let now = Instant::now();
         let state = State {
-            log: Log::new(&plan),
-            ledger: Ledger::new(plan.on_poison),
+            log: SimulatedWal::new(&plan),
+            ledger: DeliveryLedger::new(plan.on_poison),
             postgres: Postgres::new(now),
             parked: ParkedTable::default(),
             kafka: Kafka::new(&plan, now),
@@ -96,7 +96,7 @@ impl World {
             plan,
             rng,
         };
-        let (server, _) = watch::channel(Server::Up);
+        let (server, _) = watch::channel(ServerState::Up);
         Arc::new(World { state: Mutex::new(state), log_grown: Notify::new(), kafka_work: Notify::new(), server })
     }
 
@@ -115,9 +115,9 @@ impl State {
     pub fn note(&mut self, text: impl FnOnce() -> String) {
         let seconds = self.began.elapsed().as_secs_f64();
         match &mut self.trace {
-            Trace::Off => {}
-            Trace::Print => println!("{seconds:9.3}  {}", text()),
-            Trace::Keep(lines) => lines.push(format!("{seconds:9.3}  {}", text())),
+            TraceMode::Off => {}
+            TraceMode::Print => println!("{seconds:9.3}  {}", text()),
+            TraceMode::Keep(lines) => lines.push(format!("{seconds:9.3}  {}", text())),
         }
     }
 

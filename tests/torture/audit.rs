@@ -14,13 +14,13 @@ const BURST_MILLIS: i64 = 1_000;
 /// Keys whose whole history is written down.
 const KEYS_MAX: usize = 12;
 
-pub struct Audit {
+pub struct DeliveryAudit {
     pub report: Report,
     /// In order of time: when each began, in milliseconds since 1970, and how many rows came again in it.
     pub bursts: Vec<(i64, usize)>,
 }
 
-pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> Audit {
+pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> DeliveryAudit {
     let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic));
     let mut repeats = Vec::new();
     kafka.scan(topics, |seen| {
@@ -30,10 +30,10 @@ pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> Aud
     });
     repeats.sort_unstable();
     let bursts = repeats.chunk_by(|before, after| after - before <= BURST_MILLIS);
-    Audit { report: verifier.finish(), bursts: bursts.map(|burst| (burst[0], burst.len())).collect() }
+    DeliveryAudit { report: verifier.finish(), bursts: bursts.map(|burst| (burst[0], burst.len())).collect() }
 }
 
-impl Audit {
+impl DeliveryAudit {
     /// Lost, swapped, invented, wrong: what no fault excuses.
     pub fn faults(&self) -> [(&'static str, &[String]); 4] {
         let Report { lost, swapped, invented, wrong, .. } = &self.report;
@@ -46,7 +46,7 @@ impl Audit {
 }
 
 /// Writes every fault, and for some of their keys all that was committed and all that arrived.
-pub fn write_evidence(path: &Path, audit: &Audit, kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) {
+pub fn write_evidence(path: &Path, audit: &DeliveryAudit, kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) {
     let by_id: HashMap<&str, &ExpectedRecord> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
     let mut text = String::new();
     let mut keys = BTreeSet::new();

@@ -76,11 +76,11 @@ pub struct Cluster {
     logs: PathBuf,
     pub read_back: bool,
     looked_at: Instant,
-    pub progress: Progress,
+    pub progress: RelayObservations,
 }
 
 /// What was seen of the relays over the whole run.
-pub struct Progress {
+pub struct RelayObservations {
     /// The last delivery that was seen.
     pub moved_at: Instant,
     /// The longest time without a delivery, and when it ended.
@@ -135,7 +135,7 @@ impl Cluster {
             logs,
             read_back,
             looked_at: now,
-            progress: Progress {
+            progress: RelayObservations {
                 moved_at: now,
                 standstill: (Duration::ZERO, now),
                 memory_peak: 0,

@@ -9,7 +9,7 @@ use crate::kit::{Proxy, Stop, seconds};
 use crate::plan::{BrokerFault, Fault, NetworkFault, NetworkLink, PostgresFault, RelayFault};
 
 /// One step of a course.
-enum Step {
+enum FaultStep {
     Do(Box<dyn FnOnce(&mut Cluster)>),
     For(Duration),
     /// What is waited for, for how long at most, and how it is seen.
@@ -21,12 +21,12 @@ const WAITING_MAX: usize = 3;
 /// Between two looks at what is waited for: some of them ask a server.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-fn act(action: impl FnOnce(&mut Cluster) + 'static) -> Step {
-    Step::Do(Box::new(action))
+fn act(action: impl FnOnce(&mut Cluster) + 'static) -> FaultStep {
+    FaultStep::Do(Box::new(action))
 }
 
-fn until(what: &'static str, bound: Duration, look: impl Fn(&mut Cluster) -> bool + 'static) -> Step {
-    Step::Until(what, bound, Box::new(look))
+fn until(what: &'static str, bound: Duration, look: impl Fn(&mut Cluster) -> bool + 'static) -> FaultStep {
+    FaultStep::Until(what, bound, Box::new(look))
 }
 
 /// A part of the cluster that one fault at a time may have.
@@ -53,33 +53,33 @@ const PARTS: [Component; 9] = [
     Component::RunningWorkload,
 ];
 
-struct Lane {
+struct ComponentFaultQueue {
     part: Component,
-    steps: VecDeque<Step>,
+    steps: VecDeque<FaultStep>,
     /// Since when the first step is waited for.
     since: Option<Instant>,
     look_at: Instant,
 }
 
-impl Lane {
+impl ComponentFaultQueue {
     fn advance(&mut self, cluster: &mut Cluster) {
         while let Some(step) = self.steps.pop_front() {
             let now = Instant::now();
             let since = *self.since.get_or_insert(now);
             match step {
-                Step::Do(action) => action(cluster),
-                Step::For(duration) if now >= since + duration => {}
-                Step::Until(what, bound, look) => {
+                FaultStep::Do(action) => action(cluster),
+                FaultStep::For(duration) if now >= since + duration => {}
+                FaultStep::Until(what, bound, look) => {
                     if now < self.look_at || !look(cluster) {
                         assert!(now < since + bound, "waited {bound:?} in vain for {what}");
                         if now >= self.look_at {
                             self.look_at = now + LOOK_EVERY;
                         }
-                        self.steps.push_front(Step::Until(what, bound, look));
+                        self.steps.push_front(FaultStep::Until(what, bound, look));
                         return;
                     }
                 }
-                waiting @ Step::For(_) => {
+                waiting @ FaultStep::For(_) => {
                     self.steps.push_front(waiting);
                     return;
                 }
@@ -90,18 +90,18 @@ impl Lane {
 }
 
 /// Faults that wait for their part, and those that run their course.
-pub struct Lanes {
-    lanes: Vec<Lane>,
+pub struct FaultScheduler {
+    lanes: Vec<ComponentFaultQueue>,
     /// In the order chosen.
     waiting: VecDeque<Fault>,
     /// What has struck, in this order.
     pub struck: Vec<Fault>,
 }
 
-impl Lanes {
-    pub fn new() -> Lanes {
-        let lane = |part| Lane { part, steps: VecDeque::new(), since: None, look_at: Instant::now() };
-        Lanes { lanes: PARTS.into_iter().map(lane).collect(), waiting: VecDeque::new(), struck: Vec::new() }
+impl FaultScheduler {
+    pub fn new() -> FaultScheduler {
+        let lane = |part| ComponentFaultQueue { part, steps: VecDeque::new(), since: None, look_at: Instant::now() };
+        FaultScheduler { lanes: PARTS.into_iter().map(lane).collect(), waiting: VecDeque::new(), struck: Vec::new() }
     }
 
     /// Whether another fault may be chosen: else the next ones would come in a heap once the first is over.
@@ -198,7 +198,7 @@ fn same_kind(one: &Fault, other: &Fault) -> bool {
     std::mem::discriminant(one) == std::mem::discriminant(other)
 }
 
-fn course(fault: Fault, part: Component) -> Vec<Step> {
+fn course(fault: Fault, part: Component) -> Vec<FaultStep> {
     let index = match part {
         Component::Relay(index) | Component::PostgresLine(index) => index,
         Component::Brokers
@@ -217,7 +217,7 @@ fn course(fault: Fault, part: Component) -> Vec<Step> {
             vec![
                 act(move |cluster| cluster.alter_topics(Some(bytes))),
                 altered(),
-                Step::For(lasting),
+                FaultStep::For(lasting),
                 act(|cluster| cluster.alter_topics(None)),
                 altered(),
             ]
@@ -226,13 +226,13 @@ fn course(fault: Fault, part: Component) -> Vec<Step> {
     }
 }
 
-fn of_relay(fault: RelayFault, index: usize) -> Vec<Step> {
+fn of_relay(fault: RelayFault, index: usize) -> Vec<FaultStep> {
     match fault {
         RelayFault::Kill { away } | RelayFault::KillStandby { away } => ends(index, libc::SIGKILL, away),
         RelayFault::Stop { away } => ends(index, libc::SIGTERM, away),
         RelayFault::Freeze { lasting } => vec![
             act(move |cluster| cluster.signal_relay(index, libc::SIGSTOP)),
-            Step::For(lasting),
+            FaultStep::For(lasting),
             act(move |cluster| cluster.signal_relay(index, libc::SIGCONT)),
         ],
         RelayFault::FreezeAndCut { lasting } => vec![
@@ -240,14 +240,14 @@ fn of_relay(fault: RelayFault, index: usize) -> Vec<Step> {
                 cluster.signal_relay(index, libc::SIGSTOP);
                 cluster.terminate_walsender();
             }),
-            Step::For(lasting),
+            FaultStep::For(lasting),
             act(move |cluster| cluster.signal_relay(index, libc::SIGCONT)),
         ],
     }
 }
 
 /// The relay ends, and its supervisor starts it again.
-fn ends(index: usize, signal: i32, away: Duration) -> Vec<Step> {
+fn ends(index: usize, signal: i32, away: Duration) -> Vec<FaultStep> {
     let asked = Instant::now();
     vec![
         act(move |cluster| cluster.signal_relay(index, signal)),
@@ -256,15 +256,15 @@ fn ends(index: usize, signal: i32, away: Duration) -> Vec<Step> {
             libc::SIGTERM => cluster.relay_has_stopped(index, asked.elapsed()),
             _ => cluster.collect_relay(index, false),
         }),
-        Step::For(away),
+        FaultStep::For(away),
         act(move |cluster| cluster.start_relay(index)),
     ]
 }
 
-fn of_broker(fault: BrokerFault, broker: usize) -> Vec<Step> {
+fn of_broker(fault: BrokerFault, broker: usize) -> Vec<FaultStep> {
     let starts = |away| {
         [
-            Step::For(away),
+            FaultStep::For(away),
             act(move |cluster| cluster.kafka.broker(broker).start_without_waiting()),
             until("a broker to serve", seconds(120), move |cluster| {
                 let broker = cluster.kafka.broker(broker);
@@ -286,10 +286,10 @@ fn of_broker(fault: BrokerFault, broker: usize) -> Vec<Step> {
         }
         BrokerFault::Freeze { lasting } => {
             steps.push(act(move |cluster| cluster.kafka.broker(broker).pause()));
-            steps.push(Step::For(lasting));
+            steps.push(FaultStep::For(lasting));
             steps.push(act(move |cluster| cluster.kafka.broker(broker).resume()));
             // What it knows of the replicas is as old as its sleep, until it has heard the others.
-            steps.push(Step::For(seconds(3)));
+            steps.push(FaultStep::For(seconds(3)));
         }
     }
     // Or the next fault of a broker would leave one in-sync replica, and no promise.
@@ -297,14 +297,14 @@ fn of_broker(fault: BrokerFault, broker: usize) -> Vec<Step> {
     steps
 }
 
-fn of_postgres(fault: PostgresFault) -> Vec<Step> {
+fn of_postgres(fault: PostgresFault) -> Vec<FaultStep> {
     let answers = || until("Postgres to answer", seconds(90), |cluster| cluster.postgres.answers());
-    let starts = |away| [Step::For(away), act(|cluster| cluster.postgres.start_without_waiting()), answers()];
+    let starts = |away| [FaultStep::For(away), act(|cluster| cluster.postgres.start_without_waiting()), answers()];
     let mut steps = Vec::new();
     match fault {
         PostgresFault::Crash => {
             // It answers until it has noticed.
-            steps = vec![act(Cluster::kill_backend), Step::For(Duration::from_millis(500)), answers()];
+            steps = vec![act(Cluster::kill_backend), FaultStep::For(Duration::from_millis(500)), answers()];
         }
         PostgresFault::Kill { away } => {
             steps.push(act(|cluster| cluster.postgres.kill9()));
@@ -323,14 +323,14 @@ fn of_postgres(fault: PostgresFault) -> Vec<Step> {
         }
         PostgresFault::TerminateWalsender => steps.push(act(Cluster::terminate_walsender)),
         PostgresFault::FreezeWalsender { lasting } => {
-            steps = vec![act(Cluster::freeze_walsender), Step::For(lasting), act(Cluster::thaw_walsender)];
+            steps = vec![act(Cluster::freeze_walsender), FaultStep::For(lasting), act(Cluster::thaw_walsender)];
         }
     }
     steps
 }
 
-fn of_line(fault: NetworkFault, line: NetworkLink, relay: usize) -> Vec<Step> {
-    let resumes = |lasting| [Step::For(lasting), act(move |cluster| on(cluster, line, relay, Proxy::resume))];
+fn of_line(fault: NetworkFault, line: NetworkLink, relay: usize) -> Vec<FaultStep> {
+    let resumes = |lasting| [FaultStep::For(lasting), act(move |cluster| on(cluster, line, relay, Proxy::resume))];
     let mut steps = Vec::new();
     match fault {
         NetworkFault::Cut => steps.push(act(move |cluster| on(cluster, line, relay, Proxy::cut))),

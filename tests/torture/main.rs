@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 use cluster::{Cluster, STREAM_OUTCOMES};
 use event_log::EventLog;
 use kit::{IdleTimer, RunningWorkload, Workload, pace, seconds};
-use lanes::Lanes;
-use plan::{FaultMix, Plan};
+use lanes::FaultScheduler;
+use plan::{FaultMix, FaultPlan};
 
 /// Of the run that belongs to `make test`.
 const SEED: u64 = 20_260_729;
@@ -84,10 +84,10 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     let loads = workloads.each_ref().map(Workload::start);
     cluster.begin_measuring();
 
-    let mut lanes = Lanes::new();
+    let mut lanes = FaultScheduler::new();
     let began = Instant::now();
     let mut next_at = began;
-    let mut plan = Plan::new(seed, mix).peekable();
+    let mut plan = FaultPlan::new(seed, mix).peekable();
     while began.elapsed() < duration {
         assert!(loads.iter().all(RunningWorkload::is_running), "a writer has failed; it says why above");
         turn(&mut cluster, &mut lanes);
@@ -152,7 +152,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: Cluster, r
     assert!(tortured < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
 }
 
-fn turn(cluster: &mut Cluster, lanes: &mut Lanes) {
+fn turn(cluster: &mut Cluster, lanes: &mut FaultScheduler) {
     let began = Instant::now();
     lanes.advance(cluster);
     cluster.look();
@@ -160,7 +160,7 @@ fn turn(cluster: &mut Cluster, lanes: &mut Lanes) {
 }
 
 /// How long the relays need until everything that was committed before now is confirmed; None: too long.
-fn catch_up(cluster: &mut Cluster, lanes: &mut Lanes) -> Option<Duration> {
+fn catch_up(cluster: &mut Cluster, lanes: &mut FaultScheduler) -> Option<Duration> {
     let began = Instant::now();
     let sql = cluster.fixture.sql();
     let written = sql.value("select pg_current_wal_insert_lsn()");

@@ -154,15 +154,15 @@ pub enum FaultMix {
     Limits,
 }
 
-pub struct Plan {
+pub struct FaultPlan {
     random: Random,
     mix: FaultMix,
     chosen: u64,
 }
 
-impl Plan {
-    pub fn new(seed: u64, mix: FaultMix) -> Plan {
-        Plan { random: Random::new(seed), mix, chosen: 0 }
+impl FaultPlan {
+    pub fn new(seed: u64, mix: FaultMix) -> FaultPlan {
+        FaultPlan { random: Random::new(seed), mix, chosen: 0 }
     }
 
     /// Every few seconds; one in four right behind the one before; now and then a pause in which everything can
@@ -282,7 +282,7 @@ impl Plan {
     }
 }
 
-impl Iterator for Plan {
+impl Iterator for FaultPlan {
     type Item = PlannedFault;
 
     fn next(&mut self) -> Option<PlannedFault> {
@@ -292,10 +292,10 @@ impl Iterator for Plan {
 
 #[test]
 fn the_same_seed_chooses_the_same_faults() {
-    let plan = |seed| Plan::new(seed, FaultMix::All).take(1_000).collect::<Vec<_>>();
+    let plan = |seed| FaultPlan::new(seed, FaultMix::All).take(1_000).collect::<Vec<_>>();
     assert_eq!(plan(7), plan(7));
     assert_ne!(plan(7), plan(8));
-    assert!(Plan::new(7, FaultMix::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
+    assert!(FaultPlan::new(7, FaultMix::Kills).take(1_000).all(|planned| planned.fault.is_kill()));
     let names: std::collections::BTreeSet<_> = plan(7).iter().map(|planned| planned.fault.name()).collect();
     assert_eq!(names.len(), 22, "{names:?}");
 }

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::audit::Audit;
+use crate::audit::DeliveryAudit;
 use crate::cluster::STREAM_OUTCOMES;
 use crate::kit::{MAJOR, repository};
 use crate::plan::{Fault, FaultMix};
@@ -21,7 +21,7 @@ pub struct RunSummary<'a> {
     /// From the end of the load and of all faults until every row was confirmed. None: never.
     pub caught_up_in: Option<Duration>,
     pub struck: &'a [Fault],
-    pub audit: &'a Audit,
+    pub audit: &'a DeliveryAudit,
     /// The second of the run of a moment in milliseconds since 1970.
     pub seconds_at: &'a dyn Fn(i64) -> f64,
     /// The longest time without a delivery, and the second of the run at which it ended.

@@ -14,7 +14,7 @@ use crate::{WITHIN, prepare};
 /// This exceeds `logical_decoding_work_mem` several times.
 const BULK: &str = "INSERT INTO bulk SELECT 'x' FROM generate_series(1, 3000)";
 
-struct Reader {
+struct StreamReader {
     stream: Stream,
     decoder: Decoder,
     /// The transactions that have rows, with all fields of their events.
@@ -22,15 +22,15 @@ struct Reader {
     outcomes: Vec<StreamOutcome>,
 }
 
-impl Reader {
-    async fn start(server: &Server, slot: &str, streaming: bool) -> Reader {
+impl StreamReader {
+    async fn start(server: &Server, slot: &str, streaming: bool) -> StreamReader {
         let mut connection = server.connection("").await.unwrap();
         connection.ask_for_messages(true);
         connection.ask_for_streaming(streaming);
         let stream = connection.start_replication(slot, "walpost", Lsn::INVALID).await.unwrap();
         let decoder = Decoder::with_messages(Some("outbox"));
         let decoder = if streaming { decoder.streaming(1 << 20) } else { decoder };
-        Reader { stream, decoder, events: Vec::new(), outcomes: Vec::new() }
+        StreamReader { stream, decoder, events: Vec::new(), outcomes: Vec::new() }
     }
 
     /// Commits a marker row through `session`, and reads up to the end of its transaction.
@@ -79,7 +79,7 @@ async fn start(work_mem: &str) -> (Server, SqlSession) {
 async fn streamed_transactions_yield_the_events_of_protocol_1() {
     let (server, session) = start("64kB").await;
     session.batch_execute("SELECT pg_create_logical_replication_slot('plain', 'pgoutput')").await.unwrap();
-    let mut reader = Reader::start(&server, "walpost", true).await;
+    let mut reader = StreamReader::start(&server, "walpost", true).await;
     let commits = server.session("user=super").await.unwrap();
     let aborts = server.session("user=super").await.unwrap();
     for (session, id) in [(&commits, 1), (&aborts, 2)] {
@@ -103,7 +103,7 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
     session.batch_execute(&format!("INSERT INTO outbox VALUES (5, 'fourth'); {BULK}")).await.unwrap();
     reader.catch_up(&session, 102).await.unwrap();
 
-    let mut plain = Reader::start(&server, "plain", false).await;
+    let mut plain = StreamReader::start(&server, "plain", false).await;
     plain.catch_up(&session, 102).await.unwrap();
     assert_eq!(reader.events, plain.events);
     assert_eq!(reader.events.iter().filter(|event| event.starts_with('[')).count(), 7);
@@ -114,7 +114,7 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
 #[tokio::test]
 async fn a_row_of_a_spilled_subtransaction_is_refused() {
     let (server, session) = start("1MB").await;
-    let mut reader = Reader::start(&server, "walpost", true).await;
+    let mut reader = StreamReader::start(&server, "walpost", true).await;
     let writer = server.session("user=super").await.unwrap();
     let sql = format!(
         "BEGIN; SAVEPOINT s; INSERT INTO outbox VALUES (1, 'undone');
@@ -128,7 +128,7 @@ async fn a_row_of_a_spilled_subtransaction_is_refused() {
 #[tokio::test]
 async fn a_streamed_logical_message_is_refused() {
     let (server, session) = start("64kB").await;
-    let mut reader = Reader::start(&server, "walpost", true).await;
+    let mut reader = StreamReader::start(&server, "walpost", true).await;
     let writer = server.session("user=super").await.unwrap();
     let sql = format!("BEGIN; SAVEPOINT s; SELECT pg_logical_emit_message(true, 'outbox', '{{}}'); {BULK}");
     writer.batch_execute(&sql).await.unwrap();

@@ -3,15 +3,15 @@
 use crate::kit::*;
 
 /// A Laravel outbox whose rows are a month old. Each row has its name as its key.
-struct AgedOutbox {
+struct OutboxWithOldRows {
     fixture: OutboxFixture,
     sql: Sql,
 }
 
-impl AgedOutbox {
-    fn new(postgres: &Postgres) -> AgedOutbox {
+impl OutboxWithOldRows {
+    fn new(postgres: &Postgres) -> OutboxWithOldRows {
         let fixture = OutboxFixture::without_setup(postgres, Kafka::shared(), Table::Laravel);
-        AgedOutbox { sql: fixture.sql(), fixture }
+        OutboxWithOldRows { sql: fixture.sql(), fixture }
     }
 
     /// Inserts the rows `{prefix}0` to `{prefix}9`, whose event type is the prefix.
@@ -54,7 +54,7 @@ impl AgedOutbox {
 #[test]
 fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
     let postgres = Postgres::start_major(MAJOR);
-    let rows = AgedOutbox::new(&postgres);
+    let rows = OutboxWithOldRows::new(&postgres);
     let filtered =
         |arguments: &str| rows.fixture.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", "event_type <> 'mail'");
     filtered("setup --shards 2").succeeds(seconds(60));
@@ -103,7 +103,7 @@ const BACKFILL: &str = "backfill --where-unpublished --yes";
 fn a_late_backfill_sends_rows_on_which_the_polling_relay_counted_an_attempt() {
     let postgres = Postgres::start_major(MAJOR);
     for key in ["id", "message_id"] {
-        let rows = AgedOutbox::new(&postgres);
+        let rows = OutboxWithOldRows::new(&postgres);
         if key == "message_id" {
             rows.sql.execute("alter table outbox_messages drop id, add primary key (message_id)");
         }
@@ -122,7 +122,7 @@ fn a_late_backfill_sends_rows_on_which_the_polling_relay_counted_an_attempt() {
 #[test]
 fn a_late_backfill_sends_the_rows_of_an_accepted_gap_before_they_are_deleted() {
     let postgres = Postgres::start_major(MAJOR);
-    let rows = AgedOutbox::new(&postgres);
+    let rows = OutboxWithOldRows::new(&postgres);
     rows.insert_ten("outbox_messages", "old");
     rows.fixture.walpost("setup").succeeds(seconds(30));
     rows.fixture.catch_up(seconds(60));
@@ -140,7 +140,7 @@ fn a_late_backfill_sends_the_rows_of_an_accepted_gap_before_they_are_deleted() {
 fn earlier_rows_are_deleted_only_if_their_shard_was_backfilled() {
     let postgres = Postgres::start_major(MAJOR);
     for (option, all_sent) in [("--shard 0", false), ("", true)] {
-        let rows = AgedOutbox::new(&postgres);
+        let rows = OutboxWithOldRows::new(&postgres);
         rows.insert_ten("outbox_messages", "old");
         rows.fixture.walpost("setup --shards 2").succeeds(seconds(60));
         rows.fixture.walpost(BACKFILL).args(option).succeeds(seconds(60));

@@ -22,20 +22,20 @@ use crate::kit::*;
 /// Longer than the reader's own time limit.
 const BOUND: Duration = seconds(12);
 
-struct TailClient {
+struct ReadBackClient {
     mailbox: Arc<Mailbox>,
     reader: TailReader,
 }
 
-impl TailClient {
-    fn new(config: &Config) -> TailClient {
+impl ReadBackClient {
+    fn new(config: &Config) -> ReadBackClient {
         let mailbox = Arc::new(Mailbox::default());
         let reader = TailReader::start(config, mailbox.clone()).expect("a reader");
-        TailClient { mailbox, reader }
+        ReadBackClient { mailbox, reader }
     }
 
-    fn plain(kafka: &Kafka) -> TailClient {
-        TailClient::new(&config(kafka.bootstrap()))
+    fn plain(kafka: &Kafka) -> ReadBackClient {
+        ReadBackClient::new(&config(kafka.bootstrap()))
     }
 
     #[track_caller]
@@ -93,17 +93,17 @@ fn headers(lsn: u64) -> OwnedHeaders {
 }
 
 /// Writes as walpost does, and as others do.
-struct Writer {
+struct RecordWriter {
     producer: BaseProducer,
     value: String,
 }
 
-impl Writer {
-    fn new(kafka: &Kafka) -> Writer {
+impl RecordWriter {
+    fn new(kafka: &Kafka) -> RecordWriter {
         let mut config = kafka.client_config();
         // As walpost sets them.
         config.set("batch.size", "64000").set("linger.ms", "1");
-        Writer { producer: config.create().expect("a producer"), value: "x".repeat(200) }
+        RecordWriter { producer: config.create().expect("a producer"), value: "x".repeat(200) }
     }
 
     fn send(&self, topic: &str, partition: i32, key: &str, headers: Option<OwnedHeaders>) {
@@ -135,7 +135,7 @@ fn records_that_a_relay_wrote_are_found() {
     let workload = fixture.workload().rows(500);
     let expected = workload.run();
     fixture.catch_up(seconds(60));
-    let client = TailClient::plain(kafka);
+    let client = ReadBackClient::plain(kafka);
     let mut known = 0;
     for topic in workload.topics() {
         let partitions = kafka.partition_count(&topic) as u32;
@@ -156,7 +156,7 @@ fn records_that_a_relay_wrote_are_found() {
 fn a_long_tail_is_found_among_foreign_records() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.long.{}", unique()));
     kafka.create_topic(&topic, 1, &[]);
-    let writer = Writer::new(kafka);
+    let writer = RecordWriter::new(kafka);
     writer.own(&topic, 0, 0..2_000);
     writer.foreign(&topic, 0, 3_000);
     // Republished from the table.
@@ -165,7 +165,7 @@ fn a_long_tail_is_found_among_foreign_records() {
         writer.send(&topic, 0, "k", Some(headers(lsn).insert(mark)));
     }
     writer.own(&topic, 0, 2_000..4_000);
-    let client = TailClient::plain(kafka);
+    let client = ReadBackClient::plain(kafka);
     let tail = client.tail(&topic, 1_000);
     assert_eq!(held(&tail, 6_000), Vec::from_iter(1_000..4_000));
     assert_eq!((tail.len(), tail.truncation()), (3_000, None));
@@ -181,7 +181,7 @@ fn a_long_tail_is_found_among_foreign_records() {
 fn a_truncated_or_compacted_partition_is_read_across_its_gaps() {
     let cleaner = "log.cleaner.enable=true\nlog.cleaner.backoff.ms=100\nlog.cleaner.min.compaction.lag.ms=0";
     let kafka = Kafka::builder().property(cleaner).start();
-    let (writer, client) = (Writer::new(&kafka), TailClient::plain(&kafka));
+    let (writer, client) = (RecordWriter::new(&kafka), ReadBackClient::plain(&kafka));
     kafka.create_topic("cut", 2, &[]);
     writer.own("cut", 0, 0..3_000);
     writer.own("cut", 1, 0..3_000);
@@ -218,14 +218,14 @@ fn a_truncated_or_compacted_partition_is_read_across_its_gaps() {
 fn transaction_markers_do_not_block_the_reader() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.transactions.{}", unique()));
     kafka.create_topic(&topic, 3, &[]);
-    let writer = Writer::new(kafka);
+    let writer = RecordWriter::new(kafka);
     let mut settings = kafka.client_config();
-    let other = Writer {
+    let other = RecordWriter {
         producer: settings.set("transactional.id", &topic).create().expect("a producer"),
         value: "theirs".into(),
     };
     other.producer.init_transactions(seconds(30)).expect("transactions");
-    let client = TailClient::plain(kafka);
+    let client = ReadBackClient::plain(kafka);
     writer.own(&topic, 0, 0..100);
     for ends_well in [true, false, false] {
         other.producer.begin_transaction().expect("a transaction");
@@ -255,9 +255,9 @@ fn transaction_markers_do_not_block_the_reader() {
 fn records_larger_than_a_fetch_are_read() {
     let (kafka, topic) = (Kafka::shared(), format!("tails.large.{}", unique()));
     kafka.create_topic(&topic, 1, &[]);
-    let writer = Writer { value: "x".repeat(900_000), ..Writer::new(kafka) };
+    let writer = RecordWriter { value: "x".repeat(900_000), ..RecordWriter::new(kafka) };
     writer.own(&topic, 0, 0..50);
-    let tail = TailClient::plain(kafka).tail(&topic, 5);
+    let tail = ReadBackClient::plain(kafka).tail(&topic, 5);
     assert_eq!((held(&tail, 100), tail.truncation()), (Vec::from_iter(5..50), None));
 }
 
@@ -267,15 +267,15 @@ fn hundreds_of_partitions_are_read_within_the_memory_bound() {
         return;
     }
     let kafka = Kafka::start_own();
-    let writer = Writer::new(&kafka);
+    let writer = RecordWriter::new(&kafka);
     for partitions in [1u32, 100, 400] {
         let topic = format!("tails.{partitions}");
         kafka.create_topic(&topic, partitions as i32, &[]);
         // The broker goes on making partitions after it has named their leaders.
         wait_for(seconds(60), "partitions that are all there", || {
-            TailClient::plain(&kafka).answer(&topic, partitions, 1).tails.is_ok()
+            ReadBackClient::plain(&kafka).answer(&topic, partitions, 1).tails.is_ok()
         });
-        let (client, grown) = (TailClient::plain(&kafka), Cell::new(0));
+        let (client, grown) = (ReadBackClient::plain(&kafka), Cell::new(0));
         let ask = |what: &str, confirmed: u64| {
             let (tails, took, more) = measured(|| client.tails(&topic, partitions, confirmed));
             eprintln!("{partitions} partitions, {what}: {} ms, {more} KiB more at most", took.as_millis());
@@ -339,7 +339,7 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
     for topic in ["orders", "empty", "hidden"] {
         kafka.create_topic(topic, 2, &[]);
     }
-    Writer::new(&kafka).own("orders", 0, 0..10);
+    RecordWriter::new(&kafka).own("orders", 0, 0..10);
     let mut config = config(kafka.secure_bootstrap());
     for (name, value) in [
         ("security.protocol", "SASL_SSL"),
@@ -352,7 +352,7 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
     }
     kafka.allow("Write", "orders");
     kafka.allow("Write", "empty");
-    let client = TailClient::new(&config);
+    let client = ReadBackClient::new(&config);
     let refused = |topic: &str| {
         let begun = IdleTimer::start();
         let error = client.answer(topic, 2, 1).tails.expect_err("no tails");
@@ -372,8 +372,8 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
 fn a_frozen_broker_blocks_the_reader_for_a_bounded_time() {
     let kafka = Kafka::start_own();
     kafka.create_topic("orders", 1, &[]);
-    Writer::new(&kafka).own("orders", 0, 0..50_000);
-    let client = TailClient::plain(&kafka);
+    RecordWriter::new(&kafka).own("orders", 0, 0..50_000);
+    let client = ReadBackClient::plain(&kafka);
     assert_eq!(client.tail("orders", 49_990).len(), 10);
     kafka.pause();
     // First by the client that was connected, then by one that never was.

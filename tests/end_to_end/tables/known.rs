@@ -13,18 +13,18 @@ use crate::kit::*;
 
 /// The contents of a file in `tests/tables`: a table, its rows, and the expected result.
 #[derive(Deserialize)]
-struct TableCase {
+struct KnownTableFixture {
     table: String,
     create: String,
     insert: String,
-    expect: Vec<DocumentedRecord>,
+    expect: Vec<ExpectedTableRecord>,
     /// What `setup` says of a table that cannot be relayed.
     refused: Option<String>,
 }
 
 /// A record that a file in `tests/tables` expects.
 #[derive(Deserialize)]
-struct DocumentedRecord {
+struct ExpectedTableRecord {
     topic: String,
     key: Option<String>,
     value: Option<String>,
@@ -75,7 +75,7 @@ fn tables_of_known_projects_give_the_documented_records() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-fn cases() -> Vec<(String, TableCase)> {
+fn cases() -> Vec<(String, KnownTableFixture)> {
     let files =
         fs::read_dir(repository().join("tests/tables")).expect("the tables").flatten().map(|entry| entry.path());
     let files = files.filter(|path| path.extension().is_some_and(|end| end == "toml"));
@@ -105,7 +105,7 @@ fn kept(name: &str) -> Option<String> {
     fs::read_to_string(repository().join(format!("tests/tables/settings/{name}.toml"))).ok()
 }
 
-fn relay(postgres: &Postgres, name: &str, case: &TableCase, settings: &str) -> Result<(), String> {
+fn relay(postgres: &Postgres, name: &str, case: &KnownTableFixture, settings: &str) -> Result<(), String> {
     let database = format!("table{}", unique());
     let sql = postgres.create_database(&database);
     sql.execute(&case.create);
@@ -131,7 +131,7 @@ fn relay(postgres: &Postgres, name: &str, case: &TableCase, settings: &str) -> R
 }
 
 /// None where the records are those that are wanted, in the order of each key.
-fn difference(expect: &[DocumentedRecord], records: &[&ConsumedRecord]) -> Option<String> {
+fn difference(expect: &[ExpectedTableRecord], records: &[&ConsumedRecord]) -> Option<String> {
     let mut left: Vec<&ConsumedRecord> = records.to_vec();
     for wanted in expect {
         let Some(place) = left.iter().position(|seen| is(wanted, seen)) else {
@@ -151,7 +151,7 @@ fn difference(expect: &[DocumentedRecord], records: &[&ConsumedRecord]) -> Optio
     (!left.is_empty()).then(|| format!("{} records too many", left.len()))
 }
 
-fn is(wanted: &DocumentedRecord, seen: &ConsumedRecord) -> bool {
+fn is(wanted: &ExpectedTableRecord, seen: &ConsumedRecord) -> bool {
     let text = |part: &Option<Vec<u8>>| part.as_deref().map(|part| String::from_utf8_lossy(part).into_owned());
     let same = |wanted: &Option<String>, found: Option<String>| wanted.is_none() || *wanted == found;
     let json = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_else(|_| text.into());

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::producer::ProduceRequest;
 use super::{KafkaEvent, keep_newest};
 use crate::ledger::RecordAuthor;
-use crate::log::{Kind, RowId, topic_name};
-use crate::plan::{Fault, Plan};
+use crate::log::{RowId, RowKind, topic_name};
+use crate::plan::{Fault, SeedPlan};
 use crate::world::State;
 
 /// Whether a broker is running, and whether it responds.
@@ -83,7 +83,7 @@ pub enum ProduceResponse {
 
 impl Topic {
     /// Creates the topics for rows, followed by the dead-letter topic.
-    pub fn all(plan: &Plan, now: Instant) -> Vec<Topic> {
+    pub fn all(plan: &SeedPlan, now: Instant) -> Vec<Topic> {
         let topic = |name: String, partitions: u32, limit_bytes: usize| Topic {
             name,
             partitions: (0..partitions).map(|_| Partition::default()).collect(),
@@ -169,7 +169,7 @@ impl State {
         }
         let letters = self.is_for_letters(request.topic);
         let invalid =
-            |record: &super::producer::SentRecord| !letters && self.log.rows[record.row].kind == Kind::Invalid;
+            |record: &super::producer::SentRecord| !letters && self.log.rows[record.row].kind == RowKind::Invalid;
         if let Some(culprit) = request.records.iter().position(invalid) {
             let named = self.plan.broker_names_culprit;
             if alone || named {
