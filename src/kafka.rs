@@ -35,6 +35,7 @@ mod producer;
 pub mod properties;
 pub mod reader;
 pub mod refusal;
+mod repeats;
 pub mod rights;
 pub mod sample;
 pub mod sink;

@@ -21,6 +21,7 @@ use crate::kafka::ffi;
 use crate::kafka::login::LoginAdvice;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
 use crate::kafka::refusal::code_of;
+use crate::kafka::repeats::RepeatFilter;
 use crate::message::router::intern::InternedNames;
 use crate::message::router::{Header, Record};
 
@@ -37,6 +38,7 @@ pub struct ReportingContext {
     pub purging: AtomicBool,
     /// Returned records share their names, because the whole window is returned after an outage.
     names: Mutex<InternedNames>,
+    warnings: Mutex<RepeatFilter>,
     /// The partition and the reported offset of the next record in a batch without offsets. Outside such a batch, the
     /// offset is -1.
     next_without_offset: (AtomicI32, AtomicI64),
@@ -53,6 +55,7 @@ impl ReportingContext {
             quiet: AtomicBool::new(false),
             purging: AtomicBool::new(false),
             names: Mutex::default(),
+            warnings: Mutex::default(),
             next_without_offset: (AtomicI32::new(0), AtomicI64::new(-1)),
         }
     }
@@ -85,6 +88,11 @@ impl ReportingContext {
             let settings = native::rd_kafka_conf(producer.client().native_ptr()).cast_mut();
             native::rd_kafka_conf_set_throttle_cb(settings, Some(throttled));
         }
+    }
+
+    fn is_new_warning(&self, text: &str) -> bool {
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        warnings.admit(&sanitized(text), tokio::time::Instant::now())
     }
 
     /// Returns the record as it was produced, except for its partition hash and timestamp, which the sink keeps.
@@ -138,6 +146,7 @@ impl ClientContext for ReportingContext {
         match if is_silenced { Level::Info } else { level } {
             Level::Debug => tracing::trace!(target: "librdkafka", facility, "{text}"),
             Level::Notice | Level::Info => tracing::debug!(target: "librdkafka", facility, "{text}"),
+            _ if !self.is_new_warning(&text) => tracing::debug!(target: "librdkafka", facility, "{text}"),
             // This is never logged as an error, because the relay's state shows whether the user must act.
             _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
         }

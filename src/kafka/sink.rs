@@ -232,7 +232,7 @@ impl KafkaSink {
     pub fn turn(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
         let mut inbox = std::mem::take(&mut self.inbox);
         self.mailbox.take(&mut inbox);
-        self.brokers.on_errors(inbox.error.take(), inbox.all_brokers_down);
+        self.brokers.on_errors(inbox.error.take(), inbox.all_brokers_down, now);
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
         }

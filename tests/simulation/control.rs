@@ -53,7 +53,7 @@ struct ControlWorker {
     told: Lsn,
     recorded: Lsn,
     epoch: i64,
-    server: watch::Receiver<Server>,
+    server: watch::Receiver<ServerState>,
     orders: UnboundedReceiver<ControlRequest>,
     events: UnboundedSender<ControlEvent>,
     /// Ordered and not committed.

@@ -26,7 +26,7 @@ pub struct World {
     /// Something was added to Kafka's agenda.
     pub kafka_work: Notify,
     /// A relay is to die, to freeze, or to thaw.
-    pub server: watch::Sender<Server>,
+    pub server: watch::Sender<ServerState>,
 }
 
 pub type Shared = Arc<World>;

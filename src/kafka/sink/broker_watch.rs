@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::login::LoginAdvice;
 use crate::kafka::metadata::{ClusterIdentity, UnderMinIsr};
+use crate::kafka::repeats::RepeatFilter;
 
 /// A connection error may concern only one broker, so it is reported only after records have waited this long.
 const FAILING_AFTER: Duration = Duration::from_secs(2);
@@ -30,6 +31,8 @@ pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
     pub error: Option<Diagnosis>,
+    /// Errors of several brokers alternate, and each change would be logged.
+    recent_errors: RepeatFilter,
     /// A connection that a broker closed before it had answered, or while records were in flight.
     disconnect: Option<String>,
     /// The end of the latest delay that a broker has imposed.
@@ -51,6 +54,7 @@ impl BrokerWatch {
         BrokerWatch {
             cluster: None,
             error: None,
+            recent_errors: RepeatFilter::default(),
             disconnect: None,
             throttled_until: None,
             throttle_warned_at: None,
@@ -114,8 +118,12 @@ impl BrokerWatch {
         }
     }
 
-    pub fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool) {
-        self.error = error.or(self.error.take());
+    pub fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool, now: Instant) {
+        if let Some(error) = error
+            && (self.recent_errors.admit(&error.reason, now) || self.error.is_none())
+        {
+            self.error = Some(error);
+        }
         self.connected &= !all_brokers_down;
     }
 

@@ -213,7 +213,7 @@ fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
     assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(None, at(now)).is_some()), [false, true, false, true]);
     watch.on_delivery(at(30));
     assert!(watch.is_connected(false, at(35)));
-    watch.on_errors(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), false);
+    watch.on_errors(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), false, at(35));
     assert!(!watch.is_connected(false, at(35)) && watch.is_connected(true, at(35)));
 }
 

@@ -31,7 +31,8 @@ fn a_standby_and_doctor_report_what_blocks_the_leader() {
     assert!(is_ready && answer.contains(&topic), "a rollout may continue: {answer}");
     let status = status_of(&fixture, &standby, "status --check");
     assert_eq!(status.code, 1, "{status:?}");
-    for part in [&topic, &format!("pid {})", leader.pid()), "oldest row  unknown", "/runbook#state-waiting_for_topic"] {
+    for part in [&topic, &format!("pid {})", leader.pid()), "oldest row    unknown", "/runbook#state-waiting_for_topic"]
+    {
         assert!(status.stdout.contains(part), "{part} in\n{}", status.stdout);
     }
     assert_eq!(status_of(&fixture, &standby, "status").code, 0);

@@ -33,10 +33,10 @@ fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
         let report = fixture.walpost("replay --dry-run --json").args(options).succeeds(seconds(30));
         serde_json::from_str::<serde_json::Value>(&report.stdout).expect("JSON")["would_publish"].as_u64()
     };
-    // The record knows of it a moment later.
     let relay = fixture.walpost("run").spawn();
     insert(&sql, &fixture, "c", 1);
-    wait_for(seconds(40), "the record to know of all rows", || would("--all") == Some(7));
+    relay.wait_published(1, seconds(40));
+    assert_eq!(would("--all"), Some(7));
 
     let busy = fixture.walpost("replay --key a --yes").output(seconds(30));
     assert_eq!(busy.code, 75, "{}", busy.stderr);

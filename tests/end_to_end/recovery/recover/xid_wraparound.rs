@@ -70,7 +70,8 @@ fn a_row_from_before_xid_wraparound_counts_as_old() {
     drop_slot(&by_day);
     drop_slot(&plain);
     let accepted = plain.walpost("setup --accept-gap").succeeds(seconds(30)).stdout;
-    let printed = accepted.lines().find_map(|line| line.split_once("at most 0: ")).expect("a statement").1;
+    let line = accepted.lines().find(|line| line.contains("at most 0 of the rows")).expect("a count");
+    let (_, printed) = line.split_once("are affected: ").expect("a statement");
     assert_eq!(sql.rows(printed).len(), 0, "{printed}");
     // The oldest comes first where the order is that of transactions.
     sql.execute("alter table outbox_messages alter id drop identity");
