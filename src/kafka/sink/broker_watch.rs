@@ -120,7 +120,7 @@ impl BrokerWatch {
 
     pub fn on_errors(&mut self, error: Option<Diagnosis>, all_brokers_down: bool, now: Instant) {
         if let Some(error) = error
-            && (self.recent_errors.admit(&error.reason, now) || self.error.is_none())
+            && (self.recent_errors.admit(&error.reason, now) || self.error.is_none() || !error.remedy.is_empty())
         {
             self.error = Some(error);
         }

@@ -34,6 +34,7 @@ fn the_steps_work_as_written() {
     assert_eq!(steps.len(), 4, "{steps:?}");
     for line in steps.iter().flat_map(|step| step.trim().lines()) {
         let line = line.trim().replace("db.example:5432", &format!("127.0.0.1:{}", postgres.port));
+        let line = line.replace("kafka.example:9092", &Kafka::shared().bootstrap());
         if let Some(arguments) = line.strip_prefix("walpost ") {
             let output = walpost(arguments).kafka(Kafka::shared()).succeeds(seconds(60));
             assert!(!output.stdout.contains("also needs the replication privilege"), "{}", output.stdout);
