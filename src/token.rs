@@ -153,7 +153,7 @@ impl TokenSource {
             TokenMethod::AwsIam => {
                 return Err(Diagnosis::new(
                     "this binary was built without the Cargo feature `aws`",
-                    "use a released binary",
+                    "build walpost with its default features",
                 ));
             }
         };

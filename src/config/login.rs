@@ -82,8 +82,8 @@ pub(super) fn apply_tokens(config: &mut Config, sources: &[EffectiveSetting], pr
                 );
             }
             [method @ TokenMethod::AwsIam] if !cfg!(feature = "aws") => {
-                let text = "is not available, because this binary was built without the Cargo feature `aws`; use a \
-                    released binary, or build with the default features";
+                let text = "is not available, because this binary was built without the Cargo feature `aws`; build \
+                    walpost with its default features";
                 refuse(section, method, text.to_owned());
             }
             _ => {}

@@ -275,7 +275,7 @@ impl Metrics {
             ),
             confirmed_flush_age: unknown(
                 "walpost_confirmed_flush_age_seconds",
-                "Time since a position was last confirmed to Postgres, whether or not it had advanced.",
+                "Time since the relay last saved its checkpoint, whether or not the position had advanced.",
             ),
             slot_lag_bytes: unknown(
                 "walpost_slot_lag_bytes",
