@@ -34,10 +34,12 @@ impl Setup<'_> {
         let slot = &config.postgres.slot;
         database.infer_checkpoint(client, config, true).await?;
         refuse_if(database.other_outbox(client, &config.postgres.publication).await?)?;
-        if let Some(Diagnosis { reason, remedy }) = database.misnamed_publication(client, config).await?
-            && !self.args.accept_gap
+        // While a relay streams with the slot's own publication, another name is most likely a typing error.
+        if database.slot.as_ref().is_some_and(|slot| slot.active)
+            && let Some(Diagnosis { reason, remedy }) = database.misnamed_publication(client, config).await?
         {
-            return refuse(reason, format!("{remedy}. To replace that publication, drop it and repeat this command"));
+            let switch = "To switch to a new publication instead, stop the relay and repeat this command";
+            return refuse(reason, format!("{remedy}. {switch}"));
         }
         let (diagnosis, keeps_slot) = match database.verdict(config, None) {
             ResumeVerdict::Refused(diagnosis) => return refuse(diagnosis.reason, diagnosis.remedy),

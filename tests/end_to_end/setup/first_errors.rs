@@ -200,11 +200,21 @@ fn a_misspelt_publication_points_to_the_setting_and_needs_no_recovery() {
     let misspelt = |arguments| fixture.walpost(arguments).env("WALPOST_PUBLICATION", "walpots").output(seconds(60));
     let (run, doctor) = (misspelt("run --until-caught-up"), misspelt("doctor"));
     assert_eq!((run.code, doctor.code), (78, 1), "{run:?}\n{doctor:?}");
+    let relay = fixture.walpost("run").spawn();
+    relay.wait_streaming();
     let setup = misspelt("setup");
+    relay.stop();
     assert_ne!(setup.code, 0, "{setup:?}");
     assert_eq!(fixture.sql().number("select count(*) from pg_publication where pubname = 'walpots'"), 0);
     for text in [run.stderr, doctor.stdout, setup.stderr] {
         assert!(text.contains("set postgres.publication") && !text.contains("walpost recover"), "{text}");
     }
     fixture.catch_up(seconds(60));
+
+    // Without a running relay, a new name is how an operator gives walpost a publication of its own.
+    let is_free = || !fixture.sql().is_true("select bool_or(active) from pg_replication_slots");
+    wait_for(seconds(30), "the slot to be released", is_free);
+    let switched = misspelt("setup");
+    assert_eq!(switched.code, 100, "{switched:?}");
+    assert_eq!(fixture.sql().number("select count(*) from pg_publication where pubname in ('walpost', 'walpots')"), 2);
 }
