@@ -213,14 +213,16 @@ fn other(peer: Peer, mut command: Command, stdout: Option<Stdio>) -> Program {
     Program::Other { process: Process::spawn(&peer.name(), &mut command), log }
 }
 
-/// These settings give Debezium larger batches, a larger queue and a shorter poll interval. They improve throughput and
-/// latency without weakening the delivery guarantee.
+/// These settings give Debezium larger batches, a larger queue and a shorter poll interval. They also enable idempotence
+/// and five requests in flight, both of which Kafka Connect turns off. They do not weaken the delivery guarantee.
 const TUNED: &str = "\
 max.batch.size=16384
 max.queue.size=65536
 poll.interval.ms=5
 extended.headers.enabled=false
 producer.override.acks=all
+producer.override.enable.idempotence=true
+producer.override.max.in.flight.requests.per.connection=5
 producer.override.linger.ms=5
 producer.override.batch.size=524288
 producer.override.buffer.memory=134217728

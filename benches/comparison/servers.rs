@@ -128,6 +128,14 @@ impl Servers {
         self.sql.execute(&format!("select pg_copy_logical_replication_slot('{master}', '{slot}')"));
         if peer.is_walpost() {
             self.set_up_walpost(&slot);
+            // The copy stands for an outbox that was set up before its backlog. Otherwise walpost would treat the
+            // backlog as rows of an adopted slot, and write a receipt for each of them.
+            let copied = self.sql.rows(&format!(
+                "update walpost.first_rows copy set row_id = master.row_id from walpost.first_rows master \
+                 where (copy.outbox, master.outbox, copy.table_oid) = ('{slot}', '{master}', master.table_oid) \
+                 returning 1"
+            ));
+            assert_eq!(copied.len(), 1, "`walpost setup` records the first row of both slots");
         }
         slot
     }

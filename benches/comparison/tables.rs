@@ -144,10 +144,13 @@ fn backlog(results: &Results) -> Option<String> {
         ]);
     }
     let header = ["Backlog", "walpost", "Previous release", "Polling relay", "Debezium", "Producers of walpost"];
+    let peers = [Peer::Walpost, Peer::Baseline, Peer::Polling, Peer::DebeziumTuned];
+    let loads = specs.iter().flat_map(|spec| peers.map(|peer| spec.with(peer)));
+    let sizes: BTreeSet<u64> = loads.filter_map(|load| Some(results.latest_spec(&load)?.rows)).collect();
     let conditions = format!(
         "Each cell shows rows per second / the relay's CPU time per row in µs / its peak memory in MB. \
          The backlog has {} rows, with {} per commit.",
-        integer(specs[0].rows),
+        sizes.into_iter().map(integer).collect::<Vec<_>>().join(" or "),
         specs[0].per_commit
     );
     Some(with_caption(table(1, &header, &rows), &conditions, results, specs.into_iter()))

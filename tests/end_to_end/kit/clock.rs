@@ -5,16 +5,17 @@
 //! count at all. A slow or busy machine makes a test take longer, but does not make it fail.
 
 use std::fs;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once};
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, Once};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use super::wait::pace;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
-static IDLE_SAMPLES: AtomicU64 = AtomicU64::new(0);
+/// The times of the samples that found nothing working.
+static IDLE_SAMPLES: Mutex<Vec<SystemTime>> = Mutex::new(Vec::new());
 
 /// Servers that this test uses, but that another test's process may have started.
 static SHARED_SERVERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
@@ -23,19 +24,28 @@ static SHARED_SERVERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
 /// machine does not make a wait fail.
 #[derive(Clone, Copy)]
 pub struct IdleTimer {
-    started_at: u64,
+    started_at: usize,
 }
 
 impl IdleTimer {
     pub fn start() -> IdleTimer {
         static SAMPLER: Once = Once::new();
         SAMPLER.call_once(|| drop(thread::Builder::new().name("idle clock".into()).spawn(sample).expect("a thread")));
-        IdleTimer { started_at: IDLE_SAMPLES.load(Ordering::Relaxed) }
+        IdleTimer { started_at: idle_samples().len() }
     }
 
     pub fn elapsed(&self) -> Duration {
-        SAMPLE_EVERY * (IDLE_SAMPLES.load(Ordering::Relaxed) - self.started_at) as u32
+        SAMPLE_EVERY * (idle_samples().len() - self.started_at) as u32
     }
+}
+
+/// Returns how much of a past period the test and all of its processes were idle.
+pub fn idle_time(period: Range<SystemTime>) -> Duration {
+    SAMPLE_EVERY * idle_samples().iter().filter(|at| period.contains(at)).count() as u32
+}
+
+fn idle_samples() -> MutexGuard<'static, Vec<SystemTime>> {
+    IDLE_SAMPLES.lock().expect("no panic under this lock")
 }
 
 /// Counts the work of this process as the test's own from now on.
@@ -51,7 +61,7 @@ fn sample() {
         let mut roots = SHARED_SERVERS.lock().expect("no panic under this lock").clone();
         roots.insert(0, std::process::id() as i32);
         if !roots.into_iter().any(|pid| is_working(pid, sampler)) {
-            IDLE_SAMPLES.fetch_add(1, Ordering::Relaxed);
+            idle_samples().push(SystemTime::now());
         }
     }
 }

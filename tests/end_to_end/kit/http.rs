@@ -1,4 +1,4 @@
-//! A minimal HTTP client for walpost's admin server.
+//! A minimal HTTP client for walpost's admin server and for Kafka Connect.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -6,9 +6,14 @@ use std::time::Duration;
 
 /// Sends a GET request to a loopback port, and returns the status code and the body.
 pub fn get(port: u16, path: &str) -> io::Result<(u16, String)> {
+    request(port, "GET", path)
+}
+
+/// Sends a request without a body to a loopback port, and returns the status code and the body of the response.
+pub fn request(port: u16, method: &str, path: &str) -> io::Result<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+    write!(stream, "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
     let answer = String::from_utf8_lossy(&answer).into_owned();

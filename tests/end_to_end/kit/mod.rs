@@ -11,7 +11,7 @@ mod certs;
 mod clock;
 mod copies;
 mod disk;
-mod http;
+pub mod http;
 mod jvm;
 mod kafka;
 mod kafka_builder;

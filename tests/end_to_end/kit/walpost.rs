@@ -7,17 +7,21 @@ use std::os::fd::FromRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::ptr::null_mut;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
 use super::certs::CertificateAuthority;
+use super::clock::idle_time;
 use super::http;
 use super::kafka::Kafka;
 use super::kafka_builder::{SCRAM_PASSWORD, SCRAM_USER};
 use super::postgres::Postgres;
 use super::run::{self, Process, free_port, new_dir};
 use super::wait::{seconds, wait_count, wait_for, wait_some};
+
+/// The time without a delivery after which a relay reports the state `stalled`.
+const STALLED_AFTER: Duration = seconds(10);
 
 /// A walpost command line that has not yet been started. It inherits only the essential environment variables.
 #[derive(Clone)]
@@ -268,6 +272,23 @@ impl Walpost {
 
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.join("stderr")).unwrap_or_default()
+    }
+
+    /// Fails if the relay has stalled, unless the only cause was a slow machine: the relay saw no error, and the test's
+    /// processes were working for most of the time in which no row was delivered.
+    #[track_caller]
+    pub fn assert_never_stalled(&self) {
+        for line in self.log().lines().filter(|line| line.contains(r#""state":"stalled""#)) {
+            let entry: Value = serde_json::from_str(line).expect("a log line in JSON");
+            let at = entry["timestamp"].as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok());
+            let at = SystemTime::from(at.expect("the time of a log line"));
+            let idle = idle_time(at - STALLED_AFTER..at);
+            assert!(
+                line.contains("no connection error was reported") && idle < STALLED_AFTER / 2,
+                "the relay stalled, and nothing was working for {idle:?} before that:\n{}",
+                self.log()
+            );
+        }
     }
 
     pub fn stdout(&self) -> String {

@@ -10,16 +10,18 @@ use crate::kit::*;
 pub struct ConnectWorker {
     process: Process,
     log: PathBuf,
+    /// The port of the REST API.
+    port: u16,
     /// The directory that holds `worker.properties` and a numbered file for each connector.
     pub dir: PathBuf,
 }
 
 impl ConnectWorker {
     pub fn start(kafka: &Kafka, connectors: &[String]) -> ConnectWorker {
-        let dir = new_dir("debezium");
+        let (dir, port) = (new_dir("debezium"), free_port());
         let worker = format!(
-            "bootstrap.servers={}\nlisteners=http://127.0.0.1:0\noffset.storage.file.filename={}\n\
-             offset.flush.interval.ms=1000\nplugin.discovery=service_load\n\
+            "bootstrap.servers={}\nlisteners=http://127.0.0.1:{port}\noffset.storage.file.filename={}\n\
+             offset.flush.interval.ms=1000\nplugin.discovery=service_load\ntask.shutdown.graceful.timeout.ms=600000\n\
              key.converter={STRINGS}\nvalue.converter={STRINGS}\n",
             kafka.bootstrap(),
             dir.join("offsets").display()
@@ -36,7 +38,7 @@ impl ConnectWorker {
         let log = dir.join("log");
         let output = fs::File::create(&log).expect("a file for its output");
         command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file")).stderr(output);
-        ConnectWorker { process: Process::spawn("Kafka Connect", &mut command), log, dir }
+        ConnectWorker { process: Process::spawn("Kafka Connect", &mut command), log, port, dir }
     }
 
     /// Waits until Debezium is reading this slot, so that all later commits are published.
@@ -48,11 +50,17 @@ impl ConnectWorker {
         });
     }
 
-    /// Stops the worker gracefully, so that it publishes what it has read and confirms its position.
+    /// Stops a connector gracefully, so that it publishes what it has read and confirms its position, and then kills
+    /// the worker. SIGTERM is not used, because the shutdown hooks of Kafka Connect and of Jetty can block each other.
     #[track_caller]
-    pub fn stop(self) {
-        self.process.signal(libc::SIGTERM);
-        self.process.wait_exit(seconds(60));
+    pub fn stop(self, connector: &str) {
+        let request = |method, path| http::request(self.port, method, &format!("/connectors/{connector}/{path}"));
+        wait_for(seconds(60), "Kafka Connect to accept the request to stop", || {
+            request("PUT", "stop").is_ok_and(|(code, _)| (200..300).contains(&code))
+        });
+        wait_for(seconds(60), "the connector to stop", || {
+            request("GET", "status").is_ok_and(|(_, body)| body.contains("STOPPED") && body.contains(r#""tasks":[]"#))
+        });
     }
 }
 

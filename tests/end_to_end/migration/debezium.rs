@@ -164,7 +164,7 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     let take_over = fixture.walpost("take-over").arg(&debezium).spawn();
     wait_for(seconds(60), "the request to stop", || take_over.stdout().contains("stop the connector now"));
     wait_more(300);
-    connect.stop();
+    connect.stop(&debezium);
     assert_eq!(take_over.wait_exit(seconds(60)), 0, "{}", take_over.log());
     let positions = format!("from pg_replication_slots where slot_name in ('{slot}', '{debezium}')");
     assert_eq!(sql.number(&format!("select count(distinct confirmed_flush_lsn) {positions}")), 1);

@@ -91,7 +91,8 @@ fn iam_tokens_are_signed_with_each_source_of_credentials_and_renewed_under_load(
     kafka.wait_arrived(&workload, &expected, seconds(40));
     relay.stop();
     assert!(take_logins().iter().all(|(_, key)| key.starts_with("CONTAINER")));
-    assert!(![SECRET, SESSION, "stalled"].iter().any(|it| relay.log().contains(it)), "{}", relay.log());
+    assert!(![SECRET, SESSION].iter().any(|it| relay.log().contains(it)), "{}", relay.log());
+    relay.assert_never_stalled();
     // After a new session, shards may publish a row twice.
     kafka.verify_shards(2, &workload, &expected).assert_at_least_once();
 }

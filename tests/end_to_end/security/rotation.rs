@@ -93,7 +93,7 @@ fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
     // The file has the new password before the broker does. The broker then refuses the old one within five seconds.
     after(&relay, UNUSABLE, || write("password", b"planted-secret"));
     // From here on there is a moment without a valid password, and its length depends on the machine.
-    assert!(!relay.log().contains("stalled"), "{}", relay.log());
+    relay.assert_never_stalled();
     after(&relay, ACCEPTED, || kafka.configure("users", SCRAM_USER, "SCRAM-SHA-256=[password=planted-secret]"));
     hold(seconds(6), "the relay runs", || relay.is_running());
     relay.wait_published(relay.published() + 100, seconds(40));

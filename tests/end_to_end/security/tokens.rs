@@ -63,7 +63,7 @@ fn tokens_are_renewed_under_load_without_a_stall_and_an_outage_of_their_source_i
     sql.execute(&format!("alter role relay password 'planted-1'; select pg_terminate_backend({walsender})"));
     wait_for(seconds(40), "a new session", || postgres.walsender(&fixture.name).is_some_and(|pid| pid != walsender));
     relay.wait_published(relay.published() + 100, seconds(40));
-    assert!(!relay.log().contains("stalled"), "{}", relay.log());
+    relay.assert_never_stalled();
 
     write("outage", "");
     relay.wait_log("the previous token is used until it expires", seconds(30));
