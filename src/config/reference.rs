@@ -42,9 +42,12 @@ Each entry on this page gives a setting's key and its default, followed in paren
   which takes a [column or a condition](tables.md#the-published-mark).
 - A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
   or `64MB`.
-- walpost removes whitespace and one pair of quotes from around a value, but keeps the double quotes in
-  `postgres.table`. A secret keeps the whitespace inside its quotes. These quotes must be part of the value, so in TOML
-  or in a shell, write `"' a '"` for the letter a with a space on each side.
+- In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
+  also use a TOML array or table.
+- walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, double quotes are not
+  removed, because they are SQL syntax.
+- If a secret begins or ends with a space, enclose it in an extra pair of quotes, as in `"' secret '"`. TOML or the
+  shell removes the outer pair. walpost removes the inner pair and keeps the spaces.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.

@@ -48,8 +48,8 @@ macro_rules! choice {
 macro_rules! column {
     ($field:ident, $help:literal) => {
         Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
-            .unset("walpost detects the column", concat!("[\"", stringify!($field), "\"]"))
-            .empty("walpost detects the column")
+            .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
+            .empty("walpost tries to detect the column")
     };
 }
 
@@ -77,16 +77,16 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "name",
         text!(printable, name),
-        "The name of the relay. All processes that share a slot must have the same name, which walpost stores in the \
-         table walpost.checkpoint",
+        "The name of the relay. walpost stores the name in the table walpost.checkpoint, and all processes that share \
+         a slot must use the same name",
     )
     .flag("name")
     .default("walpost"),
     Setting::new(
         "shard",
         Kind::Integer { min: 0, max: 63, set: |c, value| c.shard = u32::try_from(value).ok() },
-        "The number of the shard that this process relays, starting at 0. A shard is one of the slots among which \
-         `walpost setup --shards` divides an outbox",
+        "The number of the shard that this process relays, starting at 0. `walpost setup --shards` divides an outbox \
+         into shards, each of which has its own slot",
     )
     .flag("shard")
     .unset("the process relays all shards", "0"),
@@ -102,8 +102,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
-        "Whether the relay reads the newest records of each topic whenever it has connected to Postgres, so that it \
-         does not publish duplicates after a crash",
+        "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. To find these \
+         rows, it reads the newest records of each topic after every connection to Postgres",
     )
     .default("true"),
     Setting::new(
@@ -120,7 +120,8 @@ pub static SETTINGS: &[Setting] = &[
         "on_route_error",
         choice!(c => c.on_route_error, OnRouteError { "wait" => Wait, "stop" => Stop, "park" => Park }),
         "What the relay does if a topic does not exist or rejects every record. `wait` retries until the topic accepts \
-         records, `stop` stops publishing, and `park` parks the topic's messages",
+         records. `stop` stops publishing to all topics until you restart the relay. `park` stores the topic's \
+         messages in a table, from which you can retry them",
     )
     .default("wait"),
     Setting::new(
@@ -128,9 +129,9 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.on_null_payload, OnNullPayload {
             "error" => Error, "tombstone" => Tombstone, "skip" => Skip, "convert" => Convert
         }),
-        "What the relay does with a row whose payload is NULL. `error` treats the row as unsendable (see on_poison), \
-         `tombstone` publishes a record without a value, `skip` counts the row in a metric without publishing it, and \
-         `convert` publishes the value that the converter in connect.value produces for NULL",
+        "What the relay does with a row whose payload is NULL. `error` treats the row as unsendable (see on_poison). \
+         `tombstone` publishes a record without a value. `skip` counts the row in a metric without publishing it. \
+         `convert` passes the NULL to the converter in connect.value, and publishes the result",
     )
     .default("error"),
     Setting::new(
@@ -220,8 +221,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.streaming",
         Kind::Switch(|c, on| c.postgres.streaming = on),
-        "Whether Postgres sends large transactions while they are running, so that they do not delay other events. \
-         In either case, rows are published only after their transaction has committed",
+        "Whether Postgres sends large transactions while they are still in progress, which reduces the delay that they \
+         cause for other events. Regardless of this setting, rows are published only after their transaction has \
+         committed",
     )
     .default("true"),
     Setting::new(
@@ -274,9 +276,9 @@ pub static SETTINGS: &[Setting] = &[
             c.topics.create = values::topics_create(text)?;
             Ok(c.topics.create.to_string())
         }),
-        "How missing topics are created. `broker` leaves this to the broker's automatic topic creation, and `never` \
-         does not create them. With a value such as `partitions=6,replication=3`, walpost creates them, and \
-         `replication=-1` selects the broker's default",
+        "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
+         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates them. In \
+         such a value, `replication=-1` selects the broker's default replication factor",
     )
     .flag("topics-create")
     .default("broker"),
@@ -306,16 +308,16 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
-        "What walpost does if it would send a key to a different partition than the one that has the key's existing \
-         records. `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run of a \
-         slot, to `walpost backfill` and to `walpost take-over`",
+        "What walpost does if a topic already has records, and walpost would send their keys to different partitions. \
+         `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run of a slot, to \
+         a `walpost backfill` before that run, and to `walpost take-over`",
     )
     .default("stop"),
     Setting::new(
         "route.row_filter",
         text!(printable, route.row_filter),
-        "A SQL condition that selects the rows to publish. `walpost setup` adds it to the publication, which requires \
-         Postgres 15 or later",
+        "A SQL condition that selects the rows to publish. `walpost setup` adds the condition to the publication, and \
+         this requires Postgres 15 or later",
     )
     .unset("every row is published", "\"destination = 'kafka'\""),
     column!(id, "The column by which walpost identifies rows and reads the table in batches, usually the primary key"),
@@ -347,11 +349,12 @@ pub static SETTINGS: &[Setting] = &[
     .empty("values have no prefix"),
     column!(
         partition,
-        "The column that contains the record's partition. If the value is NULL, the key determines the partition"
+        "The column that contains the record's partition. If the value is NULL, the key determines the partition. You \
+         usually have to name this column, because walpost detects it only in a few table layouts"
     ),
     column!(
         published_at,
-        "The column or the condition that indicates that a row has been published. It is used by after_publish, \
+        "The column or condition that identifies a row as published. This setting is used by after_publish, \
          `backfill`, `hand-back` and `tail --compare`"
     )
     .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
@@ -364,8 +367,9 @@ pub static SETTINGS: &[Setting] = &[
             // These are the names of the binary content mode in version 1.0.2 of the CloudEvents binding for Kafka.
             ("cloudevents", |c| set_header_names(c, ["ce_id", "ce_type", "ce_token", "ce_time", "ce_origin"], true)),
         ]),
-        "The set of default header names. `debezium` uses id and eventType, `plain` uses message_id and event_type, \
-         and `cloudevents` uses the binary content mode of CloudEvents, with ce_id and ce_type",
+        "The set of default header names. `debezium` uses id and eventType. `plain` uses message_id and event_type. \
+         `cloudevents` uses ce_id and ce_type, as in the binary content mode of CloudEvents. The defaults that are \
+         listed for the individual headers are those of `debezium`",
     )
     .default("debezium"),
     header!(id, "The name of the header that contains the message id"),
@@ -409,22 +413,23 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
-        "The maximum total size of the rows in the window (see window.messages). walpost pauses reading at this limit, \
-         or when the unacknowledged rows alone reach half of it. The window can also contain acknowledged rows",
+        "The maximum total size of the rows in the window (see window.messages). The window also includes acknowledged \
+         rows that follow an unacknowledged one. walpost pauses reading when the window reaches this size, or when the \
+         unacknowledged rows alone reach half of this size",
     )
     .default("32MiB"),
     Setting::new(
         "parked.max_rows",
         Kind::Integer { min: 1, max: 100_000_000, set: |c, value| c.parked.max_rows = value },
-        "The maximum number of parked messages. At this limit, the relay stops publishing until messages are retried \
-         or discarded",
+        "The maximum number of parked messages. If parking another message would exceed this limit, the relay stops \
+         publishing until messages are retried or discarded",
     )
     .default("100000"),
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the payloads of parked messages. At this limit, the relay stops publishing until \
-         messages are retried or discarded",
+        "The maximum total size of the payloads and rows that are stored for parked messages. If parking another \
+         message would exceed this limit, the relay stops publishing until messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
@@ -462,8 +467,8 @@ pub static SETTINGS: &[Setting] = &[
             max: Duration::from_secs(3650 * 86_400),
             set: |c, value| c.prune.older_than = Some(value),
         },
-        "The age after which published rows are deleted. A running relay deletes them once a minute, and `walpost \
-         prune` uses this age by default",
+        "The age at which a published row is deleted, measured from the row's creation time. A running relay deletes \
+         such rows once a minute, and `walpost prune` uses this age by default",
     )
     .unset("the relay does not prune", "\"7d\""),
     Setting::new(

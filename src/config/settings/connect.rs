@@ -20,7 +20,7 @@ pub(super) const VALUE: Setting = Setting::new(
     "The Kafka Connect converter that walpost emulates for the record's value",
 )
 .unset(
-    "the payload is not converted, unless connect.expand_json or connect.envelope is set, which implies `json`",
+    "the payload is not converted. However, connect.expand_json and connect.envelope change the default to `json`",
     "\"json\"",
 );
 
@@ -68,8 +68,8 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
     text!(printable, connect.schema_prefix),
-    "The first part of the schema name in a value that has the columns of connect.envelope. It corresponds to the \
-     Debezium connector's topic.prefix",
+    "The prefix of the schema name that the converter `json_with_schema` writes if connect.envelope is set. The prefix \
+     corresponds to the Debezium connector's topic.prefix",
 )
 .unset("the name begins with the table's schema", "\"shop\"");
 

@@ -10,7 +10,7 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
         Ok(c.http.listen.map_or_else(|| "off".to_owned(), |address| address.to_string()))
     }),
     "The address of the admin server, or `off` to disable it. The admin server provides the health probes, the metrics \
-     and the status over HTTP. An address without a host, such as `:9464`, listens on all IPv4 interfaces",
+     and the status over HTTP. If the address has no host, as in `:9464`, the server listens on all IPv4 interfaces",
 )
 .flag("http")
 .variable_is("WALPOST_HTTP")
@@ -51,8 +51,8 @@ pub(super) const HTTP_TLS_KEY: Setting = Setting::new(
 pub(super) const TRACES_ENDPOINT: Setting = Setting::new(
     "traces.endpoint",
     text!(web_address, traces.endpoint),
-    "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each row that has a sampled \
-     traceparent header, walpost exports a span from the commit to Kafka's acknowledgement. The variables \
+    "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each row that has a sampled traceparent \
+     header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The variables \
      OTEL_EXPORTER_OTLP_HEADERS and OTEL_SERVICE_NAME also apply",
 )
 .unset("no spans are exported", "\"http://localhost:4318\"");
