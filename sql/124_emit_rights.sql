@@ -9,5 +9,10 @@ BEGIN
         WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
     LOOP
         EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || emit || ' FROM PUBLIC';
+        -- If this role does not own the function, REVOKE only prints a warning.
+        IF has_function_privilege('public', emit, 'EXECUTE') THEN
+            RAISE insufficient_privilege USING
+                MESSAGE = 'could not revoke ' || emit || ' from PUBLIC', HINT = 'Run this script as a superuser.';
+        END IF;
     END LOOP;
 END $$;

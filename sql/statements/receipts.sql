@@ -101,7 +101,7 @@ SELECT coalesce(extract(epoch FROM now() - least(
     (SELECT parked_at FROM walpost.parked_messages WHERE slot_name = ANY ($3::text[]) ORDER BY id LIMIT 1))), 0)::float8
 
 -- name: forget
--- $1 outbox.
+-- $1 outbox, $2 whether the definitions are kept.
 WITH receipts AS (DELETE FROM walpost.receipts WHERE outbox = $1::text),
      unsent AS (DELETE FROM walpost.unsent_messages WHERE outbox = $1::text)
-DELETE FROM walpost.definitions WHERE outbox = $1::text
+DELETE FROM walpost.definitions WHERE outbox = $1::text AND NOT $2::bool

@@ -77,7 +77,7 @@ impl HandBackArgs {
                 _ => return Err(SlotHeld { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
             }
         }
-        TeardownArgs { yes: true, handed_back: true }.run(config, console).await?;
+        TeardownArgs { yes: true, handed_back: true, ..TeardownArgs::default() }.run(config, console).await?;
         Ok(writeln!(console, "the polling relay can be started")?)
     }
 

@@ -20,6 +20,9 @@ pub struct TeardownArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
+    /// Keep the detected column mapping, so that the next setup gives the same records
+    #[arg(long)]
+    pub keep_mapping: bool,
     /// Set by `hand-back`: a polling relay publishes the rows that the slot has not sent.
     #[arg(skip)]
     pub handed_back: bool,
@@ -51,7 +54,7 @@ impl TeardownArgs {
         for shard in &layout.places {
             TeardownArgs { yes: true, ..*self }.one_slot(client, &shard.config(config), console).await?;
         }
-        forget_evidence(client, outbox).await;
+        self.forget_evidence(client, outbox).await;
         // The shards are forgotten last, so that a shard without a slot is reported after an interruption.
         for shard in &layout.places {
             shard_layout::forget(client, &shard.slot).await?;
@@ -101,6 +104,9 @@ impl TeardownArgs {
         }
         if let Some(checkpoint) = &database.checkpoint {
             writeln!(out, "  its checkpoint, confirmed up to {}", checkpoint.confirmed_lsn)?;
+            if !self.keep_mapping {
+                writeln!(out, "  the detected column mapping, so the next setup detects the columns again")?;
+            }
         }
         if database.publication.is_some() && keep_reason.is_none() {
             writeln!(out, "  publication {publication_name}")?;
@@ -115,7 +121,7 @@ impl TeardownArgs {
         }
         if database.checkpoint.is_some() {
             checkpoint::end(client, name).await?;
-            forget_evidence(client, name).await;
+            self.forget_evidence(client, name).await;
             let _ = backlog::forget(client, name).await;
             writeln!(out, "checkpoint of slot {name}: deleted")?;
         }
@@ -133,13 +139,13 @@ impl TeardownArgs {
              it, run DROP SCHEMA walpost CASCADE)"
         )?)
     }
-}
 
-/// Deletes the evidence of published rows. A failure is ignored, because streaming does not depend on the evidence and
-/// a new setup replaces it.
-async fn forget_evidence(client: &Client, outbox: &str) {
-    let _ = first_rows::forget(client, outbox, None).await;
-    let _ = receipts::forget(client, outbox).await;
+    /// Deletes the evidence of published rows and the column mapping. A failure is ignored, because streaming does not
+    /// depend on the evidence and a new setup replaces it.
+    async fn forget_evidence(&self, client: &Client, outbox: &str) {
+        let _ = first_rows::forget(client, outbox, None).await;
+        let _ = receipts::forget(client, outbox, self.keep_mapping).await;
+    }
 }
 
 /// Returns whether nothing is left to tear down.

@@ -87,10 +87,10 @@ pub(super) fn description(setting: &Setting) -> String {
         _ => {}
     }
     if !setting.unset.is_empty() {
-        text.push_str(&format!(" If it is not set, {}.", setting.unset));
+        text.push_str(&format!(" By default, {}.", setting.unset));
     }
     if let Some(empty) = setting.empty.filter(|empty| *empty != setting.unset) {
-        text.push_str(&format!(" If it is empty, {empty}."));
+        text.push_str(&format!(" If this setting is empty, {empty}."));
     }
     text
 }

@@ -58,9 +58,10 @@ pub async fn create_if_missing(client: &Client) -> Result<ReceiptAccess, QueryEr
     access(client).await
 }
 
-/// Removes the receipts, the unsent messages and the definitions of an outbox that is torn down.
-pub async fn forget(client: &Client, outbox: &str) -> Result<(), QueryError> {
-    query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox]).await.map(drop)
+/// Removes the receipts and the unsent messages of an outbox that is torn down, and its definitions unless they are
+/// kept.
+pub async fn forget(client: &Client, outbox: &str, keeps_definitions: bool) -> Result<(), QueryError> {
+    query::write(client, WHAT).execute(statement!(receipts, forget), &[&outbox, &keeps_definitions]).await.map(drop)
 }
 
 /// What happened to a row that has a receipt.

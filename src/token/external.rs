@@ -55,7 +55,13 @@ pub fn from_command(words: &[Secret]) -> Result<Token, Diagnosis> {
 /// arguments.
 pub(super) fn without_secrets<'a>(stderr: &[u8], arguments: impl Iterator<Item = &'a str>) -> String {
     let parts = arguments.flat_map(|argument| argument.split([' ', '=', ':', '\'', '"']));
-    let parts = Vec::from_iter(parts.filter(|part| part.len() >= ARGUMENT_LENGTH_MIN && !part.starts_with('-')));
+    // A short option can be joined to its value, as in `-pSECRET`. The name of a long option is no secret.
+    let values = parts.filter_map(|part| match part.strip_prefix('-') {
+        Some(option) if option.starts_with('-') => None,
+        Some(option) => option.get(1..),
+        None => Some(part),
+    });
+    let parts = Vec::from_iter(values.filter(|value| value.len() >= ARGUMENT_LENGTH_MIN));
     let is_safe = |word: &str| word.len() <= WORD_LENGTH_MAX && !parts.iter().any(|part| word.contains(part));
     let text = String::from_utf8_lossy(stderr);
     let words = Vec::from_iter(text.split_whitespace().map(|word| if is_safe(word) { word } else { "***" }));
@@ -75,5 +81,14 @@ mod tests {
         let reason = from_command(&words).unwrap_err().reason;
         assert_eq!(reason, "the command failed (exit status: 4): Please log in; got *** ***");
         assert!(!from_command(&[Secret::new("hunter2")]).unwrap_err().to_string().contains("hunter2"));
+    }
+
+    #[test]
+    fn a_value_that_is_joined_to_a_short_option_is_masked() {
+        let arguments = ["-phunter2", "--profile", "-v"].into_iter();
+        assert_eq!(
+            without_secrets(b"bad -phunter2 or hunter2 for --profile", arguments),
+            "bad *** or *** for --profile"
+        );
     }
 }

@@ -160,7 +160,7 @@ impl TestDatabase {
         let mut out = Vec::new();
         let mut answer = answer.map(str::as_bytes);
         let answers = answer.as_mut().map(|answer| answer as &mut (dyn std::io::BufRead + Send));
-        let options = TeardownArgs { yes, handed_back: false };
+        let options = TeardownArgs { yes, ..TeardownArgs::default() };
         let result = options.one_slot(&self.client, &self.settings(), &mut Console { out: &mut out, answers }).await;
         (result, String::from_utf8(out).unwrap())
     }

@@ -119,7 +119,7 @@ impl ScratchOutbox {
     async fn tear_down(&self, client: &Client) -> CommandResult {
         let until = Instant::now() + self.config.shutdown.timeout + FREE_WITHIN;
         loop {
-            let args = TeardownArgs { yes: true, handed_back: false };
+            let args = TeardownArgs { yes: true, ..TeardownArgs::default() };
             let mut out = std::io::sink();
             match args.one_slot(client, &self.config, &mut Console { out: &mut out, answers: None }).await {
                 Err(error) if error.cause::<SlotHeld>().is_some() && Instant::now() < until => {

@@ -281,8 +281,8 @@ impl CleanupWorker {
                 if !days::missing(session, &table, DAYS_NEEDED).await?.is_empty() {
                     tracing::warn!(
                         "a partition for the coming days is missing, and inserts will fail without it: {error}; run \
-                         `walpost prune --yes` daily as the table's owner, or grant the owner's role to the relay's \
-                         role"
+                         `walpost prune --yes` daily as the table's owner (with --older-than, unless prune.older_than \
+                         is set), or grant the owner's role to the relay's role"
                     );
                 }
                 return Ok(DAYS_RETRY_AFTER);

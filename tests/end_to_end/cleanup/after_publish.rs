@@ -171,6 +171,9 @@ fn daily_partitions_are_created_ahead_and_dropped_only_when_fully_published() {
     });
     assert!(relay.is_running());
     assert_eq!(sql.value("select count(*) from outbox_messages"), "11");
+    relay.stop();
+    let relay = walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "7d").spawn();
+    relay.wait_log("not known to be in Kafka: outbox_messages_p20260102", seconds(90));
     insert("now()", "new", "2");
     relay.wait_published(1, seconds(40));
     assert_eq!(kafka.count(&[&topic]), 21);

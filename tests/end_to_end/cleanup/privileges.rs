@@ -125,6 +125,25 @@ fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
 }
 
 #[test]
+fn a_role_that_cannot_restrict_logical_messages_is_warned() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = TextOutbox::with(&postgres, "");
+    let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));
+    outbox.sql.execute(&format!("alter database {name} owner to {role}; grant create on schema public to {role}"));
+    let is_public = "select bool_or(has_function_privilege('public', oid, 'execute')) from pg_proc \
+                     where proname = 'pg_logical_emit_message'";
+    outbox.set("MESSAGES_PREFIX", "events").set("DATABASE_URL", &url);
+    let printed = outbox.run("setup --create-table --install emit").stdout;
+    assert!(printed.contains("may not revoke") && !printed.contains("requires a grant"), "{printed}");
+    assert!(outbox.sql.is_true(is_public));
+
+    outbox.set("DATABASE_URL", &postgres.url_as("postgres", &name));
+    let printed = outbox.run("setup --install emit").stdout;
+    assert!(!printed.contains("may not revoke") && printed.contains("requires a grant"), "{printed}");
+    assert!(!outbox.sql.is_true(is_public));
+}
+
+#[test]
 fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = TextOutbox::with(&postgres, "");

@@ -86,6 +86,25 @@ fn a_new_column_changes_no_record_until_a_setting_names_it() {
 }
 
 #[test]
+fn the_mapping_survives_a_teardown_only_if_it_is_kept() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = "create table outbox_messages (id bigserial primary key, partition_key text default 'k', payload text)";
+    for shards in ["", " --shards 2"] {
+        let outbox = TextOutbox::with(&postgres, table);
+        outbox.run(&format!("setup{shards}"));
+        outbox.sql.execute("alter table outbox_messages add type text default 'Placed'");
+        for (teardown, event_type) in [("teardown --yes --keep-mapping", None), ("teardown --yes", Some("Placed"))] {
+            let printed = outbox.run(teardown).stdout;
+            assert_eq!(printed.contains("column mapping"), event_type.is_some(), "{printed}");
+            outbox.run(&format!("setup{shards}"));
+            outbox.add("a");
+            outbox.catch_up();
+            assert_eq!(outbox.records().last().expect("a record").header("eventType").as_deref(), event_type);
+        }
+    }
+}
+
+#[test]
 fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = TextOutbox::new(&postgres, "");

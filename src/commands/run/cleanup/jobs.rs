@@ -137,6 +137,8 @@ pub(super) struct PruneJob {
     /// beginning, and so finds the rows of long transactions and rows that were parked.
     resume: Option<(i64, Instant)>,
     rotation: ReceiptScan,
+    /// The old partitions that the previous pass could not drop. Each is logged once.
+    kept: Vec<String>,
 }
 
 impl PruneJob {
@@ -164,10 +166,18 @@ impl PruneJob {
         let started = Instant::now();
         if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
             let old = days::old(session, &context.outbox.table, older_than).await?;
-            let dropped = days::drop_published(session, cleaner, &evidence, old).await?.dropped;
-            if !dropped.is_empty() {
-                tracing::info!("dropped partitions whose rows are all in Kafka: {}", dropped.join(", "));
+            let pruned = days::drop_published(session, cleaner, &evidence, old).await?;
+            if !pruned.dropped.is_empty() {
+                tracing::info!("dropped partitions whose rows are all in Kafka: {}", pruned.dropped.join(", "));
             }
+            if pruned.kept.iter().any(|partition| !self.kept.contains(partition)) {
+                tracing::warn!(
+                    "old partitions are kept, because they contain rows that are not known to be in Kafka: {}; \
+                     `walpost prune --yes` shows the reasons",
+                    pruned.kept.join(", ")
+                );
+            }
+            self.kept = pruned.kept;
             return Ok(after_sweep(started));
         }
         let resume = self.resume.filter(|(_, until)| started < *until);
