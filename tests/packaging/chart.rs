@@ -146,7 +146,7 @@ fn container(manifests: &HashMap<String, Value>) -> &Value {
 }
 
 #[test]
-#[ignore = "builds helm: make packaging"]
+#[ignore = "builds helm; run with `make packaging`"]
 fn the_default_values_run_a_relay_and_a_standby() {
     let manifests = render("");
     let mut kinds: Vec<&str> = manifests.keys().map(String::as_str).collect();
@@ -173,7 +173,7 @@ fn the_default_values_run_a_relay_and_a_standby() {
 }
 
 #[test]
-#[ignore = "builds helm: make packaging"]
+#[ignore = "builds helm; run with `make packaging`"]
 fn optional_values_appear_in_the_manifests() {
     let manifests = render(ALL_OF_IT);
     assert_eq!(manifests.len(), 8, "{:?}", manifests.keys());
@@ -203,7 +203,7 @@ fn optional_values_appear_in_the_manifests() {
 }
 
 #[test]
-#[ignore = "builds helm: make packaging"]
+#[ignore = "builds helm; run with `make packaging`"]
 fn tls_and_a_token_switch_the_probes_and_the_pod_monitor_however_they_are_set() {
     let by_values = "http: {token: {secretName: a}, tls: {secretName: b, serverName: c}}";
     let by_settings =
@@ -221,7 +221,7 @@ fn tls_and_a_token_switch_the_probes_and_the_pod_monitor_however_they_are_set() 
 }
 
 #[test]
-#[ignore = "builds helm: make packaging"]
+#[ignore = "builds helm; run with `make packaging`"]
 fn unknown_and_invalid_values_are_refused() {
     for wrong in [
         "replica=3",

@@ -66,7 +66,7 @@ fn only_pod_ready(namespace: &Namespace, deployment: &str) -> String {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn a_rolling_update_keeps_the_old_pod_until_the_new_one_is_ready() {
     let namespace = Namespace::create("rolling");
     let refused = output(namespace.helm("install orders").arg(chart()));
@@ -84,7 +84,7 @@ fn a_rolling_update_keeps_the_old_pod_until_the_new_one_is_ready() {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn an_installation_of_the_first_chart_keeps_its_names_and_is_rolled() {
     let folder = tempfile::tempdir().expect("a folder");
     let first = first_chart(folder.path());
@@ -102,7 +102,7 @@ fn an_installation_of_the_first_chart_keeps_its_names_and_is_rolled() {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn a_subchart_of_the_first_release_upgrades_and_gets_a_sibling() {
     let (namespace, folder) = (Namespace::create("old-subchart"), tempfile::tempdir().expect("a folder"));
     let parent = folder.path().join("shop");
@@ -116,7 +116,7 @@ fn a_subchart_of_the_first_release_upgrades_and_gets_a_sibling() {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn two_aliases_in_one_release_are_two_relays_beside_the_parent() {
     let (namespace, folder) = (Namespace::create("subcharts"), tempfile::tempdir().expect("a folder"));
     parent_chart(folder.path(), &chart(), &["orders", "billing", "unused"]);
@@ -133,7 +133,7 @@ fn two_aliases_in_one_release_are_two_relays_beside_the_parent() {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn each_shard_gets_its_own_pods_and_every_value_is_admitted() {
     let (namespace, folder) = (Namespace::create("shards"), tempfile::tempdir().expect("a folder"));
     let file = folder.path().join("values.yaml");
@@ -202,7 +202,7 @@ fn content(namespace: &Namespace, source: &str, key: &str) -> String {
 }
 
 #[test]
-#[ignore = "starts a control plane: make packaging"]
+#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
 fn with_a_token_and_tls_the_probes_and_the_pod_monitor_reach_the_relay() {
     let (namespace, folder) = (Namespace::create("secured"), tempfile::tempdir().expect("a folder"));
     let issued = rcgen::generate_simple_self_signed(["relay.example".to_owned()]).expect("a certificate");

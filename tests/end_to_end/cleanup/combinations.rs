@@ -393,7 +393,7 @@ fn only_rows_in_kafka_are_cleaned_up_with_reused_ids() {
 }
 
 #[test]
-#[ignore = "the long form: make combinations"]
+#[ignore = "slow: runs many seeds; run with `make combinations`"]
 fn only_rows_in_kafka_are_cleaned_up_with_many_seeds() {
     let seeds = std::env::var("WALPOST_TEST_SEEDS").unwrap_or_else(|_| "1..100".to_owned());
     let (first, last) = seeds.split_once("..").expect("FIRST..LAST");

@@ -9,7 +9,7 @@ use crate::kit::*;
 /// After the rolling restart, one of the three brokers hangs with its sockets open. The others take over its
 /// partitions, and the relay continues while that broker still hangs.
 #[test]
-#[ignore = "for the night: three brokers that are started twice, under load, take minutes"]
+#[ignore = "slow: restarts three brokers under load, which takes several minutes"]
 fn a_rolling_restart_and_a_hung_broker_lose_nothing() {
     let (mut kafka, postgres) = (Kafka::builder().brokers(3).start(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);

@@ -11,7 +11,7 @@ fn an_outage_under_load_keeps_the_postgres_session_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "for the night: outlasts the default timeouts of librdkafka, which the short form lowers"]
+#[ignore = "slow: the outage lasts longer than the default timeouts of librdkafka"]
 fn an_outage_of_two_minutes_keeps_the_postgres_session_and_loses_nothing() {
     outage_under_load(seconds(120));
 }

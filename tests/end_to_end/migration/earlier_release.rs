@@ -57,7 +57,7 @@ fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
 }
 
 #[test]
-#[ignore = "needs the previous release's binary: make upgrade"]
+#[ignore = "requires the binary of the previous release; run with `make upgrade`"]
 fn both_releases_run_side_by_side_and_the_previous_one_takes_over_again() {
     let previous = Some(PathBuf::from(std::env::var_os("WALPOST_TEST_PREVIOUS").expect("WALPOST_TEST_PREVIOUS")));
     let postgres = Postgres::start_major(MAJOR);

@@ -59,7 +59,7 @@ fn take(relay: &Walpost, state: &str, size: (u32, u32)) {
 }
 
 #[test]
-#[ignore = "writes into docs/states: `make pictures`"]
+#[ignore = "overwrites the images in docs/states; run with `make pictures`"]
 fn the_status_page_is_photographed_for_the_manual() {
     let mut shop = ExampleShop::open();
 

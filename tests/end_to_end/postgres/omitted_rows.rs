@@ -291,7 +291,7 @@ fn no_change_omits_rows_silently() {
 }
 
 #[test]
-#[ignore = "for the night: some 200 cases"]
+#[ignore = "slow: runs about 200 cases"]
 fn no_change_omits_rows_silently_on_any_version() {
     run_cases(|_, _, _| true);
 }

@@ -29,7 +29,7 @@ fn the_binary_of_the_debian_package_publishes_the_first_row() {
 }
 
 #[test]
-#[ignore = "compiles for minutes: `make packaging`"]
+#[ignore = "compiles for several minutes; run with `make packaging`"]
 fn the_binary_from_cargo_install_publishes_the_first_row() {
     let folder = tempfile::tempdir().expect("a folder");
     let address = format!("file://{}", repository().display());
@@ -46,7 +46,7 @@ fn the_binary_from_cargo_install_publishes_the_first_row() {
 /// because with 64 kB QEMU 7.2 treats only a part of the dynamic loader's last page as mapped, and the relay faults
 /// there.
 #[test]
-#[ignore = "compiles for minutes: `make packaging`"]
+#[ignore = "compiles for several minutes; run with `make packaging`"]
 fn the_arm64_binary_publishes_the_first_row_under_emulation() {
     let binary = run(Command::new(repository().join("scripts/cross")).arg("arm64"));
     let emulated =
@@ -57,7 +57,7 @@ fn the_arm64_binary_publishes_the_first_row_under_emulation() {
 }
 
 #[test]
-#[ignore = "compiles for minutes, and needs root: `make packaging`"]
+#[ignore = "compiles for several minutes and requires root; run with `make packaging`"]
 fn the_image_publishes_the_first_row_and_is_rebuilt_without_its_dependencies() {
     let release = tempfile::tempdir().expect("a folder");
     let script = |name: &str| Command::new(repository().join("scripts").join(name));

@@ -53,7 +53,7 @@ fn upgraded<'a>(from: u32, to: u32, how: RelayDuringFork, slot: SlotPreparation)
 }
 
 #[test]
-#[ignore = "for the night: wants complete installations of Postgres 15, 17 and 18, in WALPOST_TEST_PG_UPGRADE"]
+#[ignore = "requires complete installations of Postgres 15, 17 and 18, listed in WALPOST_TEST_PG_UPGRADE"]
 fn a_server_is_recovered_after_pg_upgrade_on_the_operators_request() {
     for (from, to, how, slot) in [
         (15, 17, RelayDuringFork::Watching, SlotPreparation::Left),
