@@ -243,7 +243,7 @@ impl Relay {
             Diagnosis::new(reason, format!("{remedy}; walpost retries automatically"))
         };
         loop {
-            self.sink.turn(Instant::now(), &mut Vec::new());
+            self.sink.run_iteration(Instant::now(), &mut Vec::new());
             let (connected, error) = self.sink.connection();
             let end = ConnectionStatus { connected: Some(connected), error: error.clone().map(|it| it.reason) };
             self.telemetry.connected(Target::Kafka, end);
@@ -267,7 +267,7 @@ impl Relay {
                     if let Some(Diagnosis { reason, remedy }) = error.map(waiting) {
                         self.telemetry.set_state(State::Starting, reason, remedy);
                     }
-                    self.telemetry.turned();
+                    self.telemetry.record_iteration();
                     tokio::select! {
                         () = self.shutdown.asked() => return Ok(false),
                         _ = timeout(KAFKA_RETRY, self.sink.woken()) => {}
@@ -381,7 +381,7 @@ impl Relay {
 async fn alive<T>(telemetry: &Telemetry, wait: impl Future<Output = T>) -> T {
     let mut wait = std::pin::pin!(wait);
     loop {
-        telemetry.turned();
+        telemetry.record_iteration();
         if let Ok(done) = timeout(Duration::from_secs(1), &mut wait).await {
             return done;
         }

@@ -2,7 +2,7 @@
 //! this module decides where it appears. Reporting never waits for a reader and never fails.
 //!
 //! ```text
-//!  loop ── set_state, update, in_flight, turned ──▶ Telemetry ──▶ server: /livez /readyz /status /metrics /
+//!  loop ── set_state, update, in_flight, ... ─────▶ Telemetry ──▶ server: /livez /readyz /status /metrics /
 //!  loop ── counters and histograms ─────────────▶ Metrics  ──┘
 //!  all  ── tracing ─────────────────────────────▶ logging  ──▶ stderr
 //! ```
@@ -61,7 +61,7 @@ pub struct Telemetry {
     pub metrics: Metrics,
     started: Instant,
     /// Milliseconds from `started` to the latest iteration of the main loop, plus one. Zero before the first.
-    turned: AtomicU64,
+    last_iteration: AtomicU64,
     inner: Mutex<ReportedState>,
     traces: OnceLock<Arc<Traces>>,
     is_shard: bool,
@@ -91,7 +91,7 @@ impl Telemetry {
         Arc::new(Telemetry {
             metrics: Metrics::new(version, details, shard),
             started: Instant::now(),
-            turned: AtomicU64::new(0),
+            last_iteration: AtomicU64::new(0),
             inner: Mutex::new(ReportedState {
                 status,
                 state_logged_at: None,
@@ -208,31 +208,31 @@ impl Telemetry {
     }
 
     /// Reports an iteration of the main loop. The loop must call this at least every few seconds.
-    pub fn turned(&self) {
+    pub fn record_iteration(&self) {
         let millis = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
-        self.turned.store(millis + 1, Ordering::Relaxed);
+        self.last_iteration.store(millis + 1, Ordering::Relaxed);
     }
 
     /// Returns whether `/livez` responds with 200.
     pub fn is_live(&self) -> bool {
-        health::is_live(self.started.elapsed(), self.since_turn())
+        health::is_live(self.started.elapsed(), self.since_iteration())
     }
 
     /// Returns the body of `/livez` for a relay that is not live.
     fn why_not_live(&self) -> String {
-        match self.since_turn() {
+        match self.since_iteration() {
             Some(since) => {
                 format!("the relay's main loop has been blocked for {}\n", human_seconds(since.as_secs_f64()))
             }
             None => {
-                format!("the relay's main loop has not started within {} s\n", health::FIRST_TURN_WITHIN.as_secs())
+                format!("the relay's main loop has not started within {} s\n", health::FIRST_ITERATION_WITHIN.as_secs())
             }
         }
     }
 
-    fn since_turn(&self) -> Option<Duration> {
-        let turned = self.turned.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.started.elapsed().saturating_sub(Duration::from_millis(turned)))
+    fn since_iteration(&self) -> Option<Duration> {
+        let last_iteration = self.last_iteration.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(self.started.elapsed().saturating_sub(Duration::from_millis(last_iteration)))
     }
 
     /// Collects the current values of the relay's own metrics.

@@ -21,7 +21,7 @@ pub async fn postgres(config: &Config, application_name: &str) -> CommandResult<
 pub async fn kafka_cluster_id(sink: &mut KafkaSink, within: Duration) -> CommandResult<String> {
     let until = Instant::now() + within;
     loop {
-        sink.turn(Instant::now(), &mut Vec::new());
+        sink.run_iteration(Instant::now(), &mut Vec::new());
         let failure = match sink.cluster() {
             Some(Ok(cluster)) => return Ok(cluster.id.clone()),
             Some(Err(failure)) => Some(failure.clone()),

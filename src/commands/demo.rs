@@ -50,7 +50,7 @@ const SETTLE: Duration = Duration::from_millis(500);
 /// The number of delayed messages, and of duplicates, that are shown individually after the restart.
 const BURST_SHOWN: usize = 4;
 const MEANWHILE_EVERY: Duration = Duration::from_secs(2);
-const TURN: Duration = Duration::from_millis(50);
+const ITERATION_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs the demo. It exits with code 69 if the servers cannot be started, and with code 1 after any other failure.
 pub async fn run() -> CommandResult {
@@ -207,7 +207,7 @@ impl Scenario<'_> {
             .title(&format!("{TRANSACTIONS} transactions at ten per second, of which every seventh is rolled back"))?;
         let (announce, mut endings) = mpsc::channel(16);
         let mut write_orders = pin!(orders.write_orders(session, TRANSACTIONS, announce));
-        let mut turn = tokio::time::interval(TURN);
+        let mut iterations = tokio::time::interval(ITERATION_EVERY);
         let mut written_at: Option<Instant> = None;
         loop {
             tokio::select! {
@@ -219,7 +219,7 @@ impl Scenario<'_> {
                     written_at = Some(Instant::now());
                 }
                 arrival = self.reader.next() => self.arrived(&arrival?, None)?,
-                _ = turn.tick() => self.turn()?,
+                _ = iterations.tick() => self.run_iteration()?,
             }
             let Some(written_at) = written_at else { continue };
             if self.ledger.missing() == 0 && endings.is_empty() {
@@ -279,7 +279,7 @@ impl Scenario<'_> {
     }
 
     /// Checks the relay, and reports the backlog during the outage.
-    fn turn(&mut self) -> CommandResult {
+    fn run_iteration(&mut self) -> CommandResult {
         self.relay.check()?;
         let now = Instant::now();
         if let Some(outage) =

@@ -122,7 +122,7 @@ impl KafkaSink {
         })
     }
 
-    /// Resolves when [`KafkaSink::turn`] has work to do. This is cancel-safe.
+    /// Resolves when [`KafkaSink::run_iteration`] has work to do. This is cancel-safe.
     pub async fn woken(&self) {
         self.mailbox.woken().await;
     }
@@ -230,8 +230,9 @@ impl KafkaSink {
     }
 
     /// Handles everything in the mailbox, whose size the window bounds. Then it purges and restarts producers, and
-    /// produces held records. Call it when woken, and at least every 20 ms while [`KafkaSink::needs_turns`] is true.
-    pub fn turn(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
+    /// produces held records. Call it when woken, and at least every 20 ms while [`KafkaSink::needs_iterations`] is
+    /// true.
+    pub fn run_iteration(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
         let mut inbox = std::mem::take(&mut self.inbox);
         self.mailbox.take(&mut inbox);
         self.brokers.on_errors(inbox.error.take(), inbox.all_brokers_down, now);
@@ -291,8 +292,8 @@ impl KafkaSink {
         deliveries.extend(self.pending.duplicates.drain(..).map(|ticket| Delivery::AlreadyDelivered { ticket }));
     }
 
-    /// Whether a timer is running, so that [`KafkaSink::turn`] must be called without a wake-up.
-    pub fn needs_turns(&self) -> bool {
+    /// Whether a timer is running, so that [`KafkaSink::run_iteration`] must be called without a wake-up.
+    pub fn needs_iterations(&self) -> bool {
         !matches!(self.mode, SinkMode::Producing { not_before: None })
             || !self.pending.held.is_empty()
             || !self.pending.duplicates.is_empty()

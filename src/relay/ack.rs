@@ -1,10 +1,10 @@
 //! Determines the LSN that may be confirmed. This is the end of the last transaction that has no unacknowledged row in
 //! or before it.
 //!
-//! Deliveries finish out of order across partitions. A row gets a [`Ticket`] when it is read; the tickets between the
-//! oldest undelivered one and the newest form the *window*, which bounds how much is read ahead. The *watermark* moves
-//! only over transactions without a hole. A keepalive's position waits its turn like an empty transaction, so it is
-//! never confirmed while something before it is open or in flight.
+//! Deliveries finish out of order across partitions. A row gets a [`Ticket`] when it is read. The tickets between the
+//! oldest undelivered one and the newest form the *window*, which bounds how much is read ahead. The *watermark*
+//! advances only past fully delivered transactions. A keepalive's position is queued like an empty transaction, so it
+//! is never confirmed while an earlier transaction is open or in flight.
 //!
 //! This module uses no clock and performs no I/O. When a session ends, the rows that were delivered above the watermark
 //! are passed to the next session as [`DeliveredRows`].

@@ -1,7 +1,7 @@
 //! The common path to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in
 //! the window, waits behind a parked message, or is handled by `on_poison` or `on_route_error`.
 //!
-//! Nothing here waits: the caller's loop reads the rows, writes what is parked, and calls [`Publisher::turn`].
+//! Nothing here waits: the caller's loop reads the rows, writes what is parked, and calls [`Publisher::run_iteration`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ mod tests;
 pub(super) use failures::PoisonRow;
 use retries::ParkedRetries;
 
-/// The interval between turns while the sink has timers of its own.
-const SINK_TURN_EVERY: Duration = Duration::from_millis(20);
+/// The interval between iterations while the sink has timers of its own.
+const SINK_ITERATION_EVERY: Duration = Duration::from_millis(20);
 
 /// The source of the rows that a publisher sends.
 #[derive(Clone, Copy)]
@@ -209,9 +209,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.pending.is_none() && self.window_has_room()
     }
 
-    /// Returns when [`Publisher::turn`] is due even if the sink reports nothing.
-    pub fn next_turn(&self, now: Instant) -> Option<Instant> {
-        (self.sink.needs_turns() || self.pending.is_some()).then(|| now + SINK_TURN_EVERY)
+    /// Returns when [`Publisher::run_iteration`] is due even if the sink reports nothing.
+    pub fn next_iteration(&self, now: Instant) -> Option<Instant> {
+        (self.sink.needs_iterations() || self.pending.is_some()).then(|| now + SINK_ITERATION_EVERY)
     }
 
     /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
@@ -302,12 +302,12 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     /// Handles the sink's delivery reports.
-    pub fn turn(&mut self, now: Instant) {
+    pub fn run_iteration(&mut self, now: Instant) {
         let mut deliveries = std::mem::take(&mut self.deliveries);
         if !self.window_has_room() {
             self.sink.on_window_full();
         }
-        self.sink.turn(now, &mut deliveries);
+        self.sink.run_iteration(now, &mut deliveries);
         for delivery in deliveries.drain(..) {
             match delivery {
                 Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {

@@ -164,15 +164,15 @@ impl<'a, S: Transport> Session<'a, S> {
                 now = Instant::now();
                 yielded_at = now;
             }
-            let activity = self.turn(now)?;
+            let activity = self.run_iteration(now)?;
             if let Some(end) = self.finished(now) {
                 return Ok(end);
             }
-            let next_turn = self.publisher.next_turn(now);
+            let next_iteration = self.publisher.next_iteration(now);
             // Reports can wait only while no record waits for one.
-            let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_turn.is_none();
+            let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
             let reports_at = self.coalescer.reports_wait_until.filter(|_| only_waits_for_rows);
-            let timers = [next_turn, reports_at, self.coalescer.paused_until, self.gate.next_deadline()];
+            let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.gate.next_deadline()];
             let wake_at = timers.into_iter().flatten().min();
             // Rows that will not be read must not wake the loop either.
             let reads = activity == Activity::WaitingForPostgres && self.coalescer.paused_until.is_none();
@@ -201,11 +201,11 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     /// Performs all work that needs no waiting, and returns what the loop does next.
-    fn turn(&mut self, now: Instant) -> Result<Activity, SessionError> {
+    fn run_iteration(&mut self, now: Instant) -> Result<Activity, SessionError> {
         let was_running = self.publisher.stopped().is_none();
         self.gate.expire(now);
         self.coalescer.expire(now);
-        self.publisher.turn(now);
+        self.publisher.run_iteration(now);
         self.publisher.observer_mut().flush(SystemTime::now);
         for reason in self.publisher.sink_mut().take_rebuilds() {
             self.telemetry.metrics.retry(Target::Kafka, reason);
@@ -223,7 +223,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.control.request(ControlRequest::Park(batch));
         }
         self.checkpoint(now);
-        self.telemetry.turned();
+        self.telemetry.record_iteration();
         self.publisher.sink().fault().map_or(Ok(activity), |reason| Err(SessionError::Sink(reason.to_owned())))
     }
 

@@ -281,7 +281,7 @@ impl<'a> TablePublisher<'a> {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = Instant::now();
-            publisher.turn(now);
+            publisher.run_iteration(now);
             if let Some(cause) = publisher.stopped() {
                 return Err(PublishError::Stopped(cause.clone()));
             }
@@ -303,7 +303,7 @@ impl<'a> TablePublisher<'a> {
                 return Ok(());
             }
             let open = publisher.can_send();
-            let next_turn = publisher.next_turn(now);
+            let next_iteration = publisher.next_iteration(now);
             if open && reader.needs_fetch() {
                 reader.fetch().await.map_err(Box::new)?;
             }
@@ -316,7 +316,7 @@ impl<'a> TablePublisher<'a> {
                 row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(Box::new)? {
                     self.on_row(&row, layout, &mut publisher, now);
                 },
-                () = sleep_until(next_turn.unwrap_or(now)), if next_turn.is_some() => {}
+                () = sleep_until(next_iteration.unwrap_or(now)), if next_iteration.is_some() => {}
             }
         }
     }
@@ -376,7 +376,7 @@ impl<'a> TablePublisher<'a> {
         let id = message
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
-        // It is published from the parked table when its turn comes.
+        // The row is published from the parked table after the messages that are ahead of it.
         let contents = || {
             let message = message.as_ref().ok();
             let value = match message.map(|message| router.route_from_table(message, row, self.origin)) {

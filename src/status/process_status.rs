@@ -144,7 +144,7 @@ impl ProcessStatus {
 
     /// Returns whether the main loop of every relay has started.
     pub fn has_begun(&self) -> bool {
-        self.relays().iter().all(|relay| relay.since_turn().is_some())
+        self.relays().iter().all(|relay| relay.since_iteration().is_some())
     }
 
     /// Returns the body of `/livez` if any relay is not live.

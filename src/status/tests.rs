@@ -67,7 +67,7 @@ async fn livez_does_not_depend_on_the_state() {
     let server = served(&telemetry).await;
     telemetry.set_state(State::Lost, "the slot is gone", "walpost recover");
     assert_eq!(request(server.address(), "GET", "/livez").await.0, 200);
-    telemetry.turned();
+    telemetry.record_iteration();
     assert_eq!(request(server.address(), "GET", "/livez").await.0, 200);
     server.stop().await;
 }
@@ -80,10 +80,10 @@ async fn livez_is_503_while_the_main_loop_is_blocked() {
     let server = served(&telemetry).await;
     let (code, _, body) = request(server.address(), "GET", "/livez").await;
     assert_eq!((code, body.as_str()), (503, "the relay's main loop has not started within 60 s\n"));
-    telemetry.turned();
+    telemetry.record_iteration();
     assert_eq!(request(server.address(), "GET", "/livez").await.0, 200);
     // The last iteration was 40 s after the start, which is 60 s ago.
-    telemetry.turned.store(40_001, Ordering::Relaxed);
+    telemetry.last_iteration.store(40_001, Ordering::Relaxed);
     let (code, _, body) = request(server.address(), "GET", "/livez").await;
     assert_eq!((code, body.as_str()), (503, "the relay's main loop has been blocked for 1 min 0 s\n"));
     server.stop().await;

@@ -292,7 +292,7 @@ impl RelayProcess {
 
     async fn wait_for_kafka(&mut self) -> bool {
         loop {
-            self.sink.turn(Instant::now(), &mut Vec::new());
+            self.sink.run_iteration(Instant::now(), &mut Vec::new());
             match self.sink.cluster() {
                 Some(Ok(_)) => return true,
                 Some(Err(_)) => {

@@ -34,7 +34,7 @@ const SEED: u64 = 20_260_729;
 const MINUTES: f64 = 2.0;
 
 /// The interval between two iterations of the test's main loop.
-const TURN: Duration = Duration::from_millis(50);
+const ITERATION_EVERY: Duration = Duration::from_millis(50);
 
 /// Faults that are closer together than this count as simultaneous.
 const AT_ONCE: Duration = Duration::from_millis(500);
@@ -91,8 +91,8 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     let mut plan = FaultPlan::new(seed, mix).peekable();
     while began.elapsed() < duration {
         assert!(loads.iter().all(RunningWorkload::is_running), "a writer has failed; see its error above");
-        turn(&mut cluster, &mut lanes);
-        let gap = plan.peek().map_or(TURN, |planned| planned.gap);
+        run_iteration(&mut cluster, &mut lanes);
+        let gap = plan.peek().map_or(ITERATION_EVERY, |planned| planned.gap);
         // Killing a relay before it has delivered a row would test nothing.
         let flows = mix != FaultMix::Kills || gap < AT_ONCE || cluster.progress.moved_at > next_at;
         if lanes.has_room() && Instant::now() >= next_at + gap && (flows || next_at.elapsed() > FLOWS_WITHIN) {
@@ -107,7 +107,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     let idle = IdleTimer::start();
     while !lanes.is_quiet() {
         assert!(idle.elapsed() < RESTORE_WITHIN, "the components were not restored within {RESTORE_WITHIN:?}");
-        turn(&mut cluster, &mut lanes);
+        run_iteration(&mut cluster, &mut lanes);
     }
     let restored_in = restoring.elapsed();
     let mut expected: Vec<_> = loads.into_iter().flat_map(RunningWorkload::stop).collect();
@@ -153,11 +153,11 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     assert!(fault_duration < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
 }
 
-fn turn(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) {
+fn run_iteration(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) {
     let began = Instant::now();
     lanes.advance(cluster);
     cluster.look();
-    pace(began + TURN);
+    pace(began + ITERATION_EVERY);
 }
 
 /// Returns the time until the relays have confirmed every row that is committed now, or `None` after a timeout.
@@ -178,7 +178,7 @@ fn catch_up(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) -> Option<
         if sql.is_true(&confirmed) {
             return Some(began.elapsed());
         }
-        turn(cluster, lanes);
+        run_iteration(cluster, lanes);
     }
     None
 }

@@ -104,7 +104,7 @@ fn sink_with_backlog(replication: usize) -> (KafkaSink, Instant) {
     sink.on_lag(10 * SECOND);
     (1..4).for_each(|ticket| sink.send(Ticket(ticket), record(1), now).unwrap());
     mailbox.acknowledged(1, 0, 0, None, || record(0));
-    sink.turn(now, &mut Vec::new());
+    sink.run_iteration(now, &mut Vec::new());
     (sink, now)
 }
 
@@ -126,9 +126,9 @@ fn a_backlog_is_released_by_time_and_by_whatever_waits_for_it() {
     ];
     for (number, event) in events.into_iter().enumerate() {
         let (mut sink, mut now) = sink_with_backlog(1);
-        assert!(sink.nothing_in_flight() && sink.needs_turns());
+        assert!(sink.nothing_in_flight() && sink.needs_iterations());
         event(&mut sink, &mut now);
-        sink.turn(now, &mut Vec::new());
+        sink.run_iteration(now, &mut Vec::new());
         assert_eq!(sink.pending.in_flight_count(), 3, "event {number}");
     }
 }
@@ -142,10 +142,10 @@ fn the_publish_latency_includes_the_wait_for_a_partition() {
     let topic = sink.topics.id(&"t".into());
     sink.topics.on_response(topic, Ok(info(1)), true, start);
     (0..2).for_each(|ticket| sink.send(Ticket(ticket), record(1), start).unwrap());
-    sink.turn(start + SECOND, &mut Vec::new());
+    sink.run_iteration(start + SECOND, &mut Vec::new());
     assert_eq!(sink.pending.in_flight_count(), 1, "the second record waits for the first");
     mailbox.acknowledged(1, 0, 0, None, || record(1));
-    sink.turn(start + 2 * SECOND, &mut Vec::new());
+    sink.run_iteration(start + 2 * SECOND, &mut Vec::new());
     let (ticket, entry) = sink.pending.in_flight().next().unwrap();
     let Delivery::Delivered { publish_latency, .. } = entry.delivery(ticket, start + 3 * SECOND) else { panic!() };
     assert_eq!((ticket, publish_latency), (1, 3 * SECOND));
@@ -269,7 +269,7 @@ fn a_key_that_moves_to_a_new_partition_does_not_overtake_its_held_records() {
     sink.on_delivered(report, now, &mut Vec::new());
     sink.topics.on_response(topic, Ok(info(3)), true, now);
     sink.send(Ticket(2), of_one_key(), now).unwrap();
-    sink.turn(now, &mut Vec::new());
+    sink.run_iteration(now, &mut Vec::new());
     let in_flight = Vec::from_iter(sink.pending.in_flight().map(|(ticket, entry)| (ticket, entry.partition)));
     assert_eq!(in_flight, [(1, 2)]);
 }

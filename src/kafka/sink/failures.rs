@@ -223,7 +223,7 @@ impl KafkaSink {
         while !self.pending.is_idle() && Instant::now() < until && self.producers.is_open() {
             self.producers.purge_queues();
             let _ = tokio::time::timeout(PURGE_EVERY, self.mailbox.woken()).await;
-            self.turn(Instant::now(), deliveries);
+            self.run_iteration(Instant::now(), deliveries);
         }
         if injected_bug!(CountsWhatIsLetGo) {
             deliveries.extend(self.pending.in_flight().map(|(ticket, entry)| entry.delivery(ticket, until)));

@@ -48,7 +48,7 @@ impl SinkFixture {
         let all = async {
             while left > 0 {
                 let _ = timeout(Duration::from_millis(5), self.sink.woken()).await;
-                self.sink.turn(Instant::now(), &mut deliveries);
+                self.sink.run_iteration(Instant::now(), &mut deliveries);
                 for delivery in deliveries.drain(..) {
                     assert!(matches!(delivery, Delivery::Delivered { .. }), "{delivery:?}");
                     left -= 1;
@@ -144,7 +144,7 @@ async fn a_row_that_later_ones_of_its_partition_have_passed_is_never_fed_behind_
             }
             let _ = timeout(Duration::from_millis(5), fixture.sink.woken()).await;
             let before = deliveries.len();
-            fixture.sink.turn(Instant::now(), &mut deliveries);
+            fixture.sink.run_iteration(Instant::now(), &mut deliveries);
             left -= deliveries.len() - before;
         }
     };

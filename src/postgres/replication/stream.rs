@@ -115,8 +115,8 @@ impl<S: Transport> Stream<S> {
         let Stream { socket, buffer, .. } = self;
         let count = poll_fn(|cx| {
             let mut total = 0;
-            // With TLS every row is a record of its own, and a read returns one; without, the second turn costs
-            // nothing.
+            // With TLS, each row is a separate TLS record and a read returns only one, so this loop reads repeatedly.
+            // Without TLS, the second iteration costs nothing.
             while total < limit {
                 let mut room = (&mut *buffer).limit(limit - total);
                 match pin!(socket.read_buf(&mut room)).poll(cx) {

@@ -15,7 +15,7 @@ use crate::store::receipts::{self, ReceiptAccess};
 /// Each poll looks at one table, so that many tables cost no more than one.
 const POLL_EVERY: Duration = Duration::from_secs(4);
 
-/// Watches the tables of one session in turn.
+/// Watches the tables of one session, in round-robin order.
 pub struct TableWatch {
     tables: Vec<WatchedTable>,
     next_poll: Instant,

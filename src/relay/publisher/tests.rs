@@ -1,4 +1,4 @@
-//! The sink gets no turn here, so it never learns its topics and holds every record, as it does after a refusal.
+//! The sink runs no iteration here, so it never learns its topics and holds every record, as it does after a refusal.
 
 use super::*;
 use crate::config::OnPoison;

@@ -17,8 +17,8 @@ use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
 use crate::status::Activity;
 use crate::store::parked_queues::StreamPosition;
 
-/// The loop handles this many frames before it turns to its other duties.
-const FRAMES_PER_TURN: usize = 512;
+/// The maximum number of frames that the loop handles in one iteration, so that its other work is not delayed.
+const FRAMES_PER_ITERATION: usize = 512;
 /// The server fails at an unconvertible row in every session, so the rows before it get this long to be delivered.
 const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -34,7 +34,7 @@ impl<S: Transport> Session<'_, S> {
 
     /// Handles buffered frames, and returns what the loop does next.
     pub(super) fn read_frames(&mut self, now: Instant) -> Result<Activity, SessionError> {
-        for _ in 0..FRAMES_PER_TURN {
+        for _ in 0..FRAMES_PER_ITERATION {
             if !self.may_read() {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
