@@ -51,11 +51,11 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("outer")]
-    struct Outer(#[source] std::io::Error);
+    struct ErrorWithSource(#[source] std::io::Error);
 
     #[test]
     fn causes_are_joined_with_colons_and_printed_once() {
-        assert_eq!(Outer(std::io::Error::other("inner")).text(), "outer: inner");
+        assert_eq!(ErrorWithSource(std::io::Error::other("inner")).text(), "outer: inner");
         assert_eq!(std::io::Error::other("inner").text(), "inner");
     }
 

@@ -44,7 +44,7 @@ pub mod read_back;
 mod topic_handles;
 mod worker;
 
-pub use properties::SettingsRefused;
+pub use properties::InvalidKafkaSettings;
 pub use sink::KafkaSink;
 
 /// The sequence number that the relay gives to each row it reads. It starts at 0 for each `AckTracker`.

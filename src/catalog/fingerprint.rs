@@ -30,30 +30,32 @@ pub async fn read(
 
 /// An object that was created after the slot, so that the slot cannot send all rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewerThanSlot {
+pub enum ObjectNewerThanSlot {
     Publication,
     /// The table's entry in the publication.
     Table,
 }
 
-impl NewerThanSlot {
+impl ObjectNewerThanSlot {
     /// Returns the text that is appended to the stored fingerprint.
     pub(crate) fn suffix(self) -> &'static str {
         match self {
-            NewerThanSlot::Publication => " younger=publication",
-            NewerThanSlot::Table => " younger=table",
+            ObjectNewerThanSlot::Publication => " younger=publication",
+            ObjectNewerThanSlot::Table => " younger=table",
         }
     }
 }
 
 /// Returns the fingerprint to store for a slot that cannot send every row that was committed after its position.
-pub fn lacking(fingerprint: &str, younger: NewerThanSlot) -> String {
+pub fn lacking(fingerprint: &str, younger: ObjectNewerThanSlot) -> String {
     format!("{fingerprint}{}{CHANGED}", younger.suffix())
 }
 
 /// Reads the marker that [`lacking`] added to a stored fingerprint.
-pub fn younger(recorded: &str) -> Option<NewerThanSlot> {
-    [NewerThanSlot::Publication, NewerThanSlot::Table].into_iter().find(|younger| recorded.contains(younger.suffix()))
+pub fn younger(recorded: &str) -> Option<ObjectNewerThanSlot> {
+    [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table]
+        .into_iter()
+        .find(|younger| recorded.contains(younger.suffix()))
 }
 
 /// One way in which two fingerprints differ.
@@ -183,7 +185,7 @@ mod tests {
     fn the_fingerprint_records_objects_that_are_newer_than_the_slot() {
         let whole = "publication=16400/745 tables=16401/745 schemas=none table=16385/p";
         assert_eq!(younger(whole), None);
-        for lacks in [NewerThanSlot::Publication, NewerThanSlot::Table] {
+        for lacks in [ObjectNewerThanSlot::Publication, ObjectNewerThanSlot::Table] {
             let recorded = lacking(whole, lacks);
             assert_eq!((younger(&recorded), publication(&recorded)), (Some(lacks), Some("16400")));
             // Earlier releases interpret the marker as a reverted change.

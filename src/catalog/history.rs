@@ -10,7 +10,7 @@
 
 use super::DatabaseIdentity;
 use super::checkpoint::{Checkpoint, CheckpointState};
-use super::fingerprint::{NewerThanSlot, PublicationChange, difference, younger};
+use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference, younger};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
@@ -278,7 +278,7 @@ fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
     let name = seen.slot_name;
     let rows = format!("rows that were committed after {confirmed_lsn}");
     if let Some(younger) = younger(recorded) {
-        let entry = if younger == NewerThanSlot::Table { "the outbox's entry in " } else { "" };
+        let entry = if younger == ObjectNewerThanSlot::Table { "the outbox's entry in " } else { "" };
         return Some(seen.missing_rows(format!(
             "slot {name} is older than {entry}its publication, and Postgres does not send rows that were committed \
              before that was created; {rows} may be missing"

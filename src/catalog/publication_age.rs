@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::checkpoint::{Checkpoint, CheckpointState};
-pub use super::fingerprint::NewerThanSlot;
+pub use super::fingerprint::ObjectNewerThanSlot;
 use super::{COLUMN_LISTS, Inspection, fingerprint};
 use crate::config::Config;
 use crate::postgres::replication::connection::Connection;
@@ -26,7 +26,7 @@ enum SlotCoverage {
     /// Every row is sent.
     Complete,
     /// Some rows may be omitted.
-    Lacks(NewerThanSlot),
+    Lacks(ObjectNewerThanSlot),
     /// The publication was created together with the table's entry, possibly before the slot, whose `catalog_xmin` may
     /// be inherited from an older slot. If so, every row is sent. Otherwise, the stream fails at its first change.
     Undecided,
@@ -56,7 +56,7 @@ pub async fn implied_checkpoint(
     let younger = match judge(publication_is_older, table_is_older, at_once) {
         SlotCoverage::Lacks(younger) => younger,
         SlotCoverage::Undecided if ask_stream && !slot.active && stream_fails(config, identity.flush_lsn).await => {
-            NewerThanSlot::Publication
+            ObjectNewerThanSlot::Publication
         }
         SlotCoverage::Complete | SlotCoverage::Undecided => return Ok(None),
     };
@@ -104,8 +104,8 @@ fn judge(publication_is_older: bool, table_is_older: bool, at_once: bool) -> Slo
     match (publication_is_older, table_is_older) {
         (true, true) => SlotCoverage::Complete,
         (false, false) if at_once => SlotCoverage::Undecided,
-        (false, false) => SlotCoverage::Lacks(NewerThanSlot::Publication),
-        (true, false) | (false, true) => SlotCoverage::Lacks(NewerThanSlot::Table),
+        (false, false) => SlotCoverage::Lacks(ObjectNewerThanSlot::Publication),
+        (true, false) | (false, true) => SlotCoverage::Lacks(ObjectNewerThanSlot::Table),
     }
 }
 
@@ -117,10 +117,10 @@ mod tests {
     fn a_slot_may_lack_rows_unless_the_publication_is_provably_older() {
         for at_once in [true, false] {
             assert_eq!(judge(true, true, at_once), SlotCoverage::Complete);
-            assert_eq!(judge(true, false, at_once), SlotCoverage::Lacks(NewerThanSlot::Table));
-            assert_eq!(judge(false, true, at_once), SlotCoverage::Lacks(NewerThanSlot::Table));
+            assert_eq!(judge(true, false, at_once), SlotCoverage::Lacks(ObjectNewerThanSlot::Table));
+            assert_eq!(judge(false, true, at_once), SlotCoverage::Lacks(ObjectNewerThanSlot::Table));
         }
         assert_eq!(judge(false, false, true), SlotCoverage::Undecided);
-        assert_eq!(judge(false, false, false), SlotCoverage::Lacks(NewerThanSlot::Publication));
+        assert_eq!(judge(false, false, false), SlotCoverage::Lacks(ObjectNewerThanSlot::Publication));
     }
 }

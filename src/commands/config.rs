@@ -8,7 +8,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, LoadedConfig, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorText as _;
-use crate::kafka::properties::{self, SettingsRefused};
+use crate::kafka::properties::{self, InvalidKafkaSettings};
 use crate::message::router::Router;
 use crate::postgres::Connector;
 
@@ -123,7 +123,7 @@ fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
     template.into_iter().chain(address).chain(properties).collect()
 }
 
-fn kafka_problem(loaded: &LoadedConfig, refused: SettingsRefused) -> Problem {
+fn kafka_problem(loaded: &LoadedConfig, refused: InvalidKafkaSettings) -> Problem {
     let key = refused.property.map_or_else(|| PROPERTIES.to_owned(), |property| format!("{PROPERTIES}.{property}"));
     problem(loaded, &key, format!("the Kafka client cannot be created: {}", refused.why))
 }

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use crate::catalog::TableProblem;
 use crate::catalog::columns::ColumnsError;
 use crate::diagnosis::{Diagnosis, ErrorText as _};
-use crate::kafka::SettingsRefused;
+use crate::kafka::InvalidKafkaSettings;
 use crate::message::outbox::MappingError;
 use crate::message::router::TemplateError;
 use crate::names::TableNameError;
@@ -143,7 +143,7 @@ conversions! { error:
     MappingError => exit::CONFIGURATION, context("the table's columns cannot be mapped to messages");
     TemplateError => exit::CONFIGURATION, context("route.topic is invalid");
     crate::store::shards::ShardError => exit::CONFIGURATION;
-    SettingsRefused => exit::CONFIGURATION;
+    InvalidKafkaSettings => exit::CONFIGURATION;
     RelayError => exit_code_for_relay(&error);
     PublishError => exit_code_for_publishing(&error), with_remedy(publishing_remedy(&error));
 }

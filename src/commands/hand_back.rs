@@ -11,7 +11,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use super::slot_admin::{SlotHeld, inspect, refuse, require_free};
+use super::slot_admin::{SlotInUseError, inspect, refuse, require_free};
 use super::teardown::{self, TeardownArgs};
 use super::{CommandError, CommandResult, Console, exit, outbox};
 use crate::catalog::slot;
@@ -74,7 +74,7 @@ impl HandBackArgs {
             let holder = format!("{APPLICATION_NAME}, process {}", std::process::id());
             match checkpoint::read(&session, slot).await? {
                 Some(checkpoint) if recovery::begin(&session, &checkpoint, &holder).await? => {}
-                _ => return Err(SlotHeld { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
+                _ => return Err(SlotInUseError { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
             }
         }
         TeardownArgs { yes: true, handed_back: true, ..TeardownArgs::default() }.run(config, console).await?;

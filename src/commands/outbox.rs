@@ -8,7 +8,7 @@ use crate::postgres::SqlSession;
 use crate::store::receipts::{self, ReceiptAccess};
 use crate::store::shard_layout::{self, ShardState};
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
-use crate::table::evidence::{HorizonScope, HorizonUnavailable, Outbox, SlotPublication};
+use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
 /// Returns the configured table.
 pub(super) async fn find_table(session: &SqlSession, config: &Config) -> CommandResult<TableFacts> {
@@ -33,7 +33,7 @@ pub(super) async fn cleaner(session: &SqlSession, config: &Config, mode: Cleanup
 /// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
 pub(super) async fn usable_cleaner(session: &SqlSession, config: &Config, mode: CleanupMode) -> CommandResult<Cleaner> {
     let cleaner = cleaner(session, config, mode).await?;
-    let Outbox { scope, receipts, table, .. } = &cleaner.outbox;
+    let InspectedOutbox { scope, receipts, table, .. } = &cleaner.outbox;
     if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
         let reason = format!(
             "the rows of {} need receipts, because {why}, but walpost.receipts is missing or not accessible",
@@ -63,7 +63,7 @@ pub(super) async fn require_all_rows(session: &SqlSession, table: &TableFacts, a
 
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `config`.
-pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult<Outbox> {
+pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult<InspectedOutbox> {
     cleanup::tune_session(session).await?;
     let slot = config.postgres.outbox();
     let table = find_table(session, config).await?;
@@ -90,7 +90,15 @@ pub(super) async fn find(session: &SqlSession, config: &Config) -> CommandResult
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
     let scope = HorizonScope::read(session, config, &table, &mapping, filter).await?;
     let receipts = receipts::access(session).await?;
-    Ok(Outbox { name: slot.to_owned(), table, recorded_oid: recorded.oid, mapping, publications, scope, receipts })
+    Ok(InspectedOutbox {
+        name: slot.to_owned(),
+        table,
+        recorded_oid: recorded.oid,
+        mapping,
+        publications,
+        scope,
+        receipts,
+    })
 }
 
 /// Adds the remedy for a missing privilege to mark or delete rows.

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::message::outbox::{PoisonReason, Printable, QuotedBytes};
+use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::parked::{self, ParkedDetails, ParkedEntry};
 use crate::units::{counted, human_bytes, human_seconds};
@@ -149,7 +149,7 @@ fn list(
         }
         writeln!(out)?;
         if !message.error.is_empty() {
-            writeln!(out, "        {}", Printable(&message.error))?;
+            writeln!(out, "        {}", EscapedText(&message.error))?;
         }
         if let Some(topic) = message.topic.as_deref().filter(|_| message.reason == PoisonReason::TooLarge.as_str()) {
             let command = commands.raise_limit(topic, message.value_bytes);
@@ -181,13 +181,13 @@ fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> CommandRe
     for (name, value) in document.as_object().into_iter().flatten() {
         match value {
             Json::Null => {}
-            Json::String(text) => writeln!(out, "{name:<11}  {}", Printable(text))?,
+            Json::String(text) => writeln!(out, "{name:<11}  {}", EscapedText(text))?,
             Json::Array(members) => {
                 for member in members {
-                    writeln!(out, "{name:<11}  {}", Printable(&member.to_string()))?;
+                    writeln!(out, "{name:<11}  {}", EscapedText(&member.to_string()))?;
                 }
             }
-            other => writeln!(out, "{name:<11}  {}", Printable(&other.to_string()))?,
+            other => writeln!(out, "{name:<11}  {}", EscapedText(&other.to_string()))?,
         }
     }
     Ok(())

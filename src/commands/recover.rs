@@ -11,7 +11,7 @@ use super::slot_admin::check_topics;
 use super::{CommandError, CommandResult, Console, connect, exit, shards};
 use crate::config::Config;
 use crate::kafka::KafkaSink;
-use crate::message::router::Origin;
+use crate::message::router::PublishingCommand;
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
@@ -208,7 +208,11 @@ impl Recovery<'_> {
         plan: &RecoveryPlan,
         requeue: Option<&Config>,
     ) -> CommandResult<(TablePublisher<'_>, TableReader)> {
-        let mut publisher = TablePublisher::new(if self.args.backfill { Origin::Backfill } else { Origin::Recover });
+        let mut publisher = TablePublisher::new(if self.args.backfill {
+            PublishingCommand::Backfill
+        } else {
+            PublishingCommand::Recover
+        });
         let store = ParkedStore {
             slot: self.config.postgres.slot.clone(),
             system_identifier: plan.database.identity.system_identifier.clone(),

@@ -19,16 +19,16 @@ use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
-use crate::message::router::{Origin, check_topic_name};
+use crate::message::router::{PublishingCommand, check_topic_name};
 use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::{RowCounts, TablePublisher, TableSource};
 use crate::store::definition;
-use crate::table::evidence::Outbox;
+use crate::table::evidence::InspectedOutbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
-use crate::table::replay::{self, LeftOutRows, ReplayFilter, ReplayFilterError, ReplayedRows};
+use crate::table::replay::{self, ReplayFilter, ReplayFilterError, ReplayedRows, SkippedRowCounts};
 use crate::units::counted;
 
 mod slot_lock;
@@ -170,7 +170,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let mut sink = KafkaSink::start(config.clone())?;
     connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
     let mut source = TableSource::new(&config, &relation)?;
-    let mut publisher = TablePublisher::new(Origin::Replay);
+    let mut publisher = TablePublisher::new(PublishingCommand::Replay);
     publisher.to = args.to.as_deref().map(Arc::from);
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;
     if to_own_topics {
@@ -216,7 +216,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         report["left_out"]["dead_letter"] = tally.set_aside.into();
         return Ok(writeln!(out, "{report:#}")?);
     }
-    let LeftOutRows { parked, discarded, filtered } = rows.left_out;
+    let SkippedRowCounts { parked, discarded, filtered } = rows.left_out;
     let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside;
     writeln!(out, "{} published, {left_out} skipped", counted(tally.rows, "row"))?;
     print_left_out(rows.left_out, tally, out)?;
@@ -226,7 +226,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     Ok(())
 }
 
-fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -> CommandResult {
+fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'_>) -> CommandResult {
     let reasons = [
         (rows.parked, "parked (`walpost parked list`)"),
         (rows.discarded, "discarded after they were parked"),
@@ -241,7 +241,7 @@ fn print_left_out(rows: LeftOutRows, tally: &RowCounts, out: &mut Console<'_>) -
     Ok(())
 }
 
-async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &Outbox) -> CommandResult<ReplayedRows> {
+async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &InspectedOutbox) -> CommandResult<ReplayedRows> {
     let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
     let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));

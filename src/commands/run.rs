@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 
 use crate::commands::certificates;
 use crate::commands::setup::{self, SetupArgs, TableUnknownToRelay};
-use crate::commands::slot_admin::SlotHeld;
+use crate::commands::slot_admin::SlotInUseError;
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::credentials::Credentials;
-use crate::kafka::{KafkaSink, SettingsRefused};
+use crate::kafka::{InvalidKafkaSettings, KafkaSink};
 use crate::message::router::Router;
 use crate::postgres::{Connector, ErrorKind, SqlSession};
 use crate::relay::shutdown::Shutdown;
@@ -79,7 +79,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     // This reports an invalid topic template before anything is started.
     Router::new(&config)?;
     let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
-    let credentials = Credentials::of(&config).map_err(SettingsRefused::from)?;
+    let credentials = Credentials::of(&config).map_err(InvalidKafkaSettings::from)?;
     status.certificates.watch(certificates::in_use(&config, &connector, &credentials));
     let admin = start_admin_server(config.http.clone(), status.clone()).await?;
     tracing::info!(
@@ -178,7 +178,7 @@ impl SetupHook for StartupSetup {
             }
             match error.exit_code() {
                 // The relay's own startup checks report these problems in more detail.
-                code if code == exit::DECISION || error.cause::<SlotHeld>().is_some() => Ok(()),
+                code if code == exit::DECISION || error.cause::<SlotInUseError>().is_some() => Ok(()),
                 exit::TEMPORARY => {
                     let diagnosis = Diagnosis::new(
                         error.to_string(),

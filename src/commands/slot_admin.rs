@@ -13,7 +13,7 @@ use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::postgres::Client;
 use crate::relay::continuity;
-use crate::store::definition::{self, TopicRefusal};
+use crate::store::definition::{self, TopicCheckFailure};
 use crate::table::recovery;
 
 /// The maximum time that the creation of a slot may wait for open transactions.
@@ -24,13 +24,13 @@ pub const NEXT_PROGRESS: Duration = Duration::from_secs(15);
 /// Another session is streaming from the slot.
 #[derive(Debug, thiserror::Error)]
 #[error("slot {slot} is held by {holder}")]
-pub struct SlotHeld {
+pub struct SlotInUseError {
     pub slot: String,
     pub holder: String,
 }
 
-impl From<SlotHeld> for CommandError {
-    fn from(held: SlotHeld) -> CommandError {
+impl From<SlotInUseError> for CommandError {
+    fn from(held: SlotInUseError) -> CommandError {
         CommandError::caused_by(exit::TEMPORARY, held)
             .with_remedy("stop that relay first, and then run this command again")
     }
@@ -49,7 +49,7 @@ pub async fn inspect(client: &Client, config: &Config) -> CommandResult<Inspecti
     let mut database = Inspection::read(client, config, &TableName::parse(&config.postgres.table)?).await?;
     if let Some(checkpoint) = &mut database.checkpoint {
         let refusal = definition::topic_refusal(client, config, database.lookup.found()).await?;
-        checkpoint.was_refused = refusal == Some(TopicRefusal::BeforeAnyRecord);
+        checkpoint.was_refused = refusal == Some(TopicCheckFailure::BeforeAnyRecord);
     }
     Ok(database)
 }
@@ -69,8 +69,8 @@ pub fn require_primary(database: &Inspection) -> CommandResult {
 }
 
 /// Fails if the slot is in use. A slot that does not exist is free.
-pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotHeld> {
-    slot.and_then(|slot| Some(SlotHeld { holder: slot.held_by()?, slot: slot.name.clone() })).map_or(Ok(()), Err)
+pub fn require_free(slot: Option<&SlotFacts>) -> Result<(), SlotInUseError> {
+    slot.and_then(|slot| Some(SlotInUseError { holder: slot.held_by()?, slot: slot.name.clone() })).map_or(Ok(()), Err)
 }
 
 /// Takes the lock that excludes recoveries and resharding until the session ends. `activity` describes what another

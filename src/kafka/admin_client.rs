@@ -18,7 +18,7 @@ use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::metadata::{ClusterIdentity, ProbeResult, TopicInfo, UnderMinIsr, topics_by_name};
 use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
-use crate::kafka::{SettingsRefused, contact, creation, properties, worker};
+use crate::kafka::{InvalidKafkaSettings, contact, creation, properties, worker};
 
 /// This is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ impl AdminClient {
     }
 
     /// Creates a client for a command. This does not wait for a broker.
-    pub fn alone(config: &Config) -> Result<AdminClient, SettingsRefused> {
+    pub fn alone(config: &Config) -> Result<AdminClient, InvalidKafkaSettings> {
         Ok(AdminClient::open(config)?)
     }
 

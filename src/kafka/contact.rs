@@ -17,7 +17,7 @@ use crate::kafka::credentials::{CredentialFiles, Credentials};
 use crate::kafka::login::LoginAdvice;
 use crate::kafka::mailbox::{Inbox, Mailbox};
 use crate::kafka::metadata::ClusterIdentity;
-use crate::kafka::{SettingsRefused, properties, worker};
+use crate::kafka::{InvalidKafkaSettings, properties, worker};
 
 /// This is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,7 +99,7 @@ fn attempt(
 }
 
 fn not_created(error: KafkaError) -> Diagnosis {
-    let why = SettingsRefused::from(error).why;
+    let why = InvalidKafkaSettings::from(error).why;
     Diagnosis::new(
         format!("could not create the Kafka client: {why}"),
         "correct kafka.properties, or the files that they name",

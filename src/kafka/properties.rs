@@ -40,13 +40,13 @@ pub enum ProducerKind {
 /// librdkafka rejects the settings, or cannot start.
 #[derive(Debug, thiserror::Error)]
 #[error("could not create the Kafka client: {why}; see kafka.properties")]
-pub struct SettingsRefused {
+pub struct InvalidKafkaSettings {
     /// This is `None` if the error concerns several properties, or the content of a file.
     pub property: Option<String>,
     pub why: String,
 }
 
-impl From<KafkaError> for SettingsRefused {
+impl From<KafkaError> for InvalidKafkaSettings {
     fn from(error: KafkaError) -> Self {
         match error {
             KafkaError::ClientConfig(_, why, property, value) => {
@@ -58,12 +58,12 @@ impl From<KafkaError> for SettingsRefused {
 }
 
 /// Validates each property on its own, without a client.
-pub fn parse(config: &Config) -> Result<(), SettingsRefused> {
+pub fn parse(config: &Config) -> Result<(), InvalidKafkaSettings> {
     Ok(common(config, ClientConfig::new()).create_native_config().map(drop)?)
 }
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
-pub fn check(config: &Config) -> Result<(), SettingsRefused> {
+pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
     let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config), is_additional: false });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {

@@ -21,7 +21,7 @@ use crate::kafka::client::{Client, Librdkafka};
 use crate::kafka::login::LoginAdvice;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
-use crate::kafka::{Delivery, OldestPendingRecord, SettingsRefused, Ticket, TopicId, WaitReason};
+use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, Ticket, TopicId, WaitReason};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_estimate};
 
@@ -91,14 +91,18 @@ pub struct SinkBusy(pub Record);
 
 impl KafkaSink {
     /// Creates a sink. This does not wait for a broker.
-    pub fn start(config: Arc<Config>) -> Result<KafkaSink, SettingsRefused> {
+    pub fn start(config: Arc<Config>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
         let client = Librdkafka::start(&config, &mailbox)?;
         KafkaSink::over(Box::new(client), &config, mailbox)
     }
 
     /// Creates a sink for any client that responds through `mailbox`.
-    pub fn over(client: Box<dyn Client>, config: &Config, mailbox: Arc<Mailbox>) -> Result<KafkaSink, SettingsRefused> {
+    pub fn over(
+        client: Box<dyn Client>,
+        config: &Config,
+        mailbox: Arc<Mailbox>,
+    ) -> Result<KafkaSink, InvalidKafkaSettings> {
         let topics = Topics::new(config);
         let mut producers = Producers::new(config, Instant::now());
         // The first producer is created now, because it needs half a second to get its id.

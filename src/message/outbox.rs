@@ -22,7 +22,7 @@ mod reader;
 pub(crate) mod tests;
 mod whole_row;
 
-pub use describe::{Printable, QuotedBytes, object_json, row_json};
+pub use describe::{EscapedText, QuotedBytes, object_json, row_json};
 pub use due::is_ahead;
 pub use expression::ExpressionError;
 pub use field::Field;

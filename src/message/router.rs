@@ -47,7 +47,7 @@ pub use topic::{BadTopicName, check as check_topic_name};
 
 /// The command that publishes a row from the table. It is the value of the header `headers.origin`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Origin {
+pub enum PublishingCommand {
     /// `walpost recover` publishes rows that the slot can no longer send.
     Recover,
     /// `walpost backfill` publishes rows that predate the slot.
@@ -56,12 +56,12 @@ pub enum Origin {
     Replay,
 }
 
-impl Origin {
+impl PublishingCommand {
     pub fn as_str(self) -> &'static str {
         match self {
-            Origin::Recover => "recover",
-            Origin::Backfill => "backfill",
-            Origin::Replay => "replay",
+            PublishingCommand::Recover => "recover",
+            PublishingCommand::Backfill => "backfill",
+            PublishingCommand::Replay => "replay",
         }
     }
 }
@@ -70,7 +70,7 @@ impl Origin {
 #[derive(Clone, Copy, Debug)]
 enum RecordProvenance {
     Wal(Token),
-    Table(Origin),
+    Table(PublishingCommand),
 }
 
 /// The result of routing a valid message.
@@ -270,7 +270,7 @@ impl Router {
         &mut self,
         message: &OutboxMessage,
         row: &Row,
-        origin: Origin,
+        origin: PublishingCommand,
     ) -> Result<RouteResult, Poison> {
         self.of(&row.relation).record(message, row, RecordProvenance::Table(origin))
     }
@@ -360,7 +360,12 @@ impl Router {
     }
 
     /// Like [`Router::fallback_record`], but for a row that was read from the table.
-    pub fn fallback_record_from_table(&mut self, row: &Row, message: Option<&OutboxMessage>, origin: Origin) -> Record {
+    pub fn fallback_record_from_table(
+        &mut self,
+        row: &Row,
+        message: Option<&OutboxMessage>,
+        origin: PublishingCommand,
+    ) -> Record {
         self.of(&row.relation).bare(row, message, RecordProvenance::Table(origin))
     }
 

@@ -16,7 +16,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// The reason why a streamed transaction has to be read with protocol version 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HoldError {
+pub enum TransactionBufferError {
     #[error("the uncommitted rows of transaction {xid} do not fit into the {budget} bytes that walpost holds")]
     OverBudget { xid: u32, budget: usize },
     #[error("transaction {xid} has written an outbox row in a subtransaction, which may still be rolled back")]
@@ -50,7 +50,7 @@ impl HeldTransactions {
     }
 
     /// Begins a block of the transaction `xid`.
-    pub(super) fn start_block(&mut self, xid: u32, is_first: bool) -> Result<(), HoldError> {
+    pub(super) fn start_block(&mut self, xid: u32, is_first: bool) -> Result<(), TransactionBufferError> {
         if is_first {
             self.remove(xid);
             self.by_xid.insert(xid, HeldTransaction::default());
@@ -63,14 +63,18 @@ impl HeldTransactions {
     }
 
     /// Reserves the memory for `relation`, and returns the definitions to which the caller must add it.
-    pub(super) fn make_room_for(&mut self, xid: u32, relation: &Relation) -> Result<&mut Relations, HoldError> {
+    pub(super) fn make_room_for(
+        &mut self,
+        xid: u32,
+        relation: &Relation,
+    ) -> Result<&mut Relations, TransactionBufferError> {
         let columns = relation.columns.iter().map(|column| size_of::<Column>() + column.name.len());
         let bytes = ENTRY_BYTES + relation.schema.len() + relation.name.len() + columns.sum::<usize>();
         Ok(&mut self.charge(xid, bytes)?.relations)
     }
 
     /// Holds a copy of the row. Its frame is a slice of the socket's buffer, all of which it would keep in memory.
-    pub(super) fn hold(&mut self, xid: u32, row: Row) -> Result<(), HoldError> {
+    pub(super) fn hold(&mut self, xid: u32, row: Row) -> Result<(), TransactionBufferError> {
         let bytes = ENTRY_BYTES + size_of::<Row>() + row.frame.len() + row.values.len() * size_of::<Value>();
         let xid =
             if injected_bug!(MixesStreamedTransactions) { *self.by_xid.keys().min().unwrap_or(&xid) } else { xid };
@@ -85,10 +89,10 @@ impl HeldTransactions {
         Some(transaction)
     }
 
-    fn charge(&mut self, xid: u32, bytes: usize) -> Result<&mut HeldTransaction, HoldError> {
-        let transaction = self.by_xid.get_mut(&xid).ok_or(HoldError::Incomplete { xid })?;
+    fn charge(&mut self, xid: u32, bytes: usize) -> Result<&mut HeldTransaction, TransactionBufferError> {
+        let transaction = self.by_xid.get_mut(&xid).ok_or(TransactionBufferError::Incomplete { xid })?;
         if self.bytes + bytes > self.budget && !injected_bug!(HoldsWithoutBound) {
-            return Err(HoldError::OverBudget { xid, budget: self.budget });
+            return Err(TransactionBufferError::OverBudget { xid, budget: self.budget });
         }
         self.bytes += bytes;
         transaction.bytes += bytes;

@@ -17,7 +17,7 @@ use crate::config::{Config, OnMovedKeys};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sample::{self, SampleError, SampleSize};
 use crate::message::outbox::Mapping;
-use crate::message::router::{Origin, Record, RouteResult, Router};
+use crate::message::router::{PublishingCommand, Record, RouteResult, Router};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, Connector};
@@ -26,8 +26,8 @@ use crate::table::reader::TableReader;
 pub mod compare;
 mod gate;
 
-pub(super) use gate::Admission;
 pub use gate::TopicGate;
+pub(super) use gate::TopicGateDecision;
 
 /// One producer usually writes to all topics of an outbox, so a few of them show how it does that.
 const TOPICS_MAX: usize = 20;
@@ -126,7 +126,7 @@ async fn first_record_of_each_topic(
     while let Some(read) = reader.row().await.ok()? {
         let routed = mapping
             .message(&read.row)
-            .and_then(|message| router.route_from_table(&message, &read.row, Origin::Backfill));
+            .and_then(|message| router.route_from_table(&message, &read.row, PublishingCommand::Backfill));
         if let Ok(RouteResult::Publish(record)) = routed
             && records.len() < TOPICS_MAX
         {

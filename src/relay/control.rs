@@ -112,7 +112,7 @@ pub enum CheckpointMode {
 }
 
 /// The objects that the control connection maintains or watches during one session.
-pub struct ControlDuties {
+pub struct ControlContext {
     pub config: Arc<Config>,
     /// The server whose WAL is streamed.
     pub server: DatabaseIdentity,
@@ -136,7 +136,7 @@ pub struct ControlConnection {
 
 impl ControlConnection {
     /// Takes over an open session.
-    pub fn start(connector: Connector, session: SqlSession, duties: ControlDuties) -> ControlConnection {
+    pub fn start(connector: Connector, session: SqlSession, duties: ControlContext) -> ControlConnection {
         ControlConnection::over(|requests, events| ControlWorker::new(connector, duties, requests, events).run(session))
     }
 

@@ -14,10 +14,10 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicId};
 use crate::message::outbox::Mapping;
-use crate::message::router::{Origin, Record, RouteResult, Router};
+use crate::message::router::{PublishingCommand, Record, RouteResult, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
-use crate::relay::continuity::{Admission, TopicGate};
+use crate::relay::continuity::{TopicGate, TopicGateDecision};
 use crate::relay::parking::Parking;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::store::parked_queues::reference::LargeRow;
@@ -45,7 +45,7 @@ pub(super) enum RowSource {
         epoch: u64,
     },
     /// A table knows no commit order, so its records carry their origin instead of a token.
-    Table(Origin),
+    Table(PublishingCommand),
 }
 
 /// Counts the outcomes of rows, in the metrics for the stream and in the command's report for a table.
@@ -288,11 +288,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn passes_gate(&mut self, ticket: Ticket, record: &Record, now: Instant) -> bool {
-        match self.topic_gate.as_ref().map_or(Admission::Open, |gate| gate.admit(record, now)) {
-            Admission::Admitted => {}
-            Admission::Open => self.topic_gate = None,
-            Admission::Wait => return false,
-            Admission::Refused(why) => {
+        match self.topic_gate.as_ref().map_or(TopicGateDecision::Open, |gate| gate.admit(record, now)) {
+            TopicGateDecision::Admitted => {}
+            TopicGateDecision::Open => self.topic_gate = None,
+            TopicGateDecision::Wait => return false,
+            TopicGateDecision::Refused(why) => {
                 self.sink.freeze(ticket);
                 self.stop(Diagnosis { remedy: format!("{}; then {}", why.remedy, self.restart()), ..why });
                 return false;

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::fingerprint::{self, NewerThanSlot};
+use crate::catalog::fingerprint::{self, ObjectNewerThanSlot};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age};
@@ -22,7 +22,7 @@ use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
-use crate::relay::control::{self, CheckpointMode, ControlConnection, ControlDuties, StatusWriter, TableWatch};
+use crate::relay::control::{self, CheckpointMode, ControlConnection, ControlContext, StatusWriter, TableWatch};
 use crate::relay::protocol::Protocol;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
@@ -321,7 +321,8 @@ impl SessionStarter {
             (None, Some(checkpoint)) => {
                 if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
                     checkpoint::mark_older(client, slot, &checkpoint.fingerprint).await?;
-                    checkpoint.fingerprint = fingerprint::lacking(&checkpoint.fingerprint, NewerThanSlot::Publication);
+                    checkpoint.fingerprint =
+                        fingerprint::lacking(&checkpoint.fingerprint, ObjectNewerThanSlot::Publication);
                 }
             }
             (Some(error), _) if self.warned.insert(StartWarning::NoCheckpoint) => {
@@ -390,7 +391,7 @@ impl SessionStarter {
         let issuer = receipts.as_ref().map(|store| ReceiptIssuer::new(&self.config, store, policies));
         let config = self.config.clone();
         let status = StatusWriter::new(self.telemetry.clone(), self.resume_state.holder());
-        let duties = ControlDuties {
+        let duties = ControlContext {
             config,
             server: identity,
             table_oid: oid,

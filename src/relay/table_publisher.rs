@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, WaitReason};
 use crate::message::outbox::{Field, Mapping, is_ahead};
-use crate::message::router::{Origin, RouteResult, Router};
+use crate::message::router::{PublishingCommand, RouteResult, Router};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
@@ -151,7 +151,7 @@ enum PreparedRow {
 
 /// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
 pub struct TablePublisher<'a> {
-    origin: Origin,
+    origin: PublishingCommand,
     /// Every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
@@ -165,7 +165,7 @@ pub struct TablePublisher<'a> {
 }
 
 impl<'a> TablePublisher<'a> {
-    pub fn new(origin: Origin) -> TablePublisher<'a> {
+    pub fn new(origin: PublishingCommand) -> TablePublisher<'a> {
         TablePublisher {
             origin,
             to: None,

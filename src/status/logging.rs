@@ -234,12 +234,12 @@ mod tests {
     const SOON: Duration = Duration::from_secs(10);
 
     /// A writer that blocks until the test releases it.
-    struct Gate {
+    struct BlockingWriter {
         open: mpsc::Receiver<()>,
         written: mpsc::Sender<Vec<u8>>,
     }
 
-    impl Write for Gate {
+    impl Write for BlockingWriter {
         fn write(&mut self, line: &[u8]) -> io::Result<usize> {
             // Once the test drops the sender, `recv` fails and the writer no longer blocks.
             let _ = self.open.recv();
@@ -252,9 +252,9 @@ mod tests {
         }
     }
 
-    struct Full;
+    struct FailingWriter;
 
-    impl Write for Full {
+    impl Write for FailingWriter {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::StorageFull.into())
         }
@@ -267,7 +267,7 @@ mod tests {
     fn gated() -> (Arc<LogQueue>, mpsc::Sender<()>, mpsc::Receiver<Vec<u8>>) {
         let (opener, open) = mpsc::channel();
         let (written, lines) = mpsc::channel();
-        (LogQueue::start(Gate { open, written }).unwrap(), opener, lines)
+        (LogQueue::start(BlockingWriter { open, written }).unwrap(), opener, lines)
     }
 
     /// Returns the output that `log` produces.
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_stops_neither_the_relay_nor_later_lines() {
-        let queue = LogQueue::start(Full).unwrap();
+        let queue = LogQueue::start(FailingWriter).unwrap();
         for _ in 0..3 {
             queue.push(b"line\n");
             queue.flush(SOON);

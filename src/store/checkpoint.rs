@@ -7,7 +7,7 @@
 
 use crate::catalog::DatabaseIdentity;
 pub use crate::catalog::checkpoint::{Checkpoint, CheckpointState, SCHEMA_VERSION, read, schema_version};
-use crate::catalog::fingerprint::{self, NewerThanSlot};
+use crate::catalog::fingerprint::{self, ObjectNewerThanSlot};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::units::Lsn;
@@ -203,7 +203,8 @@ pub async fn mark_changed(client: &Client, slot: &str, recorded: &str) -> Result
 /// Records that the slot is older than its publication. The operator must then decide, and `recover` can publish the
 /// rows that the slot cannot send.
 pub async fn mark_older(client: &Client, slot: &str, recorded: &str) -> Result<bool, QueryError> {
-    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &NewerThanSlot::Publication.suffix()]).await
+    execute(client, statement!(checkpoint, changed), &[&slot, &recorded, &ObjectNewerThanSlot::Publication.suffix()])
+        .await
 }
 
 /// Sets the start of an unused slot to `lsn`. Returns false if a relay has already streamed from the slot.

@@ -21,7 +21,7 @@ const WHAT: &str = "walpost.definitions";
 
 /// The stored definition of one table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Definition {
+struct StoredTableDefinition {
     mapping: InferredMapping,
     /// The column or expression of the message key, whether or not a setting names it.
     key: Option<String>,
@@ -34,13 +34,13 @@ struct Definition {
     key_column: Option<ColumnDescription>,
     /// The slots whose first run stopped because a topic's keys would move. Their next run checks the topics again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    refusals: BTreeMap<String, TopicRefusal>,
+    refusals: BTreeMap<String, TopicCheckFailure>,
 }
 
 /// The point at which a topic check stopped a first run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TopicRefusal {
+pub enum TopicCheckFailure {
     /// No record was sent, so the slot is still considered unused.
     BeforeAnyRecord,
     AfterOtherTopics,
@@ -106,17 +106,17 @@ async fn read(
     client: &Client,
     config: &Config,
     table: Option<&TableFacts>,
-) -> Result<Option<(u32, Definition)>, QueryError> {
+) -> Result<Option<(u32, StoredTableDefinition)>, QueryError> {
     if !catalog::has_own_table(client, "definitions").await? {
         return Ok(None);
     }
     let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.table, &table.map_or(0, |table| table.oid)];
     let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
-        stored => stored?.map(|(oid, Json(stored)): (u32, Json<Definition>)| (oid, stored)),
+        stored => stored?.map(|(oid, Json(stored)): (u32, Json<StoredTableDefinition>)| (oid, stored)),
     };
     // Another table of the same name is a restored copy only if it has the same columns.
-    let applies = |(oid, stored): &(u32, Definition), table: &TableFacts| {
+    let applies = |(oid, stored): &(u32, StoredTableDefinition), table: &TableFacts| {
         *oid == table.oid || stored.mapping.fields.values().flatten().all(|field| table.has_column(&field.column))
     };
     Ok(stored.filter(|stored| table.is_none_or(|table| applies(stored, table))))
@@ -168,7 +168,7 @@ pub async fn store(client: &Client, config: &Config, table: &TableFacts) -> Resu
     let key_column =
         config.columns.described.columns.iter().find(|it| key_converter.is_some() && Some(&it.name) == key.as_ref());
     let stored = read(client, config, Some(table)).await?;
-    let definition = Definition {
+    let definition = StoredTableDefinition {
         refusals: stored.as_ref().map(|(_, stored)| stored.refusals.clone()).unwrap_or_default(),
         mapping: mapping.inferred(&relation, &config.columns),
         key_column: key_column.cloned(),
@@ -203,14 +203,14 @@ pub async fn topic_refusal(
     client: &Client,
     config: &Config,
     table: Option<&TableFacts>,
-) -> Result<Option<TopicRefusal>, QueryError> {
+) -> Result<Option<TopicCheckFailure>, QueryError> {
     Ok(read(client, config, table).await?.and_then(|(_, stored)| stored.refusals.get(&config.postgres.slot).copied()))
 }
 
 pub async fn set_topic_refusal(
     client: &Client,
     config: &Config,
-    refusal: Option<TopicRefusal>,
+    refusal: Option<TopicCheckFailure>,
 ) -> Result<(), QueryError> {
     let refusal = serde_json::json!(refusal).to_string();
     let params: Params<'_> = &[&config.postgres.outbox(), &config.postgres.slot, &refusal];
@@ -232,8 +232,8 @@ pub async fn forget_refused_run(client: &Client, config: &Config, checkpoint: &C
 fn key_change(
     config: &Config,
     table: &TableFacts,
-    stored: &Definition,
-    current: &Definition,
+    stored: &StoredTableDefinition,
+    current: &StoredTableDefinition,
 ) -> Option<(&'static str, String, String)> {
     let old = stored.key.as_ref()?;
     let new = current.key.as_ref()?;

@@ -57,7 +57,7 @@ pub struct ResolvedMessage {
     pub large_columns: Vec<(usize, Bytes)>,
     /// The reason why a value that stayed in the outbox is unavailable.
     pub missing: Option<String>,
-    pub resolution: Resolution,
+    pub resolution: ParkedAction,
 }
 
 impl ResolvedMessage {
@@ -69,7 +69,7 @@ impl ResolvedMessage {
 
 /// What the relay should do with a parked message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resolution {
+pub enum ParkedAction {
     /// The message was retried, or no message is ahead of it any longer.
     Publish,
     Discard,
@@ -184,7 +184,7 @@ impl ParkedStore {
         let messages = read(client).all(statement!(parked, actionable), params).await;
         let mut messages = read(client).batch("ROLLBACK").await.and(messages)?;
         in_table::shorten(&mut messages);
-        for message in messages.iter_mut().filter(|message| message.resolution == Resolution::Publish) {
+        for message in messages.iter_mut().filter(|message| message.resolution == ParkedAction::Publish) {
             in_table::complete(client, message).await?;
         }
         Ok(messages)
@@ -301,9 +301,9 @@ impl FromRow for ResolvedMessage {
             row: row.try_get(9)?,
             large_columns: Vec::new(),
             resolution: if row.try_get::<_, &str>(10)? == "discard" {
-                Resolution::Discard
+                ParkedAction::Discard
             } else {
-                Resolution::Publish
+                ParkedAction::Publish
             },
         })
     }

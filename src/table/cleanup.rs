@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use super::evidence::{HorizonEvidence, Outbox, WITHHELD, created_at};
+use super::evidence::{HorizonEvidence, InspectedOutbox, WITHHELD, created_at};
 use crate::catalog::StatementKind;
 use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Config};
@@ -79,7 +79,7 @@ pub async fn tune_session(client: &Client) -> Result<(), QueryError> {
 /// Marks or deletes the published rows of one table.
 #[derive(Clone, Debug)]
 pub struct Cleaner {
-    pub outbox: Outbox,
+    pub outbox: InspectedOutbox,
     pub mode: CleanupMode,
     /// The values of the placeholders in `cleanup.sql`.
     words: Vec<(&'static str, String)>,
@@ -122,8 +122,8 @@ impl fmt::Display for DueRowCounts {
 }
 
 impl Cleaner {
-    pub fn new(outbox: &Outbox, mode: CleanupMode) -> Result<Cleaner, CleanupUnsupported> {
-        let Outbox { table, mapping, .. } = outbox;
+    pub fn new(outbox: &InspectedOutbox, mode: CleanupMode) -> Result<Cleaner, CleanupUnsupported> {
+        let InspectedOutbox { table, mapping, .. } = outbox;
         let name = table.sql();
         let unsupported = |reason: String, remedy: &str| Err(CleanupUnsupported(Diagnosis::new(reason, remedy)));
         let Some(message_id) = mapping.message_id_sql() else {

@@ -110,7 +110,7 @@ pub enum HorizonUnavailable {
 
 /// An outbox table with its mapping and publications.
 #[derive(Clone, Debug)]
-pub struct Outbox {
+pub struct InspectedOutbox {
     /// The setting `postgres.slot`, even if the outbox has shards.
     pub name: String,
     pub table: TableFacts,
@@ -133,7 +133,7 @@ pub struct SlotPublication {
     pub facts: Option<PublicationFacts>,
 }
 
-impl Outbox {
+impl InspectedOutbox {
     /// Returns whether the publications include [`MARK`], which distinguishes a row that moves to another partition
     /// from a new one.
     pub(super) fn publishes_mark(&self) -> bool {

@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use tokio_postgres::{Client, Row};
 
 use super::cleanup::{Cleaner, CleanupMode};
-use super::evidence::Outbox;
+use super::evidence::InspectedOutbox;
 use crate::catalog::{self, StatementKind};
 use crate::names::quote_ident;
 use crate::postgres::SqlError;
@@ -68,7 +68,7 @@ impl ReceiptScan {
     pub async fn step(
         &mut self,
         client: &Client,
-        outbox: &Outbox,
+        outbox: &InspectedOutbox,
         cleaner: Option<&Cleaner>,
     ) -> Result<u64, QueryError> {
         let marks = cleaner.is_some_and(|cleaner| cleaner.mode == CleanupMode::Mark);
@@ -102,7 +102,7 @@ impl ReceiptScan {
 /// were too young to be deleted. An error leaves the session in a failed transaction.
 async fn apply(
     client: &Client,
-    outbox: &Outbox,
+    outbox: &InspectedOutbox,
     cleaner: Option<&Cleaner>,
     receipts: &[StoredReceipt],
 ) -> Result<(u64, usize), QueryError> {
@@ -157,7 +157,7 @@ async fn apply(
 
 /// Returns the SQL condition for the rows of such receipts, and the expression of their witness. Returns `None` if one
 /// of their columns was dropped or renamed, so that they no longer prove anything.
-fn condition(outbox: &Outbox, receipt: &StoredReceipt) -> Option<(String, String)> {
+fn condition(outbox: &InspectedOutbox, receipt: &StoredReceipt) -> Option<(String, String)> {
     let witness = outbox.witness(&receipt.witness_columns)?;
     let mut names = Vec::new();
     let mut values = Vec::new();
@@ -180,7 +180,7 @@ fn condition(outbox: &Outbox, receipt: &StoredReceipt) -> Option<(String, String
 }
 
 /// Returns for how many seconds the oldest receipt has waited to be applied, or the oldest message has been parked.
-pub async fn oldest_wait(client: &Client, outbox: &Outbox) -> Result<f64, QueryError> {
+pub async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f64, QueryError> {
     if outbox.receipts != ReceiptAccess::Writable {
         return Ok(0.0);
     }

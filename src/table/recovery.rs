@@ -175,7 +175,7 @@ pub enum RowsAtRisk {
 
 /// The reasons why the checkpoint cannot identify the rows at risk, so that the user must choose them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnknownRowsAtRisk {
+pub enum RowsAtRiskError {
     #[error(
         "this is another database cluster (system identifier {now}, recorded {recorded}), so the recorded transaction \
          ids may not apply to it"
@@ -213,21 +213,21 @@ pub fn at_risk(
     table_oid: u32,
     next: u64,
     upgraded: bool,
-) -> Result<RowsAtRisk, UnknownRowsAtRisk> {
+) -> Result<RowsAtRisk, RowsAtRiskError> {
     if record.database_oid != identity.database_oid {
-        return Err(UnknownRowsAtRisk::Database { recorded: record.database_oid, now: identity.database_oid });
+        return Err(RowsAtRiskError::Database { recorded: record.database_oid, now: identity.database_oid });
     }
     if record.system_identifier != identity.system_identifier && !upgraded {
         let now = identity.system_identifier.clone();
-        return Err(UnknownRowsAtRisk::Cluster { recorded: record.system_identifier.clone(), now });
+        return Err(RowsAtRiskError::Cluster { recorded: record.system_identifier.clone(), now });
     }
     if record.table_oid != table_oid {
-        return Err(UnknownRowsAtRisk::Table { recorded: record.table_oid, now: table_oid });
+        return Err(RowsAtRiskError::Table { recorded: record.table_oid, now: table_oid });
     }
-    let horizon = record.horizon.ok_or(UnknownRowsAtRisk::NoHorizon)?;
+    let horizon = record.horizon.ok_or(RowsAtRiskError::NoHorizon)?;
     match next.checked_sub(horizon) {
-        None => Err(UnknownRowsAtRisk::Ahead { horizon, next }),
-        Some(age) if age >= COMPARABLE => Err(UnknownRowsAtRisk::TooOld { horizon, next }),
+        None => Err(RowsAtRiskError::Ahead { horizon, next }),
+        Some(age) if age >= COMPARABLE => Err(RowsAtRiskError::TooOld { horizon, next }),
         Some(_) => Ok(RowsAtRisk::Since(horizon)),
     }
 }

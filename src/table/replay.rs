@@ -3,7 +3,7 @@
 
 use tokio_postgres::Client;
 
-use super::evidence::Outbox;
+use super::evidence::InspectedOutbox;
 use super::order;
 use super::recovery::{self, RowSelection};
 use crate::catalog::TableFacts;
@@ -82,12 +82,12 @@ pub struct ReplayedRows {
     /// The ORDER BY list that produces that order.
     order_by: String,
     row_id: String,
-    pub left_out: LeftOutRows,
+    pub left_out: SkippedRowCounts,
 }
 
 /// The numbers of selected rows that a replay does not publish.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub struct LeftOutRows {
+pub struct SkippedRowCounts {
     pub parked: u64,
     pub discarded: u64,
     /// Rows that the publication excludes.
@@ -97,11 +97,11 @@ pub struct LeftOutRows {
 /// Selects the chosen rows. With `followed`, all later rows of the same keys are included.
 pub async fn rows(
     client: &Client,
-    outbox: &Outbox,
+    outbox: &InspectedOutbox,
     choice: &ReplayFilter,
     followed: bool,
 ) -> Result<ReplayedRows, ReplayFilterError> {
-    let Outbox { table, mapping, .. } = outbox;
+    let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
     let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
     let column = |field| mapping.sql(field);

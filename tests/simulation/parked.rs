@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use walpost::config::Config;
 use walpost::message::router::Router;
-use walpost::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
+use walpost::store::parked::{ParkedAction, ParkedSize, ResolvedMessage, RetryOutcome};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
 use walpost::units::Lsn;
 
@@ -146,9 +146,9 @@ fn work(entry: &ParkedEntry) -> ResolvedMessage {
         large_columns: Vec::new(),
         missing: None,
         resolution: if entry.resolution == ParkedEntryState::Discard {
-            Resolution::Discard
+            ParkedAction::Discard
         } else {
-            Resolution::Publish
+            ParkedAction::Publish
         },
     }
 }

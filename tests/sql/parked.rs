@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use walpost::message::router::Header;
-use walpost::store::parked::{self, ParkedStore, Resolution, RetryOutcome};
+use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryOutcome};
 use walpost::store::parked_queues::reference::{self, ValueReference};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
 use walpost::units::Lsn;
@@ -94,7 +94,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
     let work = store.resolved(&database.client).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
-    assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (Resolution::Publish, 7, Some(scope("a"))));
+    assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (ParkedAction::Publish, 7, Some(scope("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
     assert_eq!(work[0].headers, messages[0].headers);
 
@@ -116,7 +116,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     assert_eq!(all.len(), 4, "messages that are only queued need no decision");
     let work = store.resolved(&database.client).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
-    assert_eq!(work.iter().filter(|work| work.resolution == Resolution::Publish).count(), 1);
+    assert_eq!(work.iter().filter(|work| work.resolution == ParkedAction::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
     let outcome = RetryOutcome { done, scopes: vec![scope("a"), scope("b")], ..RetryOutcome::default() };
     let (gone, mut empty) = store.settle(&database.client, &outcome, None).await.unwrap();

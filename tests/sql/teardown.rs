@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use walpost::catalog::slot;
 use walpost::commands::setup::SetupArgs;
-use walpost::commands::slot_admin::SlotHeld;
+use walpost::commands::slot_admin::SlotInUseError;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::store::checkpoint;
@@ -20,7 +20,7 @@ async fn teardown_refuses_a_slot_in_use_and_asks_before_it_drops() {
     let stream = connection.start_replication(&database.slot, "walpost", Lsn::INVALID).await.unwrap();
     let (result, _) = database.teardown(true, None).await;
     let error = result.unwrap_err();
-    assert!(matches!(error.cause(), Some(SlotHeld { holder, .. }) if holder.contains("the-relay")), "{error:?}");
+    assert!(matches!(error.cause(), Some(SlotInUseError { holder, .. }) if holder.contains("the-relay")), "{error:?}");
     stream.finish().await.unwrap();
     let began = Instant::now();
     while slot::facts(&database.client, &database.slot).await.unwrap().unwrap().active {

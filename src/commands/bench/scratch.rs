@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::commands::setup::{Setup, SetupArgs};
-use crate::commands::slot_admin::SlotHeld;
+use crate::commands::slot_admin::SlotInUseError;
 use crate::commands::teardown::TeardownArgs;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::{Config, OnPoison, Preset, TopicsCreate};
@@ -122,7 +122,7 @@ impl ScratchOutbox {
             let args = TeardownArgs { yes: true, ..TeardownArgs::default() };
             let mut out = std::io::sink();
             match args.one_slot(client, &self.config, &mut Console { out: &mut out, answers: None }).await {
-                Err(error) if error.cause::<SlotHeld>().is_some() && Instant::now() < until => {
+                Err(error) if error.cause::<SlotInUseError>().is_some() && Instant::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                 }
                 teardown => return teardown,

@@ -202,14 +202,14 @@ fn percentile(sorted: &[Duration], percent: usize) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    struct Books {
+    struct LedgerFixture {
         ledger: DeliveryLedger,
         start: Instant,
     }
 
-    impl Books {
-        fn of(rows: &[(&str, &str)]) -> Books {
-            let mut books = Books { ledger: DeliveryLedger::default(), start: Instant::now() };
+    impl LedgerFixture {
+        fn of(rows: &[(&str, &str)]) -> LedgerFixture {
+            let mut books = LedgerFixture { ledger: DeliveryLedger::default(), start: Instant::now() };
             for (id, key) in rows {
                 books.ledger.committed(row(id, key, books.start));
             }
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_complete_and_ordered_delivery_violates_no_guarantee() {
-        let mut books = Books::of(&[("1", "a"), ("2", "b"), ("3", "a")]);
+        let mut books = LedgerFixture::of(&[("1", "a"), ("2", "b"), ("3", "a")]);
         books.ledger.rolled_back(row("4", "a", books.start));
         // Messages with different keys may overtake each other.
         for (id, key) in [("2", "b"), ("1", "a"), ("3", "a")] {
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn lost_reordered_unexpected_and_wrongly_keyed_messages_are_violations() {
-        let mut books = Books::of(&[("1", "a"), ("2", "a"), ("3", "a"), ("4", "b")]);
+        let mut books = LedgerFixture::of(&[("1", "a"), ("2", "a"), ("3", "a"), ("4", "b")]);
         books.ledger.rolled_back(row("5", "a", books.start));
         books.arrives("2", "a", 1);
         assert_eq!(books.arrives("1", "a", 2), ArrivalKind::OutOfOrder);
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_duplicate_is_counted_but_violates_no_guarantee() {
-        let mut books = Books::of(&[("1", "a"), ("2", "a")]);
+        let mut books = LedgerFixture::of(&[("1", "a"), ("2", "a")]);
         books.arrives("1", "a", 1);
         books.arrives("2", "a", 1);
         assert_eq!(books.arrives("1", "a", 9), ArrivalKind::Duplicate);
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn all_overtaken_messages_are_counted_as_out_of_order() {
-        let mut books = Books::of(&[("1", "a"), ("2", "a"), ("3", "a")]);
+        let mut books = LedgerFixture::of(&[("1", "a"), ("2", "a"), ("3", "a")]);
         books.arrives("3", "a", 1);
         assert_eq!(books.arrives("1", "a", 2), ArrivalKind::OutOfOrder);
         assert_eq!(books.arrives("2", "a", 2), ArrivalKind::OutOfOrder);
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn messages_delayed_by_a_kill_are_counted_separately() {
-        let mut books = Books::of(&[("1", "a"), ("2", "a")]);
+        let mut books = LedgerFixture::of(&[("1", "a"), ("2", "a")]);
         books.arrives("1", "a", 4);
         let late = books.start + Duration::from_secs(6);
         books.ledger.arrived(Some("2"), Some(b"a"), late, |_| LatencyClass::Delayed);

@@ -249,13 +249,13 @@ mod tests {
     }
 
     /// The access that every topic reports.
-    struct Scripted {
+    struct ScriptedTopicInspector {
         info: TopicInfo,
         access: TopicAccess,
         creates: Result<(), TopicProblem>,
     }
 
-    impl TopicInspector for Scripted {
+    impl TopicInspector for ScriptedTopicInspector {
         fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
             Ok(self.info)
         }
@@ -273,8 +273,8 @@ mod tests {
         }
     }
 
-    fn brokers(access: TopicAccess) -> Scripted {
-        Scripted { info: info(3, Some(2)), access, creates: Ok(()) }
+    fn brokers(access: TopicAccess) -> ScriptedTopicInspector {
+        ScriptedTopicInspector { info: info(3, Some(2)), access, creates: Ok(()) }
     }
 
     fn cluster(topics: &[&str]) -> Vec<Arc<str>> {

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::message::outbox::MARK;
 use crate::store::checkpoint::Checkpoint;
 use crate::store::{backlog, shard_layout};
-use crate::table::recovery::{self, RowsAtRisk, UnknownRowsAtRisk};
+use crate::table::recovery::{self, RowsAtRisk, RowsAtRiskError};
 
 /// Describes which rows a recovery publishes, and why.
 pub(super) struct RecoveryPlan {
@@ -244,13 +244,13 @@ fn is_backfill(database: &Inspection) -> bool {
     holder.is_some_and(|holder| holder.starts_with(BACKFILL))
 }
 
-fn rows_unknown(reason: &str, cause: &UnknownRowsAtRisk) -> CommandError {
+fn rows_unknown(reason: &str, cause: &RowsAtRiskError) -> CommandError {
     let upgrade =
         "if pg_upgrade created this cluster, `walpost recover --after-pg-upgrade` finds the rows; otherwise, ";
     let remedy = format!(
         "manual decision required: {}`walpost recover --all-rows` publishes every row of the table again, and `walpost \
          setup --accept-gap` continues without recovering",
-        if matches!(cause, UnknownRowsAtRisk::Cluster { .. }) { upgrade } else { "" }
+        if matches!(cause, RowsAtRiskError::Cluster { .. }) { upgrade } else { "" }
     );
     CommandError::new(exit::DECISION, format!("{reason}. It is unknown which rows are at risk: {cause}"), remedy)
 }

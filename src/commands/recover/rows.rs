@@ -13,7 +13,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::Relation;
 use crate::postgres::{ErrorKind, query};
 use crate::store::shards;
-use crate::table::evidence::Outbox;
+use crate::table::evidence::InspectedOutbox;
 use crate::table::order;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RowSelection, RowsAtRisk};
@@ -123,7 +123,7 @@ impl Recovery<'_> {
     async fn filter_condition(
         &self,
         config: &Config,
-        outbox: &Outbox,
+        outbox: &InspectedOutbox,
         filter: Option<&str>,
         is_at_risk: &str,
     ) -> CommandResult<Option<String>> {

@@ -21,7 +21,7 @@ use crate::status::ProcessStatus;
 use crate::store::definition;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{self, Cleaner, CleanupMode};
-use crate::table::evidence::{HorizonUnavailable, Outbox};
+use crate::table::evidence::{HorizonUnavailable, InspectedOutbox};
 use crate::table::{days, receipts};
 
 mod jobs;
@@ -116,7 +116,7 @@ enum WorkerEnd {
 
 /// The table as it was last inspected, with the cleaners for it.
 struct InspectedTable {
-    outbox: Outbox,
+    outbox: InspectedOutbox,
     after_publish: Option<Cleaner>,
     prune: Option<Cleaner>,
     at: Instant,
@@ -292,6 +292,6 @@ impl CleanupWorker {
     }
 }
 
-fn has_receipts(outbox: &Outbox) -> bool {
+fn has_receipts(outbox: &InspectedOutbox) -> bool {
     outbox.scope.not_plain.is_some() && outbox.receipts == ReceiptAccess::Writable
 }

@@ -3,7 +3,7 @@
 
 use super::Setup;
 use crate::catalog::history::ResumeVerdict;
-use crate::catalog::publication_age::NewerThanSlot;
+use crate::catalog::publication_age::ObjectNewerThanSlot;
 use crate::catalog::{self, Inspection, fingerprint};
 use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
@@ -62,7 +62,7 @@ impl Setup<'_> {
                 let saved = database.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.fingerprint);
                 let current = database.publication.as_ref().map(|publication| publication.oid.to_string());
                 let is_same = fingerprint::publication(saved).is_none_or(|oid| Some(oid) == current.as_deref());
-                (diagnosis, is_same && fingerprint::younger(saved) != Some(NewerThanSlot::Publication))
+                (diagnosis, is_same && fingerprint::younger(saved) != Some(ObjectNewerThanSlot::Publication))
             }
         };
         if !self.args.accept_gap {

@@ -13,7 +13,7 @@ use super::view::RowPreview;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::kafka::sample::{self, SampleError, SampleSize};
-use crate::message::outbox::{Printable, QuotedBytes};
+use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
 use crate::relay::continuity::compare::is_own;
 use crate::units::{counted, human_count};
@@ -119,7 +119,7 @@ impl RecordComparison {
                 let additional =
                     names.filter(|name| theirs.is_some_and(|it| it.headers.iter().all(|(other, _)| other != name)));
                 let free = HEADERS_MAX.saturating_sub(self.report.additional_headers.len());
-                self.report.additional_headers.extend(additional.take(free).map(|name| Printable(name).to_string()));
+                self.report.additional_headers.extend(additional.take(free).map(|name| EscapedText(name).to_string()));
                 match theirs.map(|theirs| difference::first(row, theirs, sample.partitions)) {
                     Some(None) => self.report.same += 1,
                     Some(Some(difference)) => differences.push((*position, difference)),

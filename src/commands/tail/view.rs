@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
 use crate::config::Config;
-use crate::message::outbox::{Mapping, MappingError, Poison, Printable, row_json};
+use crate::message::outbox::{EscapedText, Mapping, MappingError, Poison, row_json};
 use crate::message::router::{Record, RouteResult, Router, TemplateError, Token};
 use crate::pgoutput::{Relation, Row, StoredText};
 use crate::units::Lsn;
@@ -112,7 +112,9 @@ impl RowPreview {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
                 let headers: Vec<String> = headers
                     .iter()
-                    .map(|header| format!("{}={}", Printable(&header.name), plain(header.value.as_ref(), VALUE_CHARS)))
+                    .map(|header| {
+                        format!("{}={}", EscapedText(&header.name), plain(header.value.as_ref(), VALUE_CHARS))
+                    })
                     .collect();
                 let key = plain(key.as_ref(), VALUE_CHARS);
                 let value = plain(value.as_ref(), VALUE_CHARS);

@@ -63,9 +63,9 @@ fn whole(value: &[u8]) -> Json {
 }
 
 /// Displays user-supplied text in full and without quotes, but with control characters escaped.
-pub struct Printable<'a>(pub &'a str);
+pub struct EscapedText<'a>(pub &'a str);
 
-impl fmt::Display for Printable<'_> {
+impl fmt::Display for EscapedText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for part in self.0.split_inclusive(char::is_control) {
             match part.char_indices().next_back().filter(|(_, last)| last.is_control()) {

@@ -32,7 +32,7 @@ mod write;
 
 use column::{ColumnType, TypedColumn};
 use data::{Schema, SchemaType, Value};
-use expand::Expansion;
+use expand::ExpandedPayload;
 
 /// The name of the payload in an envelope.
 const PAYLOAD: &str = "payload";
@@ -172,11 +172,11 @@ impl ValueConversion {
         let json = text.as_deref().and_then(|text| str::from_utf8(text).ok());
         if let Some(json) = json.filter(|_| self.expand_json && value.as_text().is_some()) {
             match expand::expand(self.payload.name(), json, self.keep_json_nulls) {
-                Expansion::Structure(schema, structure) => (expanded_schema, value) = (Some(schema), structure),
-                Expansion::Unchanged => {}
+                ExpandedPayload::Structure(schema, structure) => (expanded_schema, value) = (Some(schema), structure),
+                ExpandedPayload::Unchanged => {}
                 // Debezium's task fails here, so there are no bytes to match. The JSON is passed on if no schema is
                 // needed.
-                Expansion::Impossible(json, why) => match self.converter {
+                ExpandedPayload::Impossible(json, why) => match self.converter {
                     Converter::Json => value = Value::Json(json),
                     Converter::JsonWithSchema => {
                         return Err(format!("no schema describes column \"{}\", because {why}", self.payload.name()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::message::outbox::{Printable, QuotedBytes};
+use crate::message::outbox::{EscapedText, QuotedBytes};
 
 /// A Kafka record that is ready to be produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Record {
         let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
         let headers: Vec<String> =
-            headers.take(3).map(|(name, value)| format!("{} {}", Printable(name), QuotedBytes(value))).collect();
+            headers.take(3).map(|(name, value)| format!("{} {}", EscapedText(name), QuotedBytes(value))).collect();
         let bytes = self.value.as_ref().map_or(0, Bytes::len);
         format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
     }

@@ -7,7 +7,7 @@ use crate::config::{Config, Converter, Partitioner};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::reader::ConsumedRecord;
 use crate::kafka::sample::TopicSample;
-use crate::message::outbox::{Printable, QuotedBytes};
+use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::partition::hash;
 use crate::message::router::{Record, Token, plain_key};
 use crate::units::counted;
@@ -211,7 +211,7 @@ fn header_names(topic: &str, theirs: &[&ConsumedRecord], own: &Record) -> Option
     let names = theirs.first()?.headers.iter().map(|(name, _)| name.as_str()).filter(is_common);
     let missing =
         names.filter(|name| !is_of_debezium(name) && !own.headers.iter().any(|header| *header.name == **name));
-    let missing = Vec::from_iter(missing.take(10).map(|name| Printable(name).to_string())).join(", ");
+    let missing = Vec::from_iter(missing.take(10).map(|name| EscapedText(name).to_string())).join(", ");
     let reason = format!("{topic}: every existing record has headers that walpost does not write: {missing}");
     let remedy = "rename walpost's own headers with headers.id and headers.event_type, and add others with \
                   headers.columns or headers.fixed";

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 use crate::postgres::Connector;
-use crate::store::definition::{self, TopicRefusal};
+use crate::store::definition::{self, TopicCheckFailure};
 
 /// After this time from its first record, a relay counts as one that has published, and is never stopped.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ struct GateState {
 }
 
 /// Whether a record may be sent.
-pub enum Admission {
+pub enum TopicGateDecision {
     Admitted,
     /// This record and all later ones may be sent.
     Open,
@@ -58,13 +58,13 @@ impl TopicGate {
         TopicGate(Arc::new(Mutex::new(state)))
     }
 
-    pub fn admit(&self, record: &Record, now: Instant) -> Admission {
+    pub fn admit(&self, record: &Record, now: Instant) -> TopicGateDecision {
         let state = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((topic, mut result)) = state.checking.take() {
             match result.try_recv() {
                 Err(TryRecvError::Empty) => {
                     state.checking = Some((topic, result));
-                    return Admission::Wait;
+                    return TopicGateDecision::Wait;
                 }
                 Ok(Some(refusal)) => state.refusal = Some(refusal),
                 Ok(None) | Err(TryRecvError::Closed) => {
@@ -74,16 +74,16 @@ impl TopicGate {
             }
         }
         if let Some(refusal) = &state.refusal {
-            return Admission::Refused(refusal.clone());
+            return TopicGateDecision::Refused(refusal.clone());
         }
         if state.admitted.len() >= TOPICS_MAX || state.first_admitted_at.is_some_and(|at| now >= at + FIRST_RECORDS) {
-            return Admission::Open;
+            return TopicGateDecision::Open;
         }
         if state.admitted.contains(&record.topic) {
-            return Admission::Admitted;
+            return TopicGateDecision::Admitted;
         }
         state.checking = Some((record.topic.clone(), state.start_check(record.clone())));
-        Admission::Wait
+        TopicGateDecision::Wait
     }
 }
 
@@ -92,8 +92,11 @@ impl GateState {
         let config = self.config.clone();
         let database = self.database.clone();
         let was_refused = std::mem::take(&mut self.was_refused);
-        let when =
-            if self.admitted.is_empty() { TopicRefusal::BeforeAnyRecord } else { TopicRefusal::AfterOtherTopics };
+        let when = if self.admitted.is_empty() {
+            TopicCheckFailure::BeforeAnyRecord
+        } else {
+            TopicCheckFailure::AfterOtherTopics
+        };
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {
             let refusal =

@@ -8,7 +8,7 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{APPLICATION_NAME, CheckpointMode, ControlDuties, ControlEvent, ControlRequest, StatusWriter, TableWatch};
+use super::{APPLICATION_NAME, CheckpointMode, ControlContext, ControlEvent, ControlRequest, StatusWriter, TableWatch};
 use crate::catalog::fingerprint::difference;
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
@@ -75,11 +75,11 @@ impl From<QueryError> for ConnectionEnd {
 impl ControlWorker {
     pub(super) fn new(
         connector: Connector,
-        duties: ControlDuties,
+        duties: ControlContext,
         requests: mpsc::UnboundedReceiver<ControlRequest>,
         events: mpsc::UnboundedSender<ControlEvent>,
     ) -> ControlWorker {
-        let ControlDuties { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
+        let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
         ControlWorker {
             connector,
             slot: config.postgres.slot.clone(),

@@ -15,7 +15,7 @@ use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
-use crate::store::parked::{ParkedSize, Resolution, ResolvedMessage, RetryOutcome};
+use crate::store::parked::{ParkedAction, ParkedSize, ResolvedMessage, RetryOutcome};
 use crate::store::parked_queues::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -161,7 +161,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.parking.queues.open(queue);
                 }
                 // The queue of a whole table may grow as fast as it is emptied.
-                self.retries.has_table |= message.resolution == Resolution::Publish && queue.is_table();
+                self.retries.has_table |= message.resolution == ParkedAction::Publish && queue.is_table();
                 if blocked.contains(queue) {
                     continue;
                 }
@@ -169,7 +169,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.retries.outcome.scopes.push(queue.clone());
                 }
             }
-            if message.resolution == Resolution::Discard {
+            if message.resolution == ParkedAction::Discard {
                 tracing::warn!(id, message_id = message.message_id, "a parked message was discarded, as requested");
                 self.retries.outcome.done.push(id);
                 self.retries.outcome.discarded.push(id);

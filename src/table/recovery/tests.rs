@@ -25,7 +25,7 @@ fn record(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
     record
 }
 
-fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<RowsAtRisk, UnknownRowsAtRisk> {
+fn judged(change: impl FnOnce(&mut Checkpoint), next: u64, upgraded: bool) -> Result<RowsAtRisk, RowsAtRiskError> {
     let identity = DatabaseIdentity {
         system_identifier: "7".into(),
         timeline: Some(1),
@@ -47,24 +47,24 @@ fn the_rows_at_risk_are_those_at_or_after_the_horizon() {
 
 #[test]
 fn an_incomparable_horizon_is_an_error() {
-    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(UnknownRowsAtRisk::NoHorizon));
-    assert_eq!(judged(|_| (), 756, false), Err(UnknownRowsAtRisk::Ahead { horizon: 757, next: 756 }));
+    assert_eq!(judged(|r| r.horizon = None, 900, false), Err(RowsAtRiskError::NoHorizon));
+    assert_eq!(judged(|_| (), 756, false), Err(RowsAtRiskError::Ahead { horizon: 757, next: 756 }));
     let next = 757 + 2_000_000_000;
-    assert_eq!(judged(|_| (), next, false), Err(UnknownRowsAtRisk::TooOld { horizon: 757, next }));
+    assert_eq!(judged(|_| (), next, false), Err(RowsAtRiskError::TooOld { horizon: 757, next }));
     assert!(judged(|_| (), next - 1, false).is_ok());
 }
 
 #[test]
 fn another_cluster_database_or_table_invalidates_the_horizon() {
     let cluster = |r: &mut Checkpoint| r.system_identifier = "8".into();
-    assert!(matches!(judged(cluster, 900, false), Err(UnknownRowsAtRisk::Cluster { .. })));
+    assert!(matches!(judged(cluster, 900, false), Err(RowsAtRiskError::Cluster { .. })));
     assert!(matches!(
         judged(|r| r.table_oid = 1, 900, false),
-        Err(UnknownRowsAtRisk::Table { recorded: 1, now: 16_385 })
+        Err(RowsAtRiskError::Table { recorded: 1, now: 16_385 })
     ));
     assert!(matches!(
         judged(|r| r.database_oid = 6, 900, false),
-        Err(UnknownRowsAtRisk::Database { recorded: 6, now: 5 })
+        Err(RowsAtRiskError::Database { recorded: 6, now: 5 })
     ));
     // pg_upgrade creates a new cluster that continues the transaction ids. The flag waives only the check of the
     // cluster.

@@ -10,7 +10,7 @@ use crate::postgres::SqlSession;
 use crate::status::CleanupMetrics;
 use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{Cleaner, CleanupMode};
-use crate::table::evidence::{HorizonEvidence, Outbox};
+use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
 use crate::table::receipts::{self, ReceiptScan};
 use crate::table::sweep::CleanupScan;
 use crate::table::{days, recovery};
@@ -29,7 +29,7 @@ const ROTATING_BATCHES: u32 = 10;
 /// The session, table and metrics that a cleanup job uses.
 pub(super) struct JobContext<'a> {
     pub session: &'a SqlSession,
-    pub outbox: &'a Outbox,
+    pub outbox: &'a InspectedOutbox,
     pub metrics: &'a CleanupMetrics,
     /// The table's name in the settings.
     pub name: &'a str,

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::ExpectedRecord;
 use crate::kafka::reader::ConsumedRecord;
-use crate::message::outbox::{Printable, QuotedBytes};
+use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::relay::continuity::compare::is_of_debezium;
 
 /// The number of bytes that are shown before the first differing byte.
@@ -39,8 +39,8 @@ impl RecordDifference {
 impl fmt::Display for RecordDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RecordDifference { message_id, topic, partition, offset, part, old_relay, walpost, remedy } = self;
-        let message_id = Printable(message_id);
-        let part = Printable(part);
+        let message_id = EscapedText(message_id);
+        let part = EscapedText(part);
         writeln!(
             f,
             "The first difference is in the {part} of message {message_id} ({topic}, partition {partition}, offset \

@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 64;
 const ADDED_NULLS_MAX: usize = 1_000_000;
 
 /// The result of expanding a JSON payload.
-pub(super) enum Expansion<'a> {
+pub(super) enum ExpandedPayload<'a> {
     Structure(Schema, Value<'a>),
     /// The payload stays a string, because it is not JSON or has an array of mixed types.
     Unchanged,
@@ -28,22 +28,22 @@ pub(super) enum Expansion<'a> {
 }
 
 /// Expands a payload. `name` is the name of its column.
-pub(super) fn expand<'a>(name: &str, text: &'a str, keep_nulls: bool) -> Expansion<'a> {
+pub(super) fn expand<'a>(name: &str, text: &'a str, keep_nulls: bool) -> ExpandedPayload<'a> {
     // Jackson ignores what follows the first value.
     let first = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text));
     let Some(json) = first.ok().map(RawValue::get).filter(|_| text.starts_with(['{', '['])) else {
-        return Expansion::Unchanged;
+        return ExpandedPayload::Unchanged;
     };
     let Some(tree) = parse(json, DEPTH_MAX) else {
-        return Expansion::Impossible(json, "it is nested too deeply or has half of a surrogate pair");
+        return ExpandedPayload::Impossible(json, "it is nested too deeply or has half of a surrogate pair");
     };
-    let Ok(Some(schema)) = schema_of(Some(name), &tree, keep_nulls) else { return Expansion::Unchanged };
+    let Ok(Some(schema)) = schema_of(Some(name), &tree, keep_nulls) else { return ExpandedPayload::Unchanged };
     if !matches!(tree, Value::Struct(_)) {
-        return Expansion::Impossible(json, "it is an array");
+        return ExpandedPayload::Impossible(json, "it is an array");
     }
     match conform(tree, &schema, &mut 0) {
-        Some(value) => Expansion::Structure(schema, value),
-        None => Expansion::Impossible(
+        Some(value) => ExpandedPayload::Structure(schema, value),
+        None => ExpandedPayload::Impossible(
             json,
             "the elements of an array have incompatible types, or an integer exceeds 64 bits",
         ),
@@ -87,10 +87,10 @@ fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
 }
 
 /// The error for an array whose elements have no common type.
-struct MixedArray;
+struct MixedArrayError;
 
 /// Derives a schema, or returns `None` for a value without a type. `name` becomes the name of an object's schema.
-fn schema_of(name: Option<&str>, value: &Value<'_>, keep_nulls: bool) -> Result<Option<Schema>, MixedArray> {
+fn schema_of(name: Option<&str>, value: &Value<'_>, keep_nulls: bool) -> Result<Option<Schema>, MixedArrayError> {
     Ok(Some(Schema::of(match value {
         Value::Null if keep_nulls => SchemaType::Bytes,
         Value::Null => return Ok(None),
@@ -114,7 +114,7 @@ fn schema_of(name: Option<&str>, value: &Value<'_>, keep_nulls: bool) -> Result<
     })))
 }
 
-fn element_schema(name: Option<&str>, elements: &[Value<'_>], keep_nulls: bool) -> Result<Schema, MixedArray> {
+fn element_schema(name: Option<&str>, elements: &[Value<'_>], keep_nulls: bool) -> Result<Schema, MixedArrayError> {
     let present = || elements.iter().filter(|element| **element != Value::Null);
     let first = present().next().unwrap_or(&Value::Null);
     let kind = |value: &Value<'_>| match value {
@@ -123,16 +123,16 @@ fn element_schema(name: Option<&str>, elements: &[Value<'_>], keep_nulls: bool) 
         _ => schema_of(None, value, false).ok().flatten().map_or("", |schema| schema.schema_type.name()),
     };
     if present().any(|element| kind(element) != kind(first)) {
-        return Err(MixedArray);
+        return Err(MixedArrayError);
     }
     if !matches!(first, Value::Struct(_)) {
-        return schema_of(None, first, keep_nulls)?.ok_or(MixedArray);
+        return schema_of(None, first, keep_nulls)?.ok_or(MixedArrayError);
     }
     // Debezium merges the schemas in the order of a hash set, which differs between runs, so any order is compatible.
     let schemas = present().rev().filter_map(|element| schema_of(name, element, keep_nulls).transpose());
     let schemas: Vec<Schema> = schemas.collect::<Result<_, _>>()?;
     let are_equal = schemas.windows(2).all(|pair| pair[0] == pair[1]);
-    merge(schemas).map(|schema| Schema { optional: are_equal, ..schema }).ok_or(MixedArray)
+    merge(schemas).map(|schema| Schema { optional: are_equal, ..schema }).ok_or(MixedArrayError)
 }
 
 /// Returns the first schema that has a type, with the fields of all schemas of that type. Debezium does not merge

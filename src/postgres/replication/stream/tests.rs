@@ -189,9 +189,9 @@ async fn a_server_that_takes_nothing_is_given_up_after_the_deadline() {
 }
 
 /// An end whose writes fail, as on a socket that the peer has closed, while what it said can still be read.
-struct Closing(DuplexStream);
+struct HalfClosedStream(DuplexStream);
 
-impl AsyncRead for Closing {
+impl AsyncRead for HalfClosedStream {
     fn poll_read(
         mut self: std::pin::Pin<&mut Self>,
         cx: &mut std::task::Context<'_>,
@@ -201,9 +201,9 @@ impl AsyncRead for Closing {
     }
 }
 
-impl Transport for Closing {}
+impl Transport for HalfClosedStream {}
 
-impl AsyncWrite for Closing {
+impl AsyncWrite for HalfClosedStream {
     fn poll_write(self: std::pin::Pin<&mut Self>, _: &mut std::task::Context<'_>, _: &[u8]) -> Poll<io::Result<usize>> {
         Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()))
     }
@@ -219,7 +219,7 @@ impl AsyncWrite for Closing {
 async fn a_write_that_fails_reports_why_the_server_left() {
     for (words, expected) in [(&b"SFATAL\0VFATAL\0C57P01\0Mbye\0\0"[..], Some("57P01")), (b"", None)] {
         let (ours, mut server) = duplex(1 << 16);
-        let mut stream = Stream::new(Closing(ours), BytesMut::new());
+        let mut stream = Stream::new(HalfClosedStream(ours), BytesMut::new());
         server.write_all(&row(1, b"unread")).await.unwrap();
         if !words.is_empty() {
             server.write_all(&message(b'E', words)).await.unwrap();
