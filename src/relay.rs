@@ -55,7 +55,7 @@ const BLOCKED_EVERY: Duration = Duration::from_secs(5);
 /// The delays between attempts to connect to Postgres. The first is short, because the session may only have been cut.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
-/// The least delay after the server has begun to shut down.
+/// The minimum delay before reconnecting after the server has begun to shut down.
 const SERVER_STOPPING: Duration = Duration::from_secs(1);
 /// The delay after the server has repeatedly failed to send the same transaction.
 const UNREADABLE_EVERY: Duration = Duration::from_secs(60);
@@ -286,7 +286,7 @@ impl Relay {
                 log_stop(drained);
                 return Ok(None);
             }
-            // The next start finds that all is done, and drops the slot.
+            // The next start finds that the slot has nothing left to send, and drops it.
             SessionEnd::Closed => Duration::ZERO,
             // The slot is reserved only for a short time.
             SessionEnd::SwitchesProtocol(_) => Duration::ZERO,

@@ -78,10 +78,10 @@ pub struct Decoder {
     bytea_domains: HashSet<u32>,
     /// The commit LSN of the current transaction, between Begin and Commit.
     open: Option<Lsn>,
-    /// None if logical messages are not published.
+    /// The decoder of logical messages, or None if they are not published.
     messages: Option<LogicalMessages>,
     announced: bool,
-    /// None with protocol version 1.
+    /// The streamed transactions that are in progress, or None with protocol version 1.
     held: Option<HeldTransactions>,
     /// The id of the current transaction, between Stream Start and Stream Stop.
     block: Option<u32>,

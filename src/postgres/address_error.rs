@@ -38,7 +38,7 @@ pub enum AddressError {
     Database(String),
     #[error("the user in the Postgres connection string contains a `:`, and there is no password")]
     UserWithPassword,
-    /// The text describes the key without quoting it if it could be part of a password.
+    /// The string has an unknown key. The text describes the key without quoting it if it could be part of a password.
     #[error("the Postgres connection string has a setting that neither Postgres nor any common driver knows: {0}")]
     UnknownKey(String),
     #[error("the setting {key} is not supported: {why}")]

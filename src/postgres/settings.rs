@@ -16,7 +16,7 @@ use crate::postgres::address_error::AddressError;
 use crate::postgres::keys::{self, KEYS, KeySupport, bare};
 use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
-/// libpq waits indefinitely by default, but a relay must be able to report its state.
+/// The default of `connect_timeout`. libpq waits indefinitely by default, but a relay must be able to report its state.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_PORT: u16 = 5432;
 

@@ -10,9 +10,10 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::postgres::tls::{Tls, TlsError, server_end_point};
 
-/// On loopback, the WAL sender executes both ends of TCP for each message, which takes as long as decoding it. While
-/// the receive buffer is full, it only appends to its own send buffer, so the receive buffer is kept small. Linux
-/// doubles this number, and a much smaller buffer would not hold two segments.
+/// The size of the receive buffer on loopback. There, the walsender executes both ends of TCP for each message, which
+/// takes as long as decoding it. While the receive buffer is full, the walsender only appends to its own send buffer,
+/// so the receive buffer is kept small. Linux doubles this number, and a much smaller buffer would not hold two
+/// segments.
 const LOOPBACK_RECEIVE_BUFFER: usize = 128 * 1024;
 
 /// Any stream of bytes on which a [`Socket`] can be based.

@@ -26,7 +26,7 @@ pub const ROW_OVERHEAD: usize = 768;
 /// Tracks the rows of one session from the time they are read until they are acknowledged.
 #[derive(Debug, Default)]
 pub struct AckTracker {
-    /// The ticket of `rows[0]`: the oldest undelivered one, or the next one where nothing is in flight.
+    /// The ticket of `rows[0]`. This is the oldest undelivered ticket, or the next ticket if nothing is in flight.
     oldest: usize,
     rows: VecDeque<InFlightRow>,
     /// The transactions in commit order. The first contains the oldest undelivered row, and the last may be open.
@@ -51,7 +51,7 @@ struct InFlightRow {
 struct PendingTransaction {
     commit_lsn: Lsn,
     commit_time: SystemTime,
-    /// All ordinals below it are settled.
+    /// The ordinal below which all rows of the transaction are settled.
     settled: u32,
     /// After the commit was read, this is the first ticket after the transaction, and the position that may be
     /// confirmed when all earlier tickets are delivered.
@@ -126,14 +126,15 @@ impl AckTracker {
             self.watermark = self.watermark.max(wal_end);
         }
         match self.transactions.back_mut() {
-            // Everything read so far lies before `wal_end`, so it is safe as soon as that is delivered.
+            // Everything read so far precedes `wal_end`, so that position may be confirmed once those rows are
+            // delivered.
             Some(PendingTransaction { end: Some((_, end_lsn)), .. }) => *end_lsn = (*end_lsn).max(wal_end),
             _ => self.watermark = self.watermark.max(wal_end),
         }
     }
 
-    /// An empty transaction needs no entry of its own: its end becomes that of the one before. So the queue is never
-    /// longer than the window, however many empty transactions pass.
+    /// Merges the last transaction into the previous one if it is empty. The queue is therefore never longer than the
+    /// window, regardless of the number of empty transactions.
     fn join_last_if_empty(&mut self) {
         let count = self.transactions.len();
         if count < 2 {
@@ -176,7 +177,8 @@ impl AckTracker {
 
     fn advance(&mut self) {
         loop {
-            // Finish the first transaction before the next row is taken off, so that the row is charged to its own.
+            // The first transaction is completed before the next row is removed, so that the row is attributed to the
+            // correct transaction.
             while let Some(PendingTransaction { end: Some((end, end_lsn)), .. }) = self.transactions.front() {
                 if *end > self.oldest {
                     break;
@@ -263,7 +265,7 @@ mod tests {
         UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// A transaction of `rows` rows of 10 bytes each; its commit LSN is one less than its end.
+    /// Adds a transaction with `rows` rows of 10 bytes each. Its commit LSN is one less than `end`.
     fn transaction(tracker: &mut AckTracker, end: u64, rows: u32) -> Vec<Ticket> {
         tracker.begin(Lsn(end - 1), at(end));
         let tickets = (0..rows).map(|ordinal| tracker.row(ordinal, 10)).collect();
@@ -432,8 +434,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against the plain statement of the rule: the watermark is the end of the longest prefix of closed
-        /// transactions all of whose rows are delivered.
+        /// Compares the tracker with a direct implementation of the rule: the watermark is the end of the longest
+        /// prefix of committed transactions whose rows are all delivered.
         #[test]
         fn the_watermark_is_the_end_of_the_delivered_prefix(
             sizes in proptest::collection::vec(0u32..5, 1..30),

@@ -9,11 +9,13 @@ use crate::units::Lsn;
 
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 const IDLE_CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
-/// Without rows, only this much WAL counts as movement: our own checkpoint is WAL, too.
+/// The amount of WAL without rows that counts as activity. A threshold is needed because each checkpoint also writes
+/// WAL.
 const IDLE_CHECKPOINT_BYTES: u64 = 1 << 20;
-/// A checkpoint that cannot be written for this long must not retain WAL: positions are then confirmed without it.
+/// The time after which positions are confirmed without a checkpoint, so that a blocked write does not retain WAL.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
-/// One checkpoint covers settled rows, and two more move its horizon past them.
+/// The number of checkpoints that follow settled rows. The first covers the rows, and two more move the horizon past
+/// them.
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
 
 /// Tracks the checkpointed and the confirmed position, and decides when the next checkpoint is due.
@@ -43,7 +45,7 @@ impl Checkpointer {
         }
     }
 
-    /// Rows were delivered, parked or skipped.
+    /// Records that rows were delivered, parked or skipped.
     pub(super) fn on_rows_settled(&mut self) {
         self.owed = CHECKPOINTS_AFTER_ROWS;
     }
@@ -66,7 +68,7 @@ impl Checkpointer {
         true
     }
 
-    /// See [`CHECKPOINT_WITHIN`].
+    /// Confirms `confirmable` without a checkpoint if a write has been pending for longer than [`CHECKPOINT_WITHIN`].
     pub(super) fn confirm_if_overdue(&mut self, confirmable: Lsn, now: Instant) {
         let Some(writing) = self.writing.filter(|_| now - self.requested_at > CHECKPOINT_WITHIN) else { return };
         if !std::mem::replace(&mut self.overdue, true) {

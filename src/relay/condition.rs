@@ -11,14 +11,14 @@ use crate::units::counted;
 
 /// The relay is stalled if rows are waiting and nothing was delivered for this long.
 pub const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// A topic may be created while its first record waits; only a longer wait is reported.
+/// The time after which a wait for a topic is reported. A shorter wait is normal while the topic is being created.
 pub const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 /// A relay that lags by more than this is catching up.
 pub const BEHIND: Duration = Duration::from_secs(10);
 
 /// The facts about a session from which its state is derived.
 pub struct SessionFacts<'a> {
-    /// A stop that only the user can end.
+    /// The reason why the publisher has stopped, if user intervention is required.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
     pub waiting: Option<WaitReason>,
@@ -29,9 +29,9 @@ pub struct SessionFacts<'a> {
     pub oldest: Option<OldestRecord>,
     /// A partition that refuses all records.
     pub short: Option<UnderMinIsr>,
-    /// It has a remedy only if its cause is known.
+    /// The current Kafka error, which includes a remedy only if its cause is known.
     pub kafka_error: Option<Diagnosis>,
-    /// A broker delays records because of a quota.
+    /// Whether a broker is delaying records because of a quota.
     pub kafka_throttled: bool,
     /// Whether any broker responds.
     pub kafka_connected: bool,
@@ -59,7 +59,7 @@ pub enum ServerStall {
     NoAnswer,
     /// The server withholds WAL until a standby has received it (`synchronized_standby_slots`).
     ForStandby,
-    /// Commits wait for a standby (`synchronous_standby_names`), the checkpoint's too.
+    /// All commits, including that of the checkpoint, are waiting for a standby (`synchronous_standby_names`).
     CommitsWait,
 }
 
@@ -248,7 +248,7 @@ mod tests {
         let oldest = OldestPendingRecord { ticket: Ticket(7), topic: "orders".into(), partition: 3 };
         let since = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         let short = || Some(UnderMinIsr { topic: "orders".into(), partition: 3, in_sync: 1, wanted: 2, replicas: 3 });
-        // Others are delivered meanwhile.
+        // Other records are still being delivered.
         let waits = |lasts| SessionFacts {
             rows_wait: true,
             since_delivery: Duration::ZERO,

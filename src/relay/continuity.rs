@@ -29,9 +29,10 @@ mod gate;
 pub use gate::TopicGate;
 pub(super) use gate::TopicGateDecision;
 
-/// One producer usually writes to all topics of an outbox, so a few of them show how it does that.
+/// The maximum number of topics that are checked. One producer usually writes all topics of an outbox, so a few of them
+/// are representative.
 const TOPICS_MAX: usize = 20;
-/// The rows that are read to learn the topics of a table.
+/// The maximum number of rows that are read to determine the topics of a table.
 const ROWS_MAX: usize = 1_000;
 const ROWS_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLICATION_NAME: &str = "walpost topic check";
@@ -42,7 +43,7 @@ pub struct TopicFinding {
     /// The name of the check in `walpost doctor`.
     pub check: &'static str,
     pub severity: Severity,
-    /// The remedy of a match is empty.
+    /// The description of the finding. Its remedy is empty if the records match.
     pub diagnosis: Diagnosis,
 }
 

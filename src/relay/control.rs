@@ -53,7 +53,7 @@ pub enum ControlRequest {
     CountParked,
     /// Store the outcome of a round of retries.
     Settle(RetryOutcome),
-    /// Note that nothing is in flight any more, and end the task.
+    /// Record that nothing is in flight, and end the task.
     SignOff,
     /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
     ReserveSlot,
@@ -66,11 +66,11 @@ pub enum ControlEvent {
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
     PublicationChanged(Diagnosis),
-    /// The answer to [`ControlRequest::CheckPublication`] where nothing has changed.
+    /// The response to [`ControlRequest::CheckPublication`] if nothing has changed.
     PublicationUnchanged,
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
-    /// The server is shutting down: it must not be made to wait.
+    /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
     /// The messages of the oldest [`ControlRequest::Park`] were committed before `flushed`. `added` excludes messages
     /// that were already in the table.
@@ -119,9 +119,9 @@ pub struct ControlContext {
     /// The OID of `postgres.table`.
     pub table_oid: u32,
     pub checkpointing: CheckpointMode,
-    /// None if parking is unavailable.
+    /// The table of parked messages, or None if parking is unavailable.
     pub parked: Option<ParkedStore>,
-    /// None if there is no checkpoint, in which case there is no evidence for cleanup either.
+    /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.
     pub receipts: Option<ReceiptStore>,
     pub tables: TableWatch,
     pub status: StatusWriter,
@@ -154,7 +154,7 @@ impl ControlConnection {
 
     /// Sends a request, whose result arrives as a [`ControlEvent`].
     pub fn request(&self, request: ControlRequest) {
-        // Without a task there is no session either.
+        // A failure can be ignored, because the session ends if the task has ended.
         let _ = self.requests.send(request);
     }
 
@@ -173,7 +173,7 @@ impl ControlConnection {
         timeout(RESERVE_WITHIN, reserved).await.ok().map(|()| self)
     }
 
-    /// Notes in the checkpoint that this relay has nothing in flight any more, and ends.
+    /// Records in the checkpoint that this relay has nothing in flight, and ends the task.
     pub async fn sign_off(&mut self) {
         self.request(ControlRequest::SignOff);
         if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {

@@ -1,11 +1,12 @@
-//! Dead letters: messages that cannot be sent as they are, in a topic of their own, with the reason in headers.
+//! Builds dead letters. A message that cannot be sent unchanged goes to a separate topic, with the reason in its
+//! headers.
 
 use bytes::Bytes;
 
 use crate::config::Config;
 use crate::message::router::{Header, Record};
 
-/// The record for `dead_letter.topic`.
+/// Returns the record for `dead_letter.topic`.
 pub fn of(config: &Config, mut record: Record, reason: &str, sentence: &str) -> Record {
     let header =
         |name: &str, value: &str| Header { name: name.into(), value: Some(Bytes::copy_from_slice(value.as_bytes())) };

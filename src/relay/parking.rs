@@ -19,7 +19,7 @@ const BATCH_BYTES: u64 = 8 << 20;
 /// The parked queues of a slot, and the messages that are waiting to be written to them.
 #[derive(Default)]
 pub(super) struct Parking {
-    /// False if there is no table to park in.
+    /// Whether the table for parked messages is available.
     pub(super) enabled: bool,
     pub(super) queues: ParkedQueues,
     /// Whether the publisher has stopped because the parking limits were reached.
@@ -30,9 +30,10 @@ pub(super) struct Parking {
     /// The batch that is being written, with each row's commit LSN.
     writing: Vec<(Ticket, Lsn, Option<OrderingScope>)>,
     writing_bytes: u64,
-    /// For each committed batch: its lowest commit LSN, and what the stream must pass before that is confirmed.
+    /// The lowest commit LSN of each committed batch, and the position that the stream must pass before that LSN may be
+    /// confirmed.
     unpassed: Vec<(Lsn, Lsn)>,
-    /// How far the server's WAL was flushed when a message was last parked.
+    /// The server's WAL flush position at the time when a message was last parked.
     pub(super) flushed: Lsn,
 }
 
@@ -60,7 +61,8 @@ impl Parking {
         self.outgoing.insert(index, (ticket, message));
     }
 
-    /// The messages to write next, up to the first that `must_wait`. Only one batch is written at a time.
+    /// Returns the next messages to write, up to the first for which `must_wait` is true. Only one batch is written at
+    /// a time.
     pub(super) fn next_batch(
         &mut self,
         mut must_wait: impl FnMut(Ticket, &ParkedMessage) -> bool,
@@ -82,7 +84,7 @@ impl Parking {
         (!batch.is_empty()).then_some(batch)
     }
 
-    /// The batch is committed below `flushed`. Returns its tickets.
+    /// Records that the batch was committed before the position `flushed`, and returns its tickets.
     pub(super) fn on_committed(&mut self, added: ParkedSize, flushed: Lsn) -> impl ExactSizeIterator<Item = Ticket> {
         self.unpassed.extend(self.writing.iter().map(|(_, commit_lsn, _)| (*commit_lsn, flushed)).min());
         self.writing_bytes = 0;
@@ -91,10 +93,10 @@ impl Parking {
         self.writing.drain(..).map(|(ticket, ..)| ticket)
     }
 
-    /// Messages were deleted, and the table has none left of the `empty` queues.
+    /// Records that messages were deleted, and that the table has no messages left in the `empty` queues.
     pub(super) fn on_removed(&mut self, removed: ParkedSize, empty: &[OrderingScope]) {
         self.queues.removed(removed.messages, removed.bytes);
-        // The table did not have these yet when it was read.
+        // These messages were not in the table yet when it was read.
         let writing = self.writing.iter().filter_map(|(.., scope)| scope.clone());
         let uncommitted: Vec<_> =
             writing.chain(self.outgoing.iter().filter_map(|(_, message)| message.scope())).collect();

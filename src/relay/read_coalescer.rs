@@ -7,23 +7,26 @@ use tokio::time::Instant;
 
 use crate::postgres::socket::SocketKind;
 
-/// Timers round this up to 2 ms at most.
+/// The pause within a large transaction that is not part of a backlog. The timer rounds it up to at most 2 ms.
 const SHORT_PAUSE: Duration = Duration::from_millis(1);
-/// A smaller read has emptied the socket, unless it completed a frame that is larger than the stream's buffer.
+/// A read of fewer bytes than this has emptied the socket, unless it completed a frame that is larger than the stream's
+/// buffer.
 const LARGE_READ: usize = 16 * 1024;
-/// Only after this many bytes does a pause interrupt a transaction.
+/// The number of bytes that must be read before a pause may interrupt a transaction.
 const LARGE_TRANSACTION: usize = 64 * 1024;
-/// What the server sends this long after its commit is a backlog, however slowly it arrives.
+/// The lag above which the stream counts as a backlog, regardless of the rate at which frames arrive.
 const BEHIND: Duration = Duration::from_millis(20);
-/// Latency is already lost then, and larger batches help to catch up.
+/// The pause during a backlog. The rows are late anyway, and larger batches help the relay to catch up.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
-/// On loopback the pause grows with the lag, until our buffer is full for most of it: see [`crate::postgres::socket`].
+/// The longest pause on a loopback connection. The pause grows with the lag, so that the receive buffer is full for
+/// most of it. [`crate::postgres::socket`] explains why that reduces the server's work.
 const LOOPBACK_PAUSE_MAX: Duration = Duration::from_millis(40);
-/// It gathers no more than fits the server's send buffer, or the walsender would block.
+/// The most data that may accumulate during a pause on loopback. It must fit into the server's send buffer, because the
+/// walsender would otherwise block.
 const LOOPBACK_BYTES_MAX: f64 = 1.5e6;
-/// The rate of the stream is that of about this period.
+/// The approximate period over which the data rate of the stream is averaged.
 const RATE_PERIOD: Duration = Duration::from_millis(400);
-/// Delivery reports wait this long for the next row to wake the loop.
+/// The longest time for which delivery reports are deferred in the expectation that the next row will wake the loop.
 const REPORTS_WITHIN: Duration = Duration::from_millis(10);
 
 /// The last data frame that was decoded.
@@ -42,10 +45,10 @@ pub struct ReadCoalescer {
     last_read: usize,
     /// The bytes that were read since the last pause or the last end of a transaction.
     bytes: usize,
-    /// The start of a period, and the bytes read since.
+    /// The start of the period over which the data rate is measured, and the number of bytes read since then.
     rate: (Instant, usize),
     pub paused_until: Option<Instant>,
-    /// Until then, a loop that only waits for rows need not wake for delivery reports.
+    /// The time until which a loop that is only waiting for rows need not wake up for delivery reports.
     pub reports_wait_until: Option<Instant>,
 }
 
@@ -105,7 +108,7 @@ mod tests {
     const FRESH: LastFrame = LastFrame { lag: Duration::ZERO, age: Duration::ZERO, ends_transaction: true };
     const LATE: LastFrame = LastFrame { lag: Duration::from_secs(60), ..FRESH };
 
-    /// After reads that took a tenth of a second.
+    /// Returns the pause in milliseconds that follows `reads`, which take 100 ms in total.
     fn pause_ms(socket: SocketKind, reads: &[usize], frame: LastFrame) -> Option<u128> {
         let start = Instant::now();
         let mut coalescer = ReadCoalescer::new(socket, start);

@@ -10,7 +10,7 @@ use crate::relay::protocol::ProtocolSwitch;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
-/// A lost control connection must not delay rows for longer.
+/// The longest wait for a check of the publication, so that a lost control connection does not delay rows indefinitely.
 pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
 
 /// The reasons to pause reading that come from the stream itself. The publisher has additional ones.
@@ -23,9 +23,9 @@ pub(super) struct ReadGate {
     /// Transactions that committed at or after this position are not read.
     pub(super) ends_before: Option<Lsn>,
     pub(super) remembered: DeliveredRows,
-    /// The slot's previous holder may have requests in flight until then.
+    /// The time until which the slot's previous holder may have requests in flight.
     pub(super) quiet_until: Option<Instant>,
-    /// Set while the publication is checked for changes.
+    /// The deadline of the publication check, if one is in progress.
     pub(super) checking_until: Option<Instant>,
     /// The deadline of a graceful stop.
     pub(super) draining_until: Option<Instant>,

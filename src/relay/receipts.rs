@@ -17,18 +17,21 @@ use crate::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, Receip
 use crate::table::cleanup::CleanupMode;
 use crate::table::evidence::HorizonScope;
 
-/// Without clean-up, nothing removes the receipts of a plain table, so a session issues at most this many.
+/// The maximum number of receipts that a session issues for [`EarlyRows`]. Without cleanup, nothing removes the
+/// receipts of a plain table.
 const EARLY_RECEIPTS_MAX: u64 = 250_000;
 
 /// Decides which rows of one table get receipts.
 #[derive(Debug)]
 pub struct ReceiptPolicy {
     plan: ReceiptPlan,
-    /// `after_publish` marks or deletes by receipts.
+    /// Whether `after_publish` uses the receipts to mark or delete rows.
     is_for_after_publish: bool,
-    /// The horizon does not cover new rows. This can become true during a session.
+    /// Whether receipts are the only evidence, because the horizon does not cover new rows. This can become true during
+    /// a session.
     is_only_evidence: AtomicBool,
-    /// Without SELECT on the table, the role could never remove the receipts of rows that the application deletes.
+    /// Whether the role has SELECT on the table. Without it, the role could never remove the receipts of rows that the
+    /// application deletes.
     may_read_table: bool,
     early_rows: Option<EarlyRows>,
 }
@@ -51,7 +54,8 @@ impl EarlyRows {
 }
 
 impl ReceiptPolicy {
-    /// `row_filter` is that of the table's publication. Returns None if the settings do not fit the table.
+    /// Reads the policy for a table. `row_filter` is the filter of the table's publication. Returns None if the
+    /// settings do not match the table.
     pub async fn read(
         client: &Client,
         config: &Config,
@@ -107,11 +111,11 @@ impl ReceiptPolicy {
 pub struct ReceiptIssuer {
     queue: Option<ReceiptQueue>,
     policies: Vec<Arc<ReceiptPolicy>>,
-    /// The only table has rows under other oids too: those of its partitions and children.
+    /// Whether there is only one table. If so, rows with other OIDs belong to its partitions or child tables.
     has_one_table: bool,
-    /// The last one is that of the latest row.
+    /// The plans of the relations seen so far. The last entry belongs to the most recent row.
     readers: Vec<RelationReceiptPlan>,
-    /// With each receipt, whether it outlives a mark.
+    /// The receipts of the rows in flight, each with a flag that says whether it is kept after the row is marked.
     in_flight: HashMap<usize, (Receipt, bool)>,
 }
 
@@ -119,7 +123,7 @@ pub struct ReceiptIssuer {
 #[derive(Debug)]
 struct RelationReceiptPlan {
     relation: Arc<Relation>,
-    /// None for logical messages and for unknown tables.
+    /// The policy and the reader of the table, or None for logical messages and unknown tables.
     table: Option<(Arc<ReceiptPolicy>, ReceiptReader)>,
     /// The position of [`EarlyRows::id_column`].
     id: Option<usize>,

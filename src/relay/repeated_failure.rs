@@ -58,7 +58,8 @@ fn unreadable(error: &ServerError, confirmed: Lsn, slot: &str, server_version: &
     }
     let why = match error.sqlstate.as_str() {
         "22021" | "22P05" => "a string in it cannot be converted to UTF-8",
-        // "invalid memory alloc request size", "out of memory": what is printed of a row has to fit into 1 GB.
+        // These codes include "invalid memory alloc request size" and "out of memory". The text form of a row must fit
+        // into 1 GB.
         "XX000" | "54000" | "53200" => {
             "a row is too large for the server to convert to text, or the server is at fault"
         }

@@ -20,7 +20,7 @@ const QUIET: Duration = Duration::from_secs(5);
 /// already delivered.
 #[derive(Default)]
 pub struct ResumeState {
-    /// Names this process in the checkpoint, so that it recognises its own entry after a reconnect.
+    /// The name of this process in the checkpoint, by which it recognizes its own entry after a reconnect.
     holder: String,
     /// The progress on the history of the WAL that the last session read.
     memory: Option<StreamProgress>,
@@ -28,7 +28,8 @@ pub struct ResumeState {
     epoch: Option<i64>,
     /// The epoch in which the server's history was seen to change. No session may continue in it.
     changed_in: Option<i64>,
-    /// Another holder of the slot may have requests in flight until then. Outlives a session that is cut meanwhile.
+    /// The time until which another holder of the slot may have requests in flight. It is kept if a session is
+    /// interrupted before then.
     quiet_until: Option<Instant>,
     /// Whether the last session ended so that parked messages could be retried or discarded.
     makes_room: bool,
@@ -138,12 +139,13 @@ impl ResumeState {
             self.remembered = DeliveredRows::default();
         }
         let quiet = match taken.record {
-            // A new checkpoint has no holder before us. Where none can be kept, nobody can have signed off.
+            // A new checkpoint has no previous holder. Without a checkpoint table, a previous holder cannot have signed
+            // off.
             None => !taken.kept && self.memory.is_none(),
             Some(record) if record.state == RecordState::SignedOff => false,
             Some(record) => record.holder.as_deref() != Some(&self.holder),
         };
-        // Before we sign on: after that the checkpoint no longer names the previous holder.
+        // This must be decided before signing on, which replaces the previous holder in the checkpoint.
         if quiet && !injected_bug!(TakesOverAtOnce) {
             self.quiet_until = Some(taken.now + QUIET);
         } else if injected_bug!(ForgetsTheWaitOnReconnect) {
@@ -247,7 +249,7 @@ mod tests {
         })
     }
 
-    /// Has confirmed 0x500 and read up to 0x900 in epoch 7.
+    /// Returns a state that has confirmed 0x500 and read up to 0x900 in epoch 7.
     fn streamed() -> ResumeState {
         let mut resume_state = ResumeState::new("us".into());
         let identity = identity(0x900);
@@ -293,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_position_of_another_epoch_is_forgotten() {
-        // Another relay has begun an epoch on a server that lost its log and has written on since.
+        // Another relay has begun an epoch on a server that lost WAL and has written more since.
         let verdict = judge(&mut streamed(), 0x2000, 0x200, &record(8, 0x300));
         assert_eq!(verdict, ResumeVerdict::Resume { start_lsn: Lsn(0x300) });
         let moved = judge(&mut streamed(), 0x2000, 0x400, &record(8, 0x300));
@@ -309,7 +311,7 @@ mod tests {
     fn lost_wal_is_remembered_after_the_wal_has_grown_again() {
         let mut resume_state = streamed();
         assert!(matches!(judge(&mut resume_state, 0x600, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
-        // The slot was taken by somebody else, or the connection failed; meanwhile others have written.
+        // Another process took the slot or the connection failed, and other clients have written WAL in the meantime.
         assert!(matches!(judge(&mut resume_state, 0x2000, 0x500, &record(7, 0x500)), ResumeVerdict::NewEpoch { .. }));
         let begun = judge(&mut resume_state, 0x2000, 0x500, &record(8, 0x500));
         assert_eq!(begun, ResumeVerdict::Resume { start_lsn: Lsn(0x500) }, "in the new epoch it is whole");

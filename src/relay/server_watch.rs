@@ -13,18 +13,20 @@ use crate::relay::read_coalescer::LastFrame;
 use crate::relay::start::APPLICATION_NAME;
 use crate::units::Lsn;
 
-/// While it decodes a large transaction that is not ours, the server takes half of `wal_sender_timeout` to answer: 30 s
-/// by default.
+/// The time within which the server must respond. While it decodes a large transaction on other tables, a response
+/// takes half of `wal_sender_timeout`, which is 30 s by default.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(40);
-/// A connected standby confirms much sooner.
+/// The time after which a wait for a standby is reported. A connected standby confirms much sooner.
 const STANDBY_WITHIN: Duration = Duration::from_secs(10);
-/// What `pg_stat_activity` calls the wait for `synchronized_standby_slots`.
+/// The wait event that `pg_stat_activity` shows during a wait for `synchronized_standby_slots`.
 const STANDBY_WAIT: &str = "WaitForStandbyConfirmation";
-/// This many reply requests within this time, without a row between them, come only from a server that shuts down: it
-/// waits for us to confirm everything. An idle one rarely asks, because it hears from us every second.
+/// The server is shutting down if it requests this many replies within [`SHUTDOWN_WITHIN`] without sending a row,
+/// because it then waits for everything to be confirmed. An idle server rarely requests a reply, since it receives a
+/// status update every second.
 const SHUTDOWN_KEEPALIVES: u32 = 50;
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(15);
-/// The error of a walsender that ends arrives much sooner, if the connection still works.
+/// The time to wait for the error message of a walsender that has exited. On a working connection, the message arrives
+/// much sooner.
 const LAST_WORDS_WITHIN: Duration = Duration::from_secs(4);
 /// A server clock that was set back is accepted after twice this time.
 const CLOCK_PERIOD: Duration = Duration::from_secs(10);
@@ -37,11 +39,12 @@ pub(super) struct ServerWatch {
     pub(super) commit_time: Option<SystemTime>,
     data_sent_at: Option<SystemTime>,
     unanswered_since: Option<Instant>,
-    /// Since when every poll has found it waiting for a standby, and what had been received then.
+    /// The time since which every poll has found the walsender waiting for a standby, and the position received at that
+    /// time.
     standby_wait: Option<(Instant, Lsn)>,
     /// The process that served the slot at the first poll of this session.
     walsender: Option<i32>,
-    /// Since when the polls have found the slot without that process, and nothing has arrived.
+    /// The time since which the polls have found the slot without that process, and no data has arrived.
     walsender_gone_since: Option<Instant>,
     standbys: SynchronousStandbys,
     pub(super) counts_us_as_standby: bool,
@@ -59,7 +62,7 @@ impl ServerWatch {
         self.walsender_gone_since = None;
     }
 
-    /// Only a frame of a committed transaction shows how far the stream lags behind.
+    /// Records a data frame. Only a frame of a committed transaction shows how far the stream lags behind.
     pub(super) fn on_data(&mut self, sent: SystemTime, is_committed: bool, now: Instant) {
         self.clock.on_frame(sent, now);
         if is_committed {
@@ -87,13 +90,14 @@ impl ServerWatch {
         self.walsender_gone_since = is_gone.then(|| self.walsender_gone_since.unwrap_or(now));
     }
 
-    /// The walsender has ended, and the connection does not show it. A proxy that has lost its connection to the server
-    /// still acknowledges everything, so no TCP timeout would end the stream.
+    /// Returns whether the walsender has exited although the connection is still open. A proxy that has lost its
+    /// connection to the server still acknowledges all packets, so no TCP timeout would end the stream.
     pub(super) fn has_lost_walsender(&self, now: Instant) -> bool {
         self.walsender_gone_since.is_some_and(|since| now - since >= LAST_WORDS_WITHIN)
     }
 
-    /// True if the server must be told at once that we are not a standby.
+    /// Stores the synchronous standbys. Returns true if the server must be told immediately that the relay is not a
+    /// standby.
     pub(super) fn on_standbys(&mut self, standbys: SynchronousStandbys) -> bool {
         let counted = std::mem::replace(&mut self.counts_us_as_standby, standbys.count(APPLICATION_NAME));
         if self.counts_us_as_standby && standbys.names != self.standbys.names {
@@ -112,7 +116,7 @@ impl ServerWatch {
         self.reply_requests.is_some_and(|(_, count)| count > SHUTDOWN_KEEPALIVES)
     }
 
-    /// None if no data frame has come since the last call.
+    /// Returns the last data frame, or None if none has arrived since the previous call.
     pub(super) fn take_last_frame(&mut self, ends_transaction: bool, now: Instant) -> Option<LastFrame> {
         let sent = self.data_sent_at.take()?;
         let lag = sent.duration_since(self.commit_time?).unwrap_or_default();
@@ -128,8 +132,9 @@ impl ServerWatch {
     }
 }
 
-/// Ages of commits are measured on the server's clock alone, so that a wrong local clock makes no row look old. A frame
-/// may have waited before it was read, so the timestamp that is furthest ahead is the most accurate.
+/// Estimates the server's clock. The age of a commit is measured only on that clock, so that a wrong local clock does
+/// not make rows appear old. A frame may have waited before it was read, so the timestamp that is furthest ahead is the
+/// most accurate.
 #[derive(Default)]
 pub(super) struct ServerClock {
     /// The timestamp that was furthest ahead in this period and the previous one.
@@ -152,7 +157,7 @@ impl ServerClock {
         }
     }
 
-    /// None before the first frame.
+    /// Returns the estimated time on the server, or None before the first frame.
     fn now(&self, now: Instant) -> Option<SystemTime> {
         self.furthest.map(|(at, time)| time + (now - at))
     }
@@ -186,7 +191,7 @@ mod tests {
         server.on_read();
         server.on_status_sent(true, start + Duration::from_secs(100));
         assert_eq!(server.stall(start + Duration::from_secs(139)), None);
-        // While reading is closed nothing is asked, and nothing is owed.
+        // While reading is paused, the relay requests no reply and expects none.
         server.on_status_sent(false, start + Duration::from_secs(139));
         assert_eq!(server.stall(start + Duration::from_secs(500)), None);
     }
@@ -207,7 +212,7 @@ mod tests {
             server.stall(now)
         };
         assert_eq!(at(0, Some(&waiting), 7), None);
-        // It waits at this moment, too, and has sent something in between.
+        // The server is waiting again, but it has sent data since the previous poll.
         assert_eq!(at(20, Some(&waiting), 8), None);
         assert_eq!(at(30, Some(&waiting), 8), Some(ServerStall::ForStandby));
         assert_eq!(at(40, None, 8), None);
@@ -222,11 +227,11 @@ mod tests {
         let mut clock = ServerClock::default();
         assert_eq!(clock.age(epoch, start), None);
         clock.on_frame(server(0), moment(0));
-        // Sent long before it is read.
+        // This frame was sent long before it is read.
         clock.on_frame(server(1), moment(5));
         assert_eq!(clock.age(server(2), moment(8)), Some(Duration::from_secs(6)));
         assert_eq!(clock.age(server(9), moment(8)), Some(Duration::ZERO), "a commit after now is not old");
-        // An hour back, or an hour of ours forward.
+        // The server's clock moves back by an hour, or the local clock moves forward by an hour.
         for second in 9..40 {
             clock.on_frame(server(second) - Duration::from_secs(3_600), moment(second));
         }

@@ -40,7 +40,7 @@ pub use reporter::{show_slot, slot_status};
 pub use tables::KnownTables;
 use tables::row_mapper::RowMapper;
 
-/// The longest wait for the tasks that share the loop's thread.
+/// The interval at which the loop yields to the other tasks on its thread.
 const YIELD_EVERY: Duration = Duration::from_millis(1);
 /// A status update that is this late means that the loop itself did not run.
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ pub struct Session<'a, S = Socket> {
     closes_at: Option<Lsn>,
     /// Whether the parking limits were reached and there may be space again.
     room_again: bool,
-    /// The server could not convert a row, and the session ends with this error at that time.
+    /// The error for a row that the server could not convert, and the time at which the session ends with that error.
     unconvertible: Option<(StreamError, Instant)>,
 }
 
@@ -119,7 +119,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let received = stream.received().max(publisher.parking().flushed);
         let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
-            // The next holder must wait for requests in flight, be they ours or those of the previous holder.
+            // The next holder must wait for requests in flight from both this relay and the previous holder.
             let waited = gate.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
             let sign_off = publisher.sink().nothing_in_flight() && waited || injected_bug!(SignsOffEarly);
             close_gracefully(stream, confirmed, control, sign_off).await;
@@ -169,7 +169,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 return Ok(end);
             }
             let next_iteration = self.publisher.next_iteration(now);
-            // Reports can wait only while no record waits for one.
+            // Delivery reports may be deferred only if no record is waiting for one.
             let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
             let reports_at = self.coalescer.reports_wait_until.filter(|_| only_waits_for_rows);
             let timers = [next_iteration, reports_at, self.coalescer.paused_until, self.gate.next_deadline()];
@@ -182,9 +182,9 @@ impl<'a, S: Transport> Session<'a, S> {
             // In order of priority: a busy branch can delay only those below it.
             tokio::select! {
                 biased;
-                // A stop has a deadline: the sooner it is known, the more time is left.
+                // A graceful stop has a deadline, so the request is handled as early as possible.
                 () = self.shutdown.asked(), if !self.gate.is_draining() => self.begin_draining(now, "asked to stop"),
-                // Feedback keeps the session alive, whatever Kafka does.
+                // Status updates keep the session alive even if Kafka is unavailable.
                 due = feedback.tick() => self.send_feedback(due).await?,
                 // Deliveries open the window and move the watermark, so they come before new rows.
                 () = self.publisher.sink_mut().woken(), if reports_at.is_none() => {}
@@ -236,7 +236,8 @@ impl<'a, S: Transport> Session<'a, S> {
             self.checkpointer.on_rows_settled();
         }
         let confirmable = self.confirmable();
-        // If we count as a standby, confirming without a checkpoint would release commits that no standby has.
+        // If the relay counts as a synchronous standby, confirming without a checkpoint would release commits that no
+        // real standby has received.
         if !self.server.counts_us_as_standby {
             self.checkpointer.confirm_if_overdue(confirmable, now);
         }
@@ -269,8 +270,8 @@ impl<'a, S: Transport> Session<'a, S> {
                 // Deletions whose response was lost have freed space, and a poll may find nothing.
                 self.room_again |= publisher.on_parked_size(size);
             }
-            // The relay may have stopped inside a transaction, where nothing can be retried: a new session begins with
-            // these.
+            // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
+            // begins with these messages.
             ControlEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
                 self.room_again = true
             }
@@ -325,8 +326,8 @@ impl<'a, S: Transport> Session<'a, S> {
             self.on_suspended(now - due, now);
         }
         self.gate.expire(now);
-        // The reply lets an idle slot advance: it is the position up to which there was nothing for us. While reading
-        // is paused it would go unread.
+        // The reply lets an idle slot advance, because it reports the position up to which the server had nothing to
+        // send. It is not requested while reading is paused, because it would not be read.
         let reply_requested = self.publisher.tracker().is_idle() && self.may_read();
         self.send_status(reply_requested).await?;
         self.control.request(ControlRequest::Received(self.stream.received()));
@@ -335,7 +336,8 @@ impl<'a, S: Transport> Session<'a, S> {
         Ok(())
     }
 
-    /// The loop has not run for `pause`. Kafka could not be heard in that time, so the time does not count as a stall.
+    /// Handles a period of length `pause` in which the loop did not run. No delivery reports could be processed during
+    /// it, so it does not count as a stall.
     fn on_suspended(&mut self, pause: Duration, now: Instant) {
         tracing::warn!(
             "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large \

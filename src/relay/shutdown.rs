@@ -28,7 +28,7 @@ impl Shutdown {
         Shutdown { asked }
     }
 
-    /// Listens for SIGTERM and SIGINT from now on. Fails where signals cannot be listened for.
+    /// Starts listening for SIGTERM and SIGINT. This fails if the signal handlers cannot be installed.
     pub fn on_signals() -> io::Result<Shutdown> {
         Shutdown::listen(None)
     }
@@ -71,7 +71,7 @@ impl Shutdown {
 
     /// Resolves as soon as a stop has been requested. This is cancel-safe.
     pub async fn asked(&mut self) {
-        // An error means that nobody will ever ask.
+        // An error means that the sender was dropped, so no stop can be requested.
         if self.asked.wait_for(|asked| *asked).await.is_err() {
             pending::<()>().await;
         }

@@ -49,8 +49,8 @@ use checks::{check_settings, wait_until_released};
 
 /// The name of the connection in `pg_stat_replication`.
 pub(super) const APPLICATION_NAME: &str = "walpost";
-/// The stream gets no feedback before the checkpoint is ours, so this stays below the server's timeout, and a wait for
-/// a lock must not look like a slow start.
+/// The time limit for taking over the checkpoint. The stream gets no status updates until then, so the limit is below
+/// the server's timeout. It also keeps a wait for a lock from looking like a slow start.
 const TAKE_OVER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Creates what is missing in Postgres before the first inspection: `run --setup`.
@@ -69,10 +69,10 @@ pub struct SessionStarter {
     /// The slot that the settings name, even if the outbox is sharded.
     outbox: String,
     resume_state: ResumeState,
-    /// Runs once, before the first inspection.
+    /// The setup step that runs once, before the first inspection.
     prepare: Option<Box<dyn SetupHook>>,
     warned: HashSet<StartWarning>,
-    /// The slot is older than its publication, as the stream has told.
+    /// Whether the stream has shown that the slot is older than its publication.
     predates_publication: bool,
     /// The id of the last parked message that is known to be in the queue that the settings assign to it.
     placed: i64,
@@ -87,7 +87,7 @@ pub struct SessionStarter {
     until: Option<Lsn>,
     /// Transactions that committed at or after this position are not read.
     ends_before: Option<Lsn>,
-    /// Set if this is the first run of the slot.
+    /// The checks of existing topics, if this is the first run of the slot.
     topic_gate: Option<TopicGate>,
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
@@ -100,7 +100,7 @@ enum StartWarning {
     NoParking,
     RowFilter,
     NoReceipts,
-    /// About the table with this oid.
+    /// A warning about the columns of the table with this OID.
     Columns(u32),
 }
 
@@ -111,7 +111,7 @@ struct StartPlan {
     from: Lsn,
     /// The outbox tables. There is at least one, and the checkpoint refers to the first.
     tables: Vec<TableFacts>,
-    /// New shards have taken over: the slot ends here.
+    /// The position at which the slot ends, if new shards have taken over.
     closes_at: Option<Lsn>,
 }
 
@@ -151,7 +151,7 @@ impl SessionStarter {
         self.config.clone()
     }
 
-    /// The slot as the last inspection found it, if there was one since this was last asked.
+    /// Returns the slot as the last inspection found it, or None if there was no inspection since the previous call.
     pub fn take_seen_slot(&mut self) -> Option<Option<SlotFacts>> {
         self.seen_slot.take()
     }
@@ -172,7 +172,7 @@ impl SessionStarter {
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
     }
 
-    /// The stream ended at a change that is older than the publication.
+    /// Records that the stream ended at a change that is older than the publication.
     pub fn publication_was_unknown(&mut self) {
         self.predates_publication = true;
     }
@@ -189,7 +189,7 @@ impl SessionStarter {
         let StartPlan { inspection, from, tables, .. } = self.plan(&control, kafka_cluster).await?;
         let postgres = &self.config.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
-            // The other relay makes the first run.
+            // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
             if inspection.checkpoint_error.is_none() {
                 self.seen_leader = leader::read(&control, &postgres.slot).await?;
@@ -201,7 +201,7 @@ impl SessionStarter {
         if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
             return Err(held(&postgres.slot, "a relay that is reconnecting"));
         }
-        // Rows that a polling relay has left are in no stream.
+        // The rows that a polling relay has left unpublished do not appear in the stream.
         if inspection.checkpoint_error.is_none()
             && inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
             && let Some(rows) = backlog::of_slot(&control, &self.config, &tables[0]).await?
@@ -235,7 +235,7 @@ impl SessionStarter {
         };
 
         let taking_over = async {
-            // The slot is ours, but another relay may have had it since the inspection.
+            // This relay now holds the slot, but another relay may have held it since the inspection.
             let plan = self.plan(&control, kafka_cluster).await?;
             if plan.from != from {
                 return Err(transient(ErrorKind::SlotInUse, "the slot was moved during the takeover", RETRIES));

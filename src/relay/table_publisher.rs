@@ -32,7 +32,7 @@ use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// This many topics are counted by name.
+/// The maximum number of topics whose rows are counted separately.
 const TOPICS_MAX: usize = 1_000;
 
 /// The reason why not all rows were published. The published rows stay in Kafka, and the next attempt duplicates them.
@@ -64,11 +64,11 @@ pub struct RowCounts {
     pub waiting: u64,
     /// The rows that were newly parked or sent to the dead-letter topic.
     pub set_aside: u64,
-    /// Of `rows`, those that a polling relay has marked as published.
+    /// The number of `rows` that a polling relay has marked as published.
     pub marked: u64,
-    /// Of `rows`, those whose `available_at` lies more than a minute ahead.
+    /// The number of `rows` whose `available_at` is more than a minute in the future.
     pub early: u64,
-    /// In a dry run: the rows that cannot become records, and what is wrong with the first.
+    /// The number of rows that a dry run could not convert to records, and the error of the first one.
     pub unsendable: u64,
     pub first_unsendable: Option<String>,
     /// The `id` (or message id) of the first and the last of `rows` in the last table.
@@ -152,7 +152,7 @@ enum PreparedRow {
 /// Publishes the rows of any number of tables in one run. It cannot be used again after an error or a cancellation.
 pub struct TablePublisher<'a> {
     origin: PublishingCommand,
-    /// Every record goes to this topic instead of its own.
+    /// If this is set, every record goes to this topic instead of its own.
     pub to: Option<Arc<str>>,
     /// Checks each topic before its first record.
     pub topic_gate: Option<TopicGate>,
@@ -328,7 +328,7 @@ impl<'a> TablePublisher<'a> {
 
     fn take_tally(&mut self, source: &mut TableSource<'_>) -> RowCounts {
         if take(&mut source.is_new) {
-            // Ids of different tables form no range.
+            // The ids of different tables do not form a range.
             self.tally.first_id = None;
             self.tally.last_id = None;
         }
@@ -372,7 +372,7 @@ impl<'a> TablePublisher<'a> {
             String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
         };
         let message = layout.mapping.message(row);
-        // Clean-up and later recoveries recognise a parked row by this id, also if the rest of it is unreadable.
+        // Cleanup and later recoveries recognize a parked row by this id, even if the rest of the row is unreadable.
         let id = message
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
@@ -402,7 +402,7 @@ impl<'a> TablePublisher<'a> {
         let mut routed = router.route_from_table(&message, row, self.origin);
         if let Ok(RouteResult::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {
-                // In its own topic it would land among newer records of its key.
+                // In its own topic, the record would follow newer records with the same key.
                 if record.topic == *to {
                     tally.in_own_topic += 1;
                     return PreparedRow::LeftOut;

@@ -261,7 +261,7 @@ fn append_with_broken_header(producer: &BaseProducer, topic: &str) {
     producer.flush(WITHIN).expect("the record stored");
 }
 
-/// What a user sets for the producer applies to this client too where it can, and never keeps it from starting.
+/// The user's producer settings also apply to this client if possible, and never prevent it from starting.
 #[test]
 fn producer_properties_do_not_prevent_the_reader_from_starting() {
     let mut fixture = ReadBackFixture::new();

@@ -39,7 +39,7 @@ pub fn scenarios(recorded: &str) -> BTreeMap<&str, Vec<Vec<u8>>> {
     scenarios
 }
 
-/// What a scenario decodes to, without what differs from run to run (positions, OIDs, times).
+/// Returns the decoded events of a scenario, without the positions, OIDs and times that differ between runs.
 fn told(messages: &[Vec<u8>]) -> String {
     let mut decoder = Decoder::new();
     let mut text = String::new();

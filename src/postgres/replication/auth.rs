@@ -1,5 +1,5 @@
-//! Startup and authentication of a replication connection: trust, password, md5, SCRAM-SHA-256 with and without
-//! channel binding. What is not spoken (GSSAPI, SSPI, OAuth) is refused with a text that says what to change.
+//! Starts and authenticates a replication connection. It supports trust, password, md5, and SCRAM-SHA-256 with or
+//! without channel binding. GSSAPI, SSPI and OAuth are rejected with an error that says what to change.
 
 use bytes::Buf;
 use postgres_protocol::authentication::md5_hash;
@@ -15,7 +15,7 @@ use crate::postgres::session_options;
 
 const DURING: &str = "authenticating";
 
-/// From the first byte to ReadyForQuery.
+/// Performs the login, from the startup message to ReadyForQuery.
 pub(crate) async fn log_in(
     wire: &mut MessageSocket,
     entry: &LoginContext<'_>,
@@ -36,7 +36,7 @@ pub(crate) async fn log_in(
         let message = wire.message("starting the session").await?;
         match message.tag {
             b'Z' => return Ok(()),
-            // The key of cancel requests, which are never sent.
+            // BackendKeyData is only needed for cancel requests, which this connection never sends.
             b'K' => {}
             b'v' => {}
             _ => return Err(unexpected(message, "while the session starts")),
@@ -94,8 +94,8 @@ async fn scram(wire: &mut MessageSocket, mechanism: &str, mut scram: ScramSha256
     Ok(())
 }
 
-/// Chooses between SCRAM with and without channel binding, and says to the server what we could have done: a man in
-/// the middle who strikes PLUS off the list is found out by that.
+/// Chooses between SCRAM with and without channel binding. The client also tells the server whether it supports channel
+/// binding, so the server can detect a man in the middle who has removed SCRAM-SHA-256-PLUS from the list.
 fn mechanism(
     offered: &[String],
     hash: Option<Vec<u8>>,
@@ -136,7 +136,7 @@ async fn request(wire: &mut MessageSocket) -> Result<AuthRequest, ConnectionFail
     loop {
         let message = wire.message(DURING).await?;
         match message.tag {
-            // The server would like another protocol version; for 3.0 it has nothing to take back.
+            // NegotiateProtocolVersion can be ignored, because the client requests only version 3.0.
             b'v' => continue,
             b'R' => return parse_request(message.body),
             _ => return Err(unexpected(message, "while authenticating")),
@@ -173,7 +173,7 @@ fn out_of_order() -> ConnectionFailure {
     ProtocolError::Other("the server's authentication messages come out of order".to_owned()).into()
 }
 
-/// An error of the server as such; anything else as a break of the protocol.
+/// Converts an unexpected message to a server error if it is an ErrorResponse, and otherwise to a protocol error.
 pub(crate) fn unexpected(message: Message, during: &'static str) -> ConnectionFailure {
     match message.tag {
         b'E' => ConnectionFailure::server(ServerError::parse(&message.body)),

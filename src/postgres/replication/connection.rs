@@ -29,15 +29,15 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 * 1024;
 const ROOM_BYTES_MIN: usize = 8 * 1024;
 
-/// IDENTIFY_SYSTEM and START_REPLICATION wait for nothing on the server.
+/// The timeout for IDENTIFY_SYSTEM and START_REPLICATION, neither of which waits for anything on the server.
 const COMMAND_WITHIN: Duration = Duration::from_secs(30);
 
 /// The result of IDENTIFY_SYSTEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemIdentity {
-    /// Differs between clusters; survives a failover, not a dump and restore.
+    /// The unique identifier of the cluster. A failover preserves it, but a dump and restore does not.
     pub system_identifier: String,
-    /// Grows by one at each failover.
+    /// The current timeline, which increases at each failover.
     pub timeline: u32,
     /// The position up to which the server has flushed its WAL.
     pub xlogpos: Lsn,
@@ -79,12 +79,13 @@ impl Connection {
         self.wire.query(sql).await.map_err(|failure| self.identity.failed(sql, failure))
     }
 
-    /// Sends SQL whose rows are then taken with [`Connection::data_row`], all of them. Not to be cancelled.
+    /// Sends a query, all of whose rows must then be read with [`Connection::data_row`]. This is not cancel-safe.
     pub(crate) async fn send_query(&mut self, sql: &str) -> Result<(), ConnectionFailure> {
         self.wire.send("sending a query", |out| frontend::query(sql, out)).await
     }
 
-    /// The body of the next DataRow, of whatever size Postgres allows; None at the end of the query. Cancel-safe.
+    /// Returns the body of the next DataRow, which may have any size that Postgres allows, or None at the end of the
+    /// query. This is cancel-safe.
     pub(crate) async fn data_row(&mut self) -> Result<Option<Bytes>, ConnectionFailure> {
         self.wire.data_row(MESSAGE_BYTES_MAX, "reading the rows of a query").await
     }
@@ -94,22 +95,22 @@ impl Connection {
         self.identity.failed(operation, failure)
     }
 
-    /// `170011` for 17.11.
+    /// Returns the server's version, such as `170011` for 17.11.
     pub fn server_version(&self) -> u32 {
         self.parameter("server_version").map_or(0, version_number)
     }
 
-    /// What the server reported of its settings (`server_version`, `in_hot_standby`, `TimeZone`, ...).
+    /// Returns a parameter that the server has reported, such as `server_version`, `in_hot_standby` or `TimeZone`.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.wire.parameters.get(name).map(String::as_str)
     }
 
-    /// Host, port and IP address of the server that let us in.
+    /// Returns the host, port and IP address of the connected server.
     pub fn target(&self) -> &str {
         &self.identity.target
     }
 
-    /// Whether what we send and receive is encrypted.
+    /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         self.wire.socket.is_tls
     }
@@ -228,7 +229,7 @@ impl Login for ReplicationLogin<'_> {
 /// A socket with its read buffer. It handles the messages that the server may send at any time.
 pub(crate) struct MessageSocket {
     pub(super) socket: Socket,
-    /// The error of the query whose rows are being read; returned at its end.
+    /// The error of the query whose rows are being read. It is returned at the end of the query.
     failure: Option<ConnectionFailure>,
     buffer: BytesMut,
     parameters: HashMap<String, String>,

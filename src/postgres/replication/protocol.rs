@@ -13,17 +13,17 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::pgoutput::Value;
 use crate::units::Lsn;
 
-/// The first version whose slots may be marked to be copied to standbys.
+/// The first version of Postgres that can synchronize slots to standbys.
 const FAILOVER_SLOTS: u32 = 170_000;
 
-/// Postgres builds no message above 1 GiB, so a longer one means that the peer is not Postgres or the stream is
-/// corrupt.
+/// The maximum size of a message. Postgres builds no message above 1 GiB, so a longer one means that the peer is not
+/// Postgres or the stream is corrupt.
 pub const MESSAGE_BYTES_MAX: usize = (1 << 30) + 1024;
 
-/// Tag and length.
+/// The size of a message header, which consists of the tag and the length.
 const HEADER_BYTES: usize = 5;
 
-/// Postgres counts microseconds from 2000-01-01; this is how far that lies after the Unix epoch.
+/// The offset from the Unix epoch to 2000-01-01, from which Postgres counts its timestamps.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 
 /// A frame that the server sends inside CopyData.
@@ -81,17 +81,17 @@ pub struct StandbyStatusUpdate {
     pub write: Lsn,
     /// The confirmed position. The server may discard everything before it.
     pub flush: Lsn,
-    /// Equal to `flush` here; `remote_apply` would wait for it.
+    /// The applied position, which `remote_apply` waits for. walpost sets it to `flush`.
     pub apply: Lsn,
     pub sent: SystemTime,
-    /// Ask for a keepalive at once: the probe for a dead peer.
+    /// Whether the server should respond with a keepalive immediately. This is used to detect a dead peer.
     pub reply_requested: bool,
 }
 
 impl StandbyStatusUpdate {
-    /// The usual frame: received up to `write`, confirmed up to `confirmed`.
+    /// Creates an update that reports `write` as received and `confirmed` as flushed and applied.
     pub fn new(write: Lsn, confirmed: Lsn) -> Self {
-        // A server that restarted may never have sent what we confirmed; write must still not lie behind flush.
+        // A restarted server may not have sent the confirmed position, but `write` must never be less than `flush`.
         let write = write.max(confirmed);
         Self { write, flush: confirmed, apply: confirmed, sent: SystemTime::now(), reply_requested: false }
     }
@@ -124,7 +124,7 @@ pub struct Message {
     pub body: Bytes,
 }
 
-/// Bytes of the message at the start of `buffer`, header included; None while the header is incomplete.
+/// Returns the size of the first message in `buffer`, including its header, or None if the header is incomplete.
 pub fn message_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>, ProtocolError> {
     let mut header = buffer;
     let (Ok(tag), Ok(length)) = (header.try_get_u8(), header.try_get_u32()) else { return Ok(None) };
@@ -135,7 +135,7 @@ pub fn message_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>, Protoco
     Ok(Some(1 + length))
 }
 
-/// Splits the first whole message off, without copying it; None when more bytes are needed.
+/// Removes the first message from `buffer` without copying it. Returns None if the message is incomplete.
 pub fn take_message(buffer: &mut BytesMut, max: usize) -> Result<Option<Message>, ProtocolError> {
     match message_bytes(buffer, max)? {
         Some(total) if buffer.len() >= total => {
@@ -148,7 +148,8 @@ pub fn take_message(buffer: &mut BytesMut, max: usize) -> Result<Option<Message>
     }
 }
 
-/// Takes a zero-terminated text; invalid UTF-8 (an error sent before the encoding was settled) is replaced.
+/// Reads a null-terminated string. Invalid UTF-8 is replaced, because the server may send an error before the encoding
+/// is set.
 pub fn take_text(body: &mut &[u8]) -> Result<String, ProtocolError> {
     let end = body.iter().position(|byte| *byte == 0).ok_or(ProtocolError::Truncated("text"))?;
     let (text, rest) = body.split_at(end);
@@ -165,12 +166,12 @@ pub fn data_row(body: &[u8]) -> Result<Vec<Option<String>>, ProtocolError> {
     Ok(data_row_values(body)?.into_iter().map(text).collect())
 }
 
-/// Where the values of a DataRow lie in it, without copying them.
+/// Locates the values of a DataRow without copying them.
 pub fn data_row_values(body: &[u8]) -> Result<Vec<Value>, ProtocolError> {
     let short = |_| ProtocolError::Truncated("DataRow");
     let mut rest = body;
     let count = rest.try_get_u16().map_err(short)?;
-    // A value takes at least 4 bytes, so a wrong count cannot make us allocate more than was sent.
+    // A value takes at least 4 bytes, so the size of the message limits the allocation even if the count is wrong.
     let mut values = Vec::with_capacity(usize::from(count).min(rest.len() / 4));
     for _ in 0..count {
         let length = rest.try_get_i32().map_err(short)?;
@@ -185,7 +186,7 @@ pub fn data_row_values(body: &[u8]) -> Result<Vec<Value>, ProtocolError> {
     Ok(values)
 }
 
-/// A double-quoted SQL identifier.
+/// Quotes an SQL identifier.
 pub fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -213,29 +214,30 @@ pub fn start_replication(slot: &str, publications: &[&str], at: Lsn, options: Pg
     )
 }
 
-/// The command that makes a pgoutput slot which the server drops when this connection ends.
+/// Builds the command that creates a temporary pgoutput slot, which the server drops when the connection ends.
 pub fn create_temporary_slot(slot: &str) -> String {
     format!("CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput NOEXPORT_SNAPSHOT", quote_identifier(slot))
 }
 
-/// The command that makes a pgoutput slot whose consistent point is the snapshot of the transaction in which it runs:
-/// that transaction then sees what committed before that point and nothing else. `version` is the server's.
+/// Builds the command that creates a pgoutput slot and uses its snapshot for the current transaction. That transaction
+/// then sees exactly what was committed before the slot's consistent point. `version` is the server's version.
 pub fn create_slot_with_snapshot(slot: &str, version: u32) -> String {
     let options = if version >= FAILOVER_SLOTS { "(SNAPSHOT 'use', FAILOVER)" } else { "USE_SNAPSHOT" };
     format!("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}", quote_identifier(slot))
 }
 
-/// The same for a slot that the server drops when this connection ends.
+/// Like [`create_slot_with_snapshot`], but the server drops the slot when the connection ends.
 pub fn create_temporary_slot_with_snapshot(slot: &str) -> String {
     format!("CREATE_REPLICATION_SLOT {} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT", quote_identifier(slot))
 }
 
-/// The command that has a slot copied to standbys (17+). Refused while somebody holds the slot.
+/// Builds the command that enables failover for a slot on PostgreSQL 17 or later. It fails while the slot is in use.
 pub fn mark_for_failover(slot: &str) -> String {
     format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", quote_identifier(slot))
 }
 
-/// The time that Postgres writes as microseconds since 2000-01-01. What no clock can show becomes the epoch itself.
+/// Converts a Postgres timestamp, which counts microseconds since 2000-01-01. A value that is out of range becomes the
+/// epoch.
 pub fn system_time(micros: i64) -> SystemTime {
     let epoch = UNIX_EPOCH + POSTGRES_EPOCH;
     let distance = Duration::from_micros(micros.unsigned_abs());

@@ -24,10 +24,10 @@ use crate::units::Lsn;
 /// The size of one buffer. Frames point into a buffer, which is freed with the last of them.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A new chunk is begun when less than this is left of the old one, so that reads never get tiny.
+/// A new buffer is used when less than this much space is left in the current one, so that reads never become tiny.
 const ROOM_BYTES_MIN: usize = 16 * 1024;
 
-/// A server that does not take 39 bytes in this time is gone, or hangs.
+/// The timeout for a status update. A server that does not accept its 39 bytes in this time is unreachable or hung.
 const WRITE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The time limit for ending the stream cleanly. The socket may still be full of rows.
@@ -38,7 +38,7 @@ const FINAL_ERROR_WITHIN: Duration = Duration::from_secs(1);
 
 /// The connection over which a stream runs.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {
-    /// See [`Stream::listen`]. What is read is the same with and without it.
+    /// Implements [`Stream::listen`]. It affects only wake-ups, not the data that is read.
     fn listen(&self, _listening: bool) {}
 
     fn kind(&self) -> SocketKind {
@@ -69,14 +69,14 @@ pub struct Stream<S = Socket> {
     buffer: BytesMut,
     received: Lsn,
     out: BytesMut,
-    /// Whether rows that come wake this thread.
+    /// Whether arriving data wakes this thread.
     listening: bool,
     write_within: Duration,
     finish_within: Duration,
 }
 
 impl<S: Transport> Stream<S> {
-    /// `buffer` holds what was read behind the answer to START_REPLICATION.
+    /// Creates a stream. `buffer` holds the bytes that were read after the response to START_REPLICATION.
     pub fn new(socket: S, buffer: BytesMut) -> Self {
         socket.listen(true);
         let mut stream = Stream {
@@ -122,7 +122,7 @@ impl<S: Transport> Stream<S> {
                 match pin!(socket.read_buf(&mut room)).poll(cx) {
                     Poll::Ready(Ok(0)) => break,
                     Poll::Ready(Ok(count)) => total += count,
-                    // What came before is handed out first; an error comes again.
+                    // The data that was already read is returned first. An error occurs again on the next read.
                     Poll::Ready(Err(_)) | Poll::Pending if total > 0 => break,
                     Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                     Poll::Pending => return Poll::Pending,
@@ -138,20 +138,21 @@ impl<S: Transport> Stream<S> {
         }
     }
 
-    /// The next whole frame of the buffer, without I/O and without copying; None when more has to be read.
+    /// Returns the next complete frame from the buffer without I/O or copying, or None if more data must be read.
     #[expect(clippy::should_implement_trait, reason = "as an Iterator it would end for good at the first None")]
     pub fn next(&mut self) -> Result<Option<Frame>, StreamError> {
         loop {
             let large = self.buffer.len() > CHUNK_BYTES;
             let Some(message) = take_message(&mut self.buffer, MESSAGE_BYTES_MAX)? else { return Ok(None) };
             if large && self.buffer.len() < ROOM_BYTES_MIN {
-                // The rest must not keep the memory of a large frame alive.
+                // The remaining bytes must not keep the memory of a large frame allocated.
                 self.renew(CHUNK_BYTES);
             }
             match self.take(message)? {
                 StreamMessage::Frame(frame) => return Ok(Some(frame)),
                 StreamMessage::Ignored => {}
-                // Not asked for by us: a walsender that has sent everything before a shutdown leaves so.
+                // The client did not request this. A walsender ends the stream in this way when it has sent everything
+                // before a shutdown.
                 StreamMessage::End | StreamMessage::Ready => return Err(StreamError::Ended),
             }
         }
@@ -198,7 +199,7 @@ impl<S: Transport> Stream<S> {
             self.out.clear();
             frontend::terminate(&mut self.out);
             self.write_out().await?;
-            // The server may be quicker and close first.
+            // The server may have closed the connection first.
             let _ = self.socket.shutdown().await;
             Ok(())
         };
@@ -241,7 +242,7 @@ impl<S: Transport> Stream<S> {
             b'N' => {
                 let notice = ServerError::parse(&message.body);
                 if notice.severity == "WARNING" && notice.is_unknown_publication() {
-                    // Up to 17 it is an error. Rows that follow would be left out in silence.
+                    // Up to PostgreSQL 17 this is an error. If the stream continued, rows would be silently omitted.
                     return Err(StreamError::Server(Box::new(notice)));
                 }
                 tracing::debug!(sqlstate = notice.sqlstate, "Postgres says: {}", notice.message);

@@ -26,8 +26,8 @@ impl DeliveredRows {
         for (commit_lsn, (settled, delivered)) in later.transactions {
             let entry = self.transactions.entry(commit_lsn).or_default();
             entry.1.extend(delivered);
-            // `settled` of the later session counts only from its first ticket on if rows before were skipped as
-            // remembered; those are in our own entry, so the larger prefix holds.
+            // The later session may have skipped some rows because they were already delivered. The existing entry
+            // covers those rows, so the larger of the two prefixes is valid.
             entry.0 = entry.0.max(settled);
         }
     }

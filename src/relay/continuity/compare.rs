@@ -12,7 +12,7 @@ use crate::message::router::partition::hash;
 use crate::message::router::{Record, Token, plain_key};
 use crate::units::counted;
 
-/// Fewer keys could be test messages, or match a partitioner by chance.
+/// The minimum number of keys for a conclusion. Fewer keys could be test messages, or match a partitioner by chance.
 const KEYS_MIN: usize = 5;
 const PARTITIONERS: [(Partitioner, &str); 3] =
     [(Partitioner::Murmur2, "murmur2"), (Partitioner::Crc32, "crc32"), (Partitioner::Fnv1a, "fnv1a")];
@@ -50,7 +50,7 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
     let mut findings = Vec::new();
     if !theirs.is_empty() {
         findings.extend(key.and_then(|key| key_encoding(topic, &keys, key, proof(config, sample))));
-        // The partitioner that fits the existing keys says nothing good about keys with other bytes.
+        // A matching partitioner is not reported if the key encoding differs, because the keys can still move.
         let is_relevant =
             |placement: &TopicFinding| follows_key && (findings.is_empty() || placement.severity != Severity::Match);
         let placement = placement(config, topic, sample).filter(is_relevant);
@@ -61,8 +61,8 @@ pub(super) fn findings(config: &Config, sample: &TopicSample, own: &Record) -> V
     findings
 }
 
-/// The severity of a proof that keys differ. No key can move within one partition, and in a topic that walpost has
-/// written to, the keys have moved already.
+/// Returns the severity of a proven difference in keys. Keys cannot move in a topic with one partition, and they have
+/// already moved in a topic that walpost has written to.
 fn proof(config: &Config, sample: &TopicSample) -> Severity {
     let can_move = sample.partitions > 1 && !sample.records.iter().any(|record| is_own(config, record));
     if can_move { Severity::KeysMove } else { Severity::Differs }
@@ -121,7 +121,7 @@ enum KeyForm<'a> {
     Text,
     Binary,
     Json,
-    /// With the text of the schema.
+    /// The key is JSON with an embedded schema. The field holds the text of the schema.
     JsonWithSchema(&'a [u8]),
 }
 

@@ -13,20 +13,20 @@ use crate::message::router::Record;
 use crate::postgres::Connector;
 use crate::store::definition::{self, TopicCheckFailure};
 
-/// After this time from its first record, a relay counts as one that has published, and is never stopped.
+/// The period after the first record during which topics are checked. After it, a check never stops the relay.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The checks of one run. Clones share their state, so that a new session continues them.
+/// Tracks the topic checks of one run. Clones share their state, so that a new session continues the checks.
 #[derive(Clone)]
 pub struct TopicGate(Arc<Mutex<GateState>>);
 
 /// The state that the clones of a [`TopicGate`] share.
 struct GateState {
     config: Arc<Config>,
-    /// Where a refusal is stored, so that a restart does not bypass it.
+    /// The database in which a failed check is stored, so that a restart does not bypass it.
     database: Option<Connector>,
-    /// An earlier run has stored a refusal.
+    /// Whether an earlier run has stored a failed check.
     was_refused: bool,
     admitted: Vec<Arc<str>>,
     first_admitted_at: Option<Instant>,

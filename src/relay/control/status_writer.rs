@@ -12,7 +12,7 @@ pub struct StatusWriter {
     telemetry: Arc<Telemetry>,
     holder: String,
     written: Option<LeaderReport>,
-    /// A write failed for lack of the column, which `walpost setup` may add at any time.
+    /// Whether a write failed because the column is missing. `walpost setup` may add it at any time.
     lacks_column: bool,
 }
 

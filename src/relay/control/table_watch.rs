@@ -1,4 +1,4 @@
-//! Notices, from the catalog and the statistics, what happens to the outbox tables without showing in the stream.
+//! Uses the catalog and the statistics to detect changes to the outbox tables that do not appear in the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::relay::receipts::ReceiptPolicy;
 use crate::store::first_rows;
 use crate::store::receipts::{self, ReceiptAccess};
 
-/// Each poll looks at one table, so that many tables cost no more than one.
+/// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);
 
 /// Watches the tables of one session, in round-robin order.
@@ -25,9 +25,9 @@ pub struct TableWatch {
 struct WatchedTable {
     facts: TableFacts,
     policy: Option<Arc<ReceiptPolicy>>,
-    /// The number of updates at the first poll. None before it.
+    /// The number of updates at the first poll, or None before that poll.
     updates: Option<i64>,
-    /// Partitions that existed before they were attached. None before the first poll.
+    /// The partitions that existed before they were attached, or None before the first poll.
     attached: Option<Vec<u32>>,
     warned_of_updates: bool,
     warned_of_successor: bool,
@@ -66,7 +66,7 @@ impl WatchedTable {
     async fn check_updates(&mut self, client: &Client, config: &Config) -> Result<(), QueryError> {
         let (inserted, updated) = catalog::row_activity(client, self.facts.oid).await?;
         let before = *self.updates.get_or_insert(updated);
-        // Marks are updates too, about one for each row.
+        // Marking rows as published also causes about one update per row.
         let is_updated =
             updated > before && (config.after_publish != AfterPublish::Mark || updated > inserted + inserted / 2);
         if is_updated && !std::mem::replace(&mut self.warned_of_updates, true) {
@@ -95,7 +95,8 @@ impl WatchedTable {
         Ok(())
     }
 
-    /// The relay continues without a dropped table, so a new table of that name would go unnoticed.
+    /// Checks whether a dropped table was recreated. The relay continues without a dropped table, so it would not
+    /// otherwise notice a new table with the same name.
     async fn check_successor(&mut self, client: &Client) -> Result<(), QueryError> {
         let TableFacts { oid, schema, name, .. } = &self.facts;
         let is_replaced =

@@ -40,7 +40,7 @@ pub(super) struct ControlWorker {
     recorded: Lsn,
     table_oid: u32,
     checkpointing: CheckpointMode,
-    /// None if parking is unavailable.
+    /// The table of parked messages, or None if parking is unavailable.
     store: Option<ParkedStore>,
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
@@ -51,7 +51,7 @@ pub(super) struct ControlWorker {
     wanted: Option<Lsn>,
     /// The other requests. They remain queued across reconnects until they have been executed.
     todo: VecDeque<ControlRequest>,
-    /// A change of the table was requested, and its answer may have been lost.
+    /// Whether the response to a change of the parked table may have been lost.
     uncertain: bool,
 }
 
@@ -113,7 +113,7 @@ impl ControlWorker {
             if began.elapsed() > STEADY_AFTER {
                 delays = reconnect_delays();
             } else if kind == ErrorKind::Other {
-                // A statement that fails will fail again.
+                // A failed statement is likely to fail again, so the worker waits before it reconnects.
                 sleep(delays.next().unwrap_or(RECONNECT_DELAY_MAX)).await;
             }
             // Reconnecting at once distinguishes a server that shuts down from one that only ended this session.
@@ -122,7 +122,7 @@ impl ControlWorker {
                     Ok(session) => break session,
                     Err(error) => error,
                 };
-                // Of several hosts, the standbys still answer.
+                // If the connection string lists several hosts, the standbys still respond while the primary is down.
                 let no_primary = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ReadOnly);
                 let stopping = error.kind() == ErrorKind::ShuttingDown || terminated && no_primary;
                 let event = if stopping { ControlEvent::ServerStopping } else { ControlEvent::Disconnected };
@@ -168,7 +168,7 @@ impl ControlWorker {
         }
     }
 
-    /// See [`history::is_streamed_wal`].
+    /// Checks that the session is connected to the server whose WAL is streamed. See [`history::is_streamed_wal`].
     async fn is_same_server(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         let now = within(catalog::identity(session)).await?;
         let record = match self.checkpointing {
@@ -198,8 +198,8 @@ impl ControlWorker {
         }
     }
 
-    /// This must precede any commit. If the relay counts as a synchronous standby, the commit and its confirmation
-    /// would wait for each other.
+    /// Reads the synchronous standbys. This must precede any commit, because if the relay counts as a synchronous
+    /// standby, the commit and its confirmation would wait for each other.
     async fn poll_standbys(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         self.emit(ControlEvent::Synchronous(within(synchronous::standbys(session)).await?));
         Ok(())
@@ -388,7 +388,7 @@ fn publication_changed(recorded: &str, now: &str) -> ControlEvent {
     })
 }
 
-/// What to do in the state `publication_changed`.
+/// The remedy for the state `publication_changed`.
 const PUBLICATION_CHANGED_REMEDY: &str = "run `walpost doctor` to check that the publication includes the table, \
     because rows that were committed while it did not are missing from the stream; then run `walpost recover` to \
     publish them from the table, or `walpost setup --accept-gap` to list the rows that may be missing and continue \

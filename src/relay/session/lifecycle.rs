@@ -41,13 +41,13 @@ pub struct SessionStart<S = Socket> {
     pub epoch: u64,
     pub confirmed: Lsn,
     pub remembered: DeliveredRows,
-    /// Nothing is produced earlier: the slot's previous holder may still have requests in flight.
+    /// The time before which nothing is produced, because the slot's previous holder may still have requests in flight.
     pub quiet_until: Option<tokio::time::Instant>,
     /// The session ends when this position is confirmed.
     pub until: Option<Lsn>,
     /// Transactions that committed at or after this position are not read.
     pub ends_before: Option<Lsn>,
-    /// The slot has nothing to send that committed later: other shards have taken over.
+    /// The position at which other shards take over. The slot sends nothing that committed after it.
     pub closes_at: Option<Lsn>,
     pub tables: KnownTables,
     /// The parked queues, or None if parking is unavailable.
@@ -55,7 +55,7 @@ pub struct SessionStart<S = Socket> {
     /// Whether parked messages are retried before anything is read, because the parking limits were reached.
     pub parked_first: bool,
     pub receipts: ReceiptIssuer,
-    /// None if the slot has been streamed from before this run.
+    /// The checks of existing topics, or None if a relay streamed from the slot before this run.
     pub topic_gate: Option<TopicGate>,
 }
 
@@ -65,11 +65,11 @@ pub enum SessionEnd {
     /// The relay was asked to stop, or has caught up.
     Drained(DrainResult),
     Failed(SessionError),
-    /// The server is shutting down and must not wait for us.
+    /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
     /// The publication no longer matches the checkpoint.
     PublicationChanged(Diagnosis),
-    /// A manual decision is required. Only for a relay that is to end when caught up.
+    /// A manual decision is required. This ends the session only with `--until-caught-up`.
     Stopped(Diagnosis),
     /// The parking limits were reached, and a retry or a discard may now make space.
     RoomAgain,
@@ -86,7 +86,7 @@ pub struct DrainResult {
     pub undelivered: usize,
     /// Whether everything that was read is confirmed to Postgres, so that there will be no duplicates.
     pub confirmed: bool,
-    /// The relay had stopped at a row, which is not among the undelivered ones.
+    /// Whether the relay had stopped at a row. That row is not counted in `undelivered`.
     pub stopped: bool,
 }
 
@@ -113,13 +113,13 @@ pub enum SessionError {
 /// The state that a session leaves to the next one.
 pub struct SessionResult {
     pub confirmed: Lsn,
-    /// The furthest WAL position that the server has reported, read or written for us.
+    /// The furthest WAL position that the server has reported, sent, or written on behalf of the relay.
     pub received: Lsn,
     /// The last position that is known to be committed to the checkpoint.
     pub recorded: Lsn,
-    /// None if no row may be skipped when it comes again, whatever was delivered.
+    /// The delivered rows that the next session may skip, or None if it must not skip any.
     pub remembered: Option<DeliveredRows>,
-    /// The confirmed position moved.
+    /// Whether the confirmed position has advanced.
     pub progressed: bool,
     /// Whether the session ended with [`SessionEnd::RoomAgain`].
     pub makes_room: bool,
@@ -129,7 +129,7 @@ pub struct SessionResult {
     pub reservation: Option<ControlConnection>,
 }
 
-/// Confirms once more and ends the copy, so that the slot is exactly at `confirmed` when the process is gone.
+/// Sends a final confirmation and ends the stream, so that the slot is exactly at `confirmed` after the process exits.
 pub(super) async fn close_gracefully<S: Transport>(
     mut stream: Stream<S>,
     confirmed: Lsn,

@@ -11,14 +11,14 @@ use crate::message::router::Record;
 use crate::relay::publisher::{DeliveredRecord, PublishObserver};
 use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, Traces};
 
-/// Keeps the buffer of deliveries within the CPU cache.
+/// The number of buffered deliveries that triggers a flush. It keeps the buffer within the CPU cache.
 const FLUSH_AT: usize = 512;
 
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
 pub(super) struct StreamMetrics<'a> {
     config: &'a Config,
     pub(super) metrics: &'a Metrics,
-    /// By [`TopicId`].
+    /// The metrics of each topic, indexed by [`TopicId`].
     topics: &'a mut Vec<TopicMetrics>,
     traces: Option<Arc<Traces>>,
     /// Records in flight that continue a trace, with topic and message id.
@@ -34,7 +34,7 @@ impl<'a> StreamMetrics<'a> {
         StreamMetrics { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
     }
 
-    /// Looks a topic's metrics up once.
+    /// Returns the metrics of a topic, which are looked up only on first use.
     pub(super) fn topic(&mut self, topic: TopicId, sink: &KafkaSink) -> &TopicMetrics {
         for id in (0..=topic.0).skip(self.topics.len()) {
             self.topics.push(self.metrics.topic(&sink.topic_name(TopicId(id))));

@@ -19,7 +19,8 @@ use crate::store::parked_queues::StreamPosition;
 
 /// The maximum number of frames that the loop handles in one iteration, so that its other work is not delayed.
 const FRAMES_PER_ITERATION: usize = 512;
-/// The server fails at an unconvertible row in every session, so the rows before it get this long to be delivered.
+/// The time allowed for delivering the rows that precede an unconvertible row. The server fails at that row in every
+/// session.
 const DELIVER_EARLIER_ROWS_WITHIN: Duration = Duration::from_secs(10);
 
 impl<S: Transport> Session<'_, S> {

@@ -22,9 +22,9 @@ pub(super) struct StateReporter {
     pub(super) slot: Option<Box<SlotFacts>>,
     /// Describes a transaction that the server failed to send in earlier sessions, until anything is confirmed.
     pub(super) unreadable: Option<Diagnosis>,
-    /// The record that has waited longest, and the first report that found it so.
+    /// The record that has waited longest, and the time of the first report in which it was the oldest.
     oldest: Option<(Ticket, Instant, SystemTime)>,
-    /// When the retained WAL was last logged, and how much it was.
+    /// The time at which the retained WAL was last logged, and its size at that time.
     retained_wal: Option<(Instant, u64)>,
     /// Whether a non-transactional logical message has been logged.
     pub(super) warned_of_message: bool,
@@ -79,7 +79,7 @@ impl StateReporter {
         }
     }
 
-    /// Postgres retains WAL while nothing is confirmed. Logs how much, and what limits it.
+    /// Logs how much WAL Postgres retains while nothing is confirmed, and the limit that applies to it.
     fn warn_of_retained_wal(&mut self, state: State, now: Instant) {
         let holding = matches!(state, State::Stalled | State::WaitingForTopic | State::Stopped);
         let Some(slot) = self.slot.as_ref().filter(|_| holding) else {

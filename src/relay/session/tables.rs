@@ -52,7 +52,7 @@ impl KnownTables {
         KnownTables { any_name: tables.len() == 1, tables }
     }
 
-    /// The current name of a table. None if it is not one of these.
+    /// Returns the current name of the relation's table, or None if the table is unknown.
     pub fn called(&self, relation: &Relation) -> Option<TableName> {
         self.find(relation).map(|table| table.name.clone())
     }

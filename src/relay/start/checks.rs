@@ -10,14 +10,16 @@ use crate::config::Config;
 use crate::diagnosis::ErrorText as _;
 use crate::postgres::{QueryError, SqlSession};
 
-/// This is well below the time after which the server ends a reservation of the slot.
+/// The time to wait for the slot to be released. It is well below the time after which the server ends a reservation of
+/// the slot.
 const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Checked before the verdict, so that a mistake in the settings is not stored as a change of the publication.
+/// Checks the settings against the table. This precedes the verdict, so that a mistake in the settings is not stored as
+/// a change of the publication.
 pub(super) fn check_settings(inspection: &Inspection, config: &Config) -> Result<(), StartBlocked> {
     let table = match inspection.table() {
-        // An unlogged table may have been logged when the epoch began, which is for the verdict to say.
+        // An unlogged table may have been logged when the epoch began. The verdict handles that case.
         Some(table) if matches!(table.kind, RelationKind::Table | RelationKind::Partitioned) => table,
         _ => inspection.usable_table().map_err(|problem| StartBlocked::Misconfigured(problem.diagnosis))?,
     };

@@ -8,7 +8,7 @@ use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::{ParkedQueues, reroute};
 
 impl SessionStarter {
-    /// Returns None if `walpost.parked_messages` is missing or may not be used.
+    /// Loads the parked queues. Returns None if `walpost.parked_messages` is missing or the role may not use it.
     pub(super) async fn parked_queues(
         &mut self,
         control: &Client,

@@ -41,7 +41,7 @@ pub(super) async fn closes_at(
         }
         (ShardTask::Close, _) => match shard_layout::closes_at(client, slot).await? {
             Some(end) if !close_if_drained(client, slot, end).await? => Some(end),
-            // None: another relay has just closed it.
+            // None means that another relay has just closed the slot.
             _ => return Err(StartBlocked::Closed),
         },
     };

@@ -16,7 +16,7 @@ use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
 use crate::store::{definition, first_rows};
 
 impl SessionStarter {
-    /// `publication` is described as it relates to the first table.
+    /// Logs the warnings about each table. `publication` describes the publication as it relates to the first table.
     pub(super) fn warn_about_tables(&mut self, tables: &[TableFacts], publication: Option<&PublicationFacts>) {
         for dropped in &self.config.additional_tables {
             if dropped.dropped_oid.is_some_and(|oid| self.warned.insert(StartWarning::Columns(oid))) {
@@ -53,8 +53,8 @@ impl SessionStarter {
         }
     }
 
-    /// Also completes a schema of an earlier release, and records what `walpost setup` would have for a slot that SQL
-    /// created.
+    /// Stores the definition of each table. It also upgrades a schema from an earlier release, and records what
+    /// `walpost setup` would have recorded for a slot that was created with SQL.
     pub(super) async fn store_definitions(
         &self,
         client: &Client,
@@ -81,7 +81,7 @@ impl SessionStarter {
         Ok(())
     }
 
-    /// Has the topics checked if no relay has streamed from the slot, or if such a check has stopped the last one.
+    /// Enables the topic checks if no relay has streamed from the slot, or if such a check stopped the previous relay.
     pub(super) async fn prepare_topic_gate(
         &mut self,
         client: &Client,

@@ -5,7 +5,7 @@ use tokio::io::{DuplexStream, duplex};
 
 use super::*;
 
-/// A stream whose other end the test plays. The pipe takes `pipe_bytes` before a writer has to wait.
+/// Returns a stream, and the end on which the test acts as the server. The pipe buffers `pipe_bytes` bytes.
 fn stream(pipe_bytes: usize) -> (Stream<DuplexStream>, DuplexStream) {
     let (ours, theirs) = duplex(pipe_bytes);
     (Stream::new(ours, BytesMut::new()), theirs)
@@ -69,7 +69,7 @@ async fn a_cancelled_wait_loses_no_byte() {
     let bytes: Vec<u8> = (1..=50).flat_map(|n| row(n, b"abc")).collect();
     let mut seen = 0;
     for piece in bytes.chunks(7) {
-        // Polled once with nothing there, then dropped.
+        // The future is polled once while no data is available, and is then dropped.
         tokio::select! {
             biased;
             outcome = stream.readable() => panic!("nothing was sent: {outcome:?}"),
@@ -188,7 +188,7 @@ async fn a_server_that_takes_nothing_is_given_up_after_the_deadline() {
     assert!(matches!(error, StreamError::WriteTimeout(_)), "{error}");
 }
 
-/// An end whose writes fail, as on a socket that the peer has closed, while what it said can still be read.
+/// A transport whose writes fail while buffered data can still be read, like a socket that the peer has closed.
 struct HalfClosedStream(DuplexStream);
 
 impl AsyncRead for HalfClosedStream {
@@ -238,11 +238,11 @@ async fn what_came_while_nobody_listened_is_there_when_somebody_does() {
     let (mut server, _) = listener.accept().await.unwrap();
     let mut stream = Stream::new(Socket::tcp(ours), BytesMut::new());
     for count in 1..=100 {
-        // So that the socket is known to be empty, and an event has to tell of more.
+        // This read finds the socket empty, so the next read depends on a readiness event.
         assert!(tokio::time::timeout(Duration::ZERO, stream.readable()).await.is_err());
         stream.listen(false);
         server.write_all(&row(count, b"a row")).await.unwrap();
-        // As the loop does between two reads: it waits for something else.
+        // The main loop also waits for other events between two reads.
         tokio::task::yield_now().await;
         stream.listen(true);
         let read = tokio::time::timeout(Duration::from_secs(20), stream.readable()).await;

@@ -19,7 +19,8 @@ use crate::relay::publisher::{PoisonRow, PublishObserver as _};
 use crate::relay::session::StreamPublisher;
 use crate::store::parked_queues::{OrderingScope, ParkedState, StreamPosition};
 
-/// Rows may alternate between this many relations at no cost.
+/// The maximum number of cached mappings. Rows can alternate between this many relations without a mapping being
+/// rebuilt.
 const MAPPED_MAX: usize = 65;
 const EARLY_WARNING_EVERY: Duration = Duration::from_secs(60);
 
@@ -65,7 +66,7 @@ impl RowMapper {
         }
         let Some(MappedTable { mapping, mark, .. }) = self.mapped.last() else { return };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
-            // An UPDATE moved it here. It was published when it was inserted.
+            // An UPDATE moved the row to this partition. It was already published when it was inserted.
             if !std::mem::replace(&mut self.warned_of_moves, true) {
                 tracing::warn!(
                     "a row of {}.{} is not published because its {MARK} is set, which identifies a row that an UPDATE \
@@ -102,7 +103,7 @@ impl RowMapper {
         self.mapped.last().is_some_and(|table| Arc::ptr_eq(&table.relation, &row.relation))
     }
 
-    /// The row under its table's current name, which the settings use. None if it already has that name.
+    /// Returns the row with its table's current name, which the settings use, or None if it already has that name.
     fn renamed(&self, row: &Row) -> Option<Row> {
         if self.is_current(row) {
             return None;
