@@ -41,7 +41,7 @@ impl IdleTimer {
 
 /// Returns how much of a past period the test and all of its processes were idle.
 pub fn idle_time(period: Range<SystemTime>) -> Duration {
-    SAMPLE_EVERY * idle_samples().iter().filter(|at| period.contains(at)).count() as u32
+    SAMPLE_EVERY * idle_samples().iter().filter(|at| period.contains(*at)).count() as u32
 }
 
 fn idle_samples() -> MutexGuard<'static, Vec<SystemTime>> {

@@ -281,7 +281,7 @@ impl Walpost {
         for line in self.log().lines().filter(|line| line.contains(r#""state":"stalled""#)) {
             let entry: Value = serde_json::from_str(line).expect("a log line in JSON");
             let at = entry["timestamp"].as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok());
-            let at = SystemTime::from(at.expect("the time of a log line"));
+            let at = SystemTime::UNIX_EPOCH + Duration::from_millis(at.expect("a time").as_millisecond() as u64);
             let idle = idle_time(at - STALLED_AFTER..at);
             assert!(
                 line.contains("no connection error was reported") && idle < STALLED_AFTER / 2,
