@@ -20,16 +20,17 @@ use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
 use crate::kafka::{InvalidKafkaSettings, contact, creation, properties, worker};
 
-/// This is longer than a broker failover.
+/// The timeout of a request to the cluster. It is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new topic may take to get its leaders before it counts as missing.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// A topic's settings are optional, and not every compatible broker reports them.
+/// The timeout for reading the settings of topics. It is short, because the settings are optional and not every
+/// compatible broker reports them.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
 const RETRY_EVERY: Duration = Duration::from_millis(50);
-/// These two values limit the check of the advertised addresses.
+/// The maximum number of brokers whose advertised addresses are checked.
 const BROKERS_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A probe reads the settings of this many topics, under-replicated ones first.
@@ -70,7 +71,7 @@ impl AdminClient {
         }
     }
 
-    /// A client that waits for a token endpoint takes up to half a minute to close.
+    /// Closes the client on another thread, because that takes up to half a minute while it waits for a token endpoint.
     pub fn close_in_background(self) {
         worker::close_in_background(move || drop(self));
     }
@@ -89,7 +90,8 @@ impl AdminClient {
         Ok(ClusterIdentity::of(self.client.inner(), &self.metadata(None).map_err(|error| error.to_string())?))
     }
 
-    /// Fails with the latest connection error, if there is one. That has a remedy only if its cause is known.
+    /// Describes the cluster. Fails with the latest connection error, if there is one. The error has a remedy only if
+    /// its cause is known.
     pub fn overview(config: &Config) -> Result<ClusterOverview, Diagnosis> {
         let (identity, metadata) = contact::cluster(config)?;
         Ok(ClusterOverview {
@@ -220,7 +222,7 @@ impl AdminClient {
         }
     }
 
-    /// Uses a new client, because this one may hang like the producer.
+    /// Checks the health of these topics. The check uses a new client, because this one may hang like the producer.
     pub(super) fn probe(&self, names: &[Arc<str>]) -> ProbeResult {
         let Ok(fresh) = AdminClient::open(&self.config) else { return ProbeResult::default() };
         let metadata = fresh.metadata(None).ok().filter(|metadata| !metadata.brokers().is_empty());
@@ -241,7 +243,8 @@ fn options(timeout: Duration) -> AdminOptions {
     AdminOptions::new().request_timeout(Some(timeout)).operation_timeout(Some(timeout))
 }
 
-/// Clients connect to the advertised addresses, whichever one they started with.
+/// Returns why the broker's advertised address accepts no connection, or `None` if it does. Clients connect to the
+/// advertised addresses, whichever bootstrap address they started with.
 fn why_unreachable(broker: &MetadataBroker) -> Option<String> {
     let host = broker.host();
     let port = u16::try_from(broker.port()).ok()?;

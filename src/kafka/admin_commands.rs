@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 
-/// The key, the headers and the framing also count towards a topic's limit.
+/// The bytes that are added to a suggested size limit, because the key, the headers and the framing also count.
 const HEADROOM: u64 = 16 << 10;
 
 /// Builds commands in which walpost's brokers and principal are already filled in.
@@ -10,7 +10,7 @@ const HEADROOM: u64 = 16 << 10;
 pub struct AdminCommands {
     brokers: String,
     principal: String,
-    /// IAM policies take the place of ACLs.
+    /// Whether the cluster uses AWS IAM, whose policies take the place of ACLs.
     aws_iam: bool,
 }
 

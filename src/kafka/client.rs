@@ -35,7 +35,7 @@ pub trait Produce: Send {
         true
     }
 
-    /// After a fatal error nothing more can be sent.
+    /// Returns the producer's fatal error, if it has one. After such an error, nothing more can be sent.
     fn fatal_error(&self) -> Option<Code>;
 
     /// Whether the credentials have been renewed since it was created.

@@ -19,7 +19,7 @@ use crate::kafka::mailbox::{Inbox, Mailbox};
 use crate::kafka::metadata::ClusterIdentity;
 use crate::kafka::{InvalidKafkaSettings, properties, worker};
 
-/// This is longer than a broker failover.
+/// The timeout of the first metadata request. It is longer than a broker failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for another request, if the first one has ended without a connection error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ fn attempt(
     let advice = LoginAdvice::new(config);
     let context = ReportingContext::new(config, credentials, mailbox.clone(), 0);
     context.quiet.store(is_trial, Relaxed);
-    // A trial is repeated anyway.
+    // A trial of new credentials needs no grace period, because it is repeated if it fails.
     let grace = if is_trial { Duration::ZERO } else { REFUSAL_GRACE };
     let create = |settings: &rdkafka::ClientConfig| settings.create_with_context::<_, ThreadedProducer<_>>(context);
     let producer = credentials.open_with(files, properties::contact(config), create).map_err(not_created)?;

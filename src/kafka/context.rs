@@ -36,7 +36,7 @@ pub struct ReportingContext {
     pub quiet: AtomicBool,
     /// This silences the errors that a purge causes.
     pub purging: AtomicBool,
-    /// Returned records share their names, because the whole window is returned after an outage.
+    /// The names that returned records share. This saves memory, because the whole window is returned after an outage.
     names: Mutex<InternedNames>,
     warnings: Mutex<RepeatFilter>,
     /// The partition and the reported offset of the next record in a batch without offsets. Outside such a batch, the
@@ -158,7 +158,7 @@ impl ClientContext for ReportingContext {
         }
         let code = code_of(&error);
         if code == Code::AllBrokersDown {
-            // Its text would replace the error or the disconnection that has caused it.
+            // The text of this error is dropped, because it would replace the error or disconnection that caused it.
             return self.mailbox.put(|inbox| inbox.all_brokers_down = true);
         }
         // If a token cannot be renewed, librdkafka keeps sending the expired one, and the broker's refusal hides the
@@ -225,7 +225,7 @@ impl ClientContext for QuietContext {
 
     fn error(&self, error: KafkaError, reason: &str) {
         match code_of(&error) {
-            // The first is no error, and the second is less precise than the error before it.
+            // `PartitionEOF` is not an error, and `AllBrokersDown` is less precise than the error before it.
             Code::PartitionEOF | Code::AllBrokersDown => {}
             // No consumer here joins a group.
             Code::GroupAuthorizationFailed | Code::NotCoordinator => {}

@@ -73,7 +73,7 @@ impl Credentials {
         }
         let credentials = Arc::new(Credentials {
             settings: config.kafka.clone(),
-            // Without them, librdkafka reads the files itself and reports what is wrong.
+            // If the files cannot be read here, librdkafka reads them itself and reports what is wrong.
             files: Mutex::new(Arc::new(CredentialFiles::read(&config.kafka).unwrap_or_default())),
             version: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),

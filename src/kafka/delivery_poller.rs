@@ -14,7 +14,7 @@ use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfi
 use crate::kafka::ffi::{NativeClient, OwnedPointer};
 use crate::kafka::worker;
 
-/// This bounds the delay if a wake-up is ever lost.
+/// The longest time that the thread sleeps, which bounds the delay if a wake-up is ever lost.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// With this many records in flight, the thread lets reports accumulate briefly, because each one would otherwise wake
 /// both the thread and the relay's loop.
@@ -52,8 +52,8 @@ impl<C: ProducerContext + 'static> NativeClient for DeliveryPoller<C> {
 }
 
 impl<C: ProducerContext + 'static> Drop for DeliveryPoller<C> {
-    /// Purges and reports all remaining records. The crate reports any rest when the producer is dropped, in steps of
-    /// 100 ms.
+    /// Purges and reports all remaining records. If any are left, the crate reports them when the producer is dropped,
+    /// in steps of 100 ms.
     fn drop(&mut self) {
         self.producer.purge(PurgeConfig::default().queue().inflight());
         self.stop_by.get_or_init(|| Instant::now() + PURGE_TIMEOUT);

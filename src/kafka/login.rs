@@ -55,7 +55,7 @@ impl LoginAdvice {
         Diagnosis::new(format!("{what} ({error})"), remedy)
     }
 
-    /// Whether there are credentials that are not sent.
+    /// Whether credentials are configured that the security protocol does not send.
     pub fn lacks_protocol(&self) -> bool {
         kafka::unused_login(&self.0.properties).is_some()
     }

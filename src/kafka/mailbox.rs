@@ -64,7 +64,7 @@ impl Mailbox {
         }
     }
 
-    /// Adds a successful report, or a failed one if it has no offset (a negative one).
+    /// Adds the report of an acknowledged record. If the offset is negative, the report is added as a failure.
     ///
     /// librdkafka treats "out of sequence" as "already stored" if a later batch of the partition was acknowledged
     /// first. A broker that has just created the partition accepts that later batch, so the record may be missing. A

@@ -113,7 +113,8 @@ impl UnderMinIsr {
         found.min_by_key(|partition| !partition.is_certain())
     }
 
-    /// Since Kafka 3.7 (KAFKA-15583) a broker requires no more replicas than exist.
+    /// Whether the partition certainly rejects records. Since Kafka 3.7 (KAFKA-15583), a broker requires no more
+    /// in-sync replicas than the partition has replicas.
     pub fn is_certain(&self) -> bool {
         self.in_sync < self.wanted.min(self.replicas)
     }

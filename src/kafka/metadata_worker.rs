@@ -14,7 +14,8 @@ use crate::kafka::refusal::{TopicProblem, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, Worker};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// This is small enough that a busy broker creates all of them before the first one counts as missing.
+/// The number of topics that are created together. It is small enough that a busy broker creates all of them before the
+/// first one counts as missing.
 const CREATED_AT_ONCE: usize = 20;
 /// This many missing topics of a batch are requested individually, which reveals the exact reason.
 const EXPLAINED_MAX: usize = 50;

@@ -15,16 +15,19 @@ use crate::kafka::context::QuietContext;
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
 const BATCH_SIZE: usize = 256_000;
-/// This keeps the rows of a transaction together.
+/// The default `linger.ms`, which keeps the rows of a transaction together.
 const LINGER: Duration = Duration::from_millis(1);
 /// The requests in flight on a connection. Five is the maximum with idempotence, and the user may lower it.
 const REQUESTS_MAX: usize = 5;
-/// A pool has many connections, and each request in flight holds a copy of its records.
+/// The requests in flight on a connection of an additional producer. The limit is lower, because a pool has many
+/// connections and each request in flight holds a copy of its records.
 const ADDITIONAL_REQUESTS_MAX: usize = 3;
 
-/// Event Hubs closes the connection on a larger request, without an error code, so the record would be retried forever.
+/// The `message.max.bytes` for Event Hubs, which closes the connection on a larger request without an error code. Such
+/// a record would be retried forever.
 const EVENT_HUBS_BYTES_MAX: &str = "1000000";
-/// The alias `max.in.flight` is never used, because either may take effect if both are set.
+/// The property that limits the requests in flight. Its alias `max.in.flight` is never used, because either may take
+/// effect if both are set.
 const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 
 /// The two configurations of a producer.
@@ -67,7 +70,7 @@ pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
     let mut client = producer(config, ProducerKind::Gapless { batch_size: batch_size(config), is_additional: false });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
-        // It would request a token immediately.
+        // With this mechanism, the client would request a token immediately.
         let protocol = if client.get(PROTOCOL) == Some("sasl_ssl") { "ssl" } else { "plaintext" };
         client.set(PROTOCOL, protocol).remove("sasl.mechanism");
     }
@@ -158,7 +161,7 @@ pub(super) fn requests_in_flight(config: &Config, is_additional: bool) -> usize 
     configured.unwrap_or(if is_additional { ADDITIONAL_REQUESTS_MAX } else { REQUESTS_MAX })
 }
 
-/// The admin client never produces, so its metadata requests may create topics.
+/// Returns the settings of the admin client. It never produces, so its metadata requests may create topics.
 pub(super) fn admin(config: &Config) -> ClientConfig {
     let mut client = common(config, ClientConfig::new());
     // Nothing reads this client's log, so its lines would pile up.

@@ -31,12 +31,13 @@ mod scripted_tests;
 
 pub(crate) use identity::IdentityHeaders;
 
-/// A session requests its tails in the first seconds; afterwards the consumer is not needed.
+/// The idle time after which the consumer is closed. A session requests its tails in its first seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The read-back of a topic ends if the brokers send nothing for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit is twice the window: one partition may hold all of it, and its retries. These minimums keep a small window
-/// from ending the search among the records of other producers.
+/// The minimums of the limits on a read-back. The limits are otherwise twice the window, because one partition may hold
+/// the whole window and its retries. The minimums keep a small window from ending the search among the records of other
+/// producers.
 const RECORDS_MIN: u64 = 10_000;
 const BYTES_MIN: u64 = 64 << 20;
 

@@ -155,7 +155,7 @@ impl TopicProblem {
         }
     }
 
-    /// Whether [`TopicProblem::fix`] works without a change of settings or records.
+    /// Whether a retry succeeds after [`TopicProblem::fix`] is applied, without a change of settings or records.
     pub fn retry_suffices(&self) -> bool {
         !matches!(self.obstacle, Some(CreationObstacle::NameCollision(_))) && !is_unsupported(self.code)
     }

@@ -30,7 +30,7 @@ pub struct SampleSize {
 }
 
 impl SampleSize {
-    /// This is enough to recognize how another producer writes keys and chooses partitions.
+    /// A sample that is large enough to recognize how another producer writes keys and chooses partitions.
     pub const SMALL: SampleSize = SampleSize {
         partitions: 32,
         records_per_partition: 20,

@@ -16,7 +16,7 @@ use crate::message::router::{Header, Record};
 /// The topic handles of one producer. They must be dropped before the client. Queued records keep their topics alive.
 pub struct TopicHandles {
     client: *mut RDKafka,
-    /// Most records have the same topic as the previous one.
+    /// The most recently used handle, because most records have the same topic as the previous one.
     last: Option<(Arc<str>, *mut native::rd_kafka_topic_t)>,
     by_name: HashMap<Arc<str>, OwnedPointer<native::rd_kafka_topic_t>>,
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, KafkaResult};
 
-/// A session requests all its topics at once. The limit keeps the first responses from waiting for the last.
+/// The maximum number of requests in a batch. A session requests all its topics at once, and the limit keeps the first
+/// responses from waiting for the last.
 const BATCH_MAX: usize = 1_000;
 
 /// A handle that sends requests to a worker thread. Dropping it stops the thread.
@@ -68,7 +69,8 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> KafkaResult<Jo
     spawned.map_err(|error| KafkaError::ClientCreation(format!("could not start a thread: {error}")))
 }
 
-/// Dropping a client takes up to half a second. If no thread can be started, the caller waits for it.
+/// Runs `close` on a new thread, because dropping a client takes up to half a second. If no thread can be started, the
+/// caller waits for the client to close.
 pub fn close_in_background(close: impl FnOnce() + Send + 'static) {
     if let Err(error) = spawn("kafka-drop", close) {
         tracing::warn!(%error, "could not close a Kafka client in the background: the process is out of threads");

@@ -15,7 +15,7 @@ pub mod encode;
 #[cfg(test)]
 mod tests;
 
-/// From the Unix epoch to PostgreSQL's, 2000-01-01.
+/// The time from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const POSTGRES_EPOCH: Duration = Duration::from_secs(946_684_800);
 
 /// One message of `pgoutput`.
@@ -182,8 +182,8 @@ pub(super) fn parse_in(data: &Bytes, in_block: bool) -> Result<(Option<u32>, Mes
         }
         b'A' => {
             let message = Message::StreamAbort { xid: reader.u32("transaction id")?, subxid: reader.u32("subxid")? };
-            // The parallel form also tells LSN and time of the abort. Which form a server sends that should send
-            // none is not known.
+            // With parallel streaming, the message also has the LSN and the time of the abort. Both forms are accepted,
+            // because it is not known which one a server uses when it sends this message unexpectedly.
             if reader.left() == 16 {
                 reader.take("abort LSN and timestamp", 16)?;
             }
@@ -228,7 +228,7 @@ fn name_of(tag: u8) -> Result<&'static str, PgoutputError> {
 struct Reader<'a> {
     message: &'static str,
     bytes: &'a [u8],
-    /// Never beyond the end of `bytes`.
+    /// The offset of the next byte, which is never beyond the end of `bytes`.
     at: usize,
 }
 
@@ -299,7 +299,7 @@ impl<'a> Reader<'a> {
         Ok(String::from_utf8_lossy(text).into_owned())
     }
 
-    /// The server writes nothing for `pg_catalog`.
+    /// Reads a schema name. The server sends an empty string for `pg_catalog`.
     fn schema(&mut self, field: &'static str) -> Result<String, PgoutputError> {
         let schema = self.string(field)?;
         Ok(if schema.is_empty() { "pg_catalog".to_owned() } else { schema })

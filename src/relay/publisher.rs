@@ -44,7 +44,7 @@ pub(super) enum RowSource {
     Stream {
         epoch: u64,
     },
-    /// A table knows no commit order, so its records carry their origin instead of a token.
+    /// The rows are read from the table, which has no commit order. Their records carry an origin instead of a token.
     Table(PublishingCommand),
 }
 
@@ -341,7 +341,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)))
     }
 
-    /// The ticket stays in flight until the caller settles it.
+    /// Takes back an unsent record. Its ticket stays in flight until the caller settles it.
     fn take_back(&mut self, ticket: Ticket) -> Option<Record> {
         let Some((_, record)) = self.pending.take_if(|(pending, _)| *pending == ticket) else {
             return self.sink.take(ticket);

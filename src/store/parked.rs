@@ -92,7 +92,8 @@ pub struct RetryOutcome {
 pub struct ParkedIds(HashMap<String, Vec<Option<Vec<u8>>>>);
 
 impl ParkedIds {
-    /// An id that is shorter than a UUID may have been reused, for example after `TRUNCATE ... RESTART IDENTITY`.
+    /// The length from which a message id is assumed to be unique. An id that is shorter than a UUID may have been
+    /// reused, for example after `TRUNCATE ... RESTART IDENTITY`.
     const UNIQUE_ID_BYTES: usize = 32;
 
     /// Returns whether the row with this message id is parked. If the id is short, one of the row's `contents` must

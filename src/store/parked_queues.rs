@@ -133,10 +133,11 @@ impl ParkedMessage {
     }
 }
 
-/// The hash is the first field of the JSON, so that a large row need not be parsed to find that it has none.
+/// The start of the JSON that stores a partition hash. The hash is the first field, so that a large row need not be
+/// parsed to find that it has none.
 const PARTITION_HASH: &str = r#"{"partition_hash":"#;
 
-/// The timestamp is the second field, if it is present.
+/// The name of the JSON field for the timestamp, which is the second field if it is present.
 const TIMESTAMP: &str = r#""timestamp":"#;
 
 /// Returns the timestamp that [`ParkedMessage::with_placement`] has stored in `row`.

@@ -23,7 +23,7 @@ const WHAT: &str = "walpost.receipts";
 pub const BATCH_ROWS: usize = 5_000;
 /// Receipts beyond this number are dropped while the queue cannot be written. They take about 20 MB.
 const QUEUED_MAX: usize = 250_000;
-/// A lock on the table must not delay the checkpoint for long.
+/// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '1s'";
 
 /// What the session's role can do with `walpost.receipts`.

@@ -15,7 +15,7 @@ use crate::sql::fill;
 /// The number of days after today for which partitions exist. It allows the relay to be down for a week.
 const DAYS_AHEAD: i32 = 7;
 
-/// The timeout is short, because writers queue behind a lock request.
+/// Sets a short lock timeout, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '2s'";
 
 /// The result of [`drop_published`].

@@ -15,7 +15,8 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::worker;
 use crate::token::{Audience, RENEWAL_MIN, Token, TokenSource};
 
-/// librdkafka requires an expiry, but keeps using a token after it.
+/// The lifetime that is assumed for a token without an expiry. librdkafka requires an expiry, although it keeps using a
+/// token that has expired.
 const ASSUMED_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// The latest OAUTHBEARER token, and the clients that receive each renewal.
@@ -131,7 +132,7 @@ impl BearerTokens {
                 client,
                 text(token.value.expose()).as_ptr(),
                 i64::try_from(millis).unwrap_or_default(),
-                // It is not sent: the broker takes the principal from the token.
+                // This principal name is not sent, because the broker takes the principal from the token.
                 c"walpost".as_ptr(),
                 extensions.as_mut_ptr(),
                 extensions.len(),

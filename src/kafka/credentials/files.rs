@@ -63,8 +63,8 @@ impl CredentialFiles {
         secrets.map(|(name, _)| name.as_str()).chain(tls.map(|(name, _)| name.as_str())).collect()
     }
 
-    /// A file that cannot be decoded here keeps its path, so that librdkafka either decodes it or names the right
-    /// property.
+    /// Puts the contents of the files into `settings`. A file that cannot be decoded here keeps its path, so that
+    /// librdkafka either decodes it or names the right property in its error.
     pub fn apply(&self, settings: &mut ClientConfig) {
         for (name, secret) in &self.secrets {
             settings.set(name, secret.expose());

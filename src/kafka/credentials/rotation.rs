@@ -14,7 +14,8 @@ use crate::config::Config;
 use crate::kafka::{contact, worker};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The brokers may learn a new password, or trust a new CA, after the files have changed.
+/// The interval at which rejected files are tried again. The brokers may learn a new password, or trust a new CA, only
+/// after the files have changed.
 const RETRY_EVERY: Duration = Duration::from_secs(3);
 
 /// The inode, the length and the change time of each file. Symbolic links are followed, as Kubernetes requires.

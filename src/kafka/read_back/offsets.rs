@@ -15,7 +15,7 @@ use crate::kafka::metadata::topics_by_name;
 use crate::kafka::reader::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
-/// librdkafka searches the whole list for each partition.
+/// The maximum number of partitions in one offset request, because librdkafka searches the whole list for each of them.
 const PARTITIONS_PER_REQUEST: usize = 500;
 
 /// The offset range of each requested partition of a topic that exists.

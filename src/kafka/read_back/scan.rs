@@ -16,7 +16,7 @@ use crate::kafka::refusal::{TopicProblem, is_missing};
 
 /// Each record counts for at least this many bytes, which is librdkafka's overhead.
 const RECORD_BYTES: u64 = 256;
-/// These two values limit one assignment of the consumer.
+/// The maximum numbers of offsets and of partitions in one assignment of the consumer.
 const OFFSETS_AT_ONCE: i64 = 32_768;
 const PARTITIONS_AT_ONCE: usize = 1_000;
 /// A partition with a chunk this long goes first. If there is too much to read, some tails are then complete; an
@@ -26,7 +26,7 @@ const CANCELLATION_CHECK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_EVERY: Duration = Duration::from_millis(50);
 /// If the brokers send nothing for this long, the unfinished topics of a batch are retried individually.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The reason of a failed connection arrives separately, and slightly later.
+/// How long to wait for the reason of a failed connection, which arrives separately and slightly later.
 const CONNECTION_ERROR_TIMEOUT: Duration = Duration::from_millis(300);
 const DENIED: Code = Code::TopicAuthorizationFailed;
 
@@ -192,7 +192,8 @@ impl TailScan<'_> {
                         self.note_progress();
                         self.finish_chunk(key);
                     }
-                    // An unreachable broker returns or time runs out, and the group coordinator is not needed.
+                    // Other errors are ignored. An unreachable broker either recovers or causes a timeout, and the
+                    // group coordinator is not needed.
                     _ if code != DENIED && !is_missing(code) => {}
                     (_, Some((index, _))) => self.abandon_topic(index, code),
                     (_, None) if self.requests.len() == 1 => self.abandon_topic(0, code),
@@ -244,7 +245,7 @@ impl TailScan<'_> {
         (alone || !tails.iter().any(starved)).then_some(Ok(tails))
     }
 
-    /// The error of a request often says only that it timed out.
+    /// Waits briefly for a connection error, because the error of a request often says only that it timed out.
     fn connection_error(&self) -> Option<String> {
         let until = Instant::now() + CONNECTION_ERROR_TIMEOUT;
         while self.consumer.context().last_error().is_none() && Instant::now() < until {

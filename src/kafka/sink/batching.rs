@@ -20,7 +20,8 @@ const BEHIND: Duration = Duration::from_secs(2);
 /// A round ends after this time, or when this share of the window has been read.
 const ROUND_TIME: Duration = Duration::from_secs(1);
 const ROUND_SHARE: f64 = 0.75;
-/// This is longer than a pause between reads, so the backlog is over or reading has stopped.
+/// The backlog ends if nothing is in flight and no row has arrived for this long. The time is longer than a normal
+/// pause between reads.
 const QUIET: Duration = Duration::from_millis(50);
 /// A topic is released early with this many bytes for each partition, or with this part of `window.bytes`.
 const FULL_BATCH: usize = 16 * 1024;

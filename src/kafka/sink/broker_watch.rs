@@ -31,7 +31,7 @@ pub struct BrokerWatch {
     pub cluster: Option<Result<ClusterIdentity, String>>,
     /// The latest connection error.
     pub error: Option<Diagnosis>,
-    /// Errors of several brokers alternate, and each change would be logged.
+    /// Suppresses repeated errors. The errors of several brokers alternate, and each change would otherwise be logged.
     recent_errors: RepeatFilter,
     /// A connection that a broker closed before it had answered, or while records were in flight.
     disconnect: Option<String>,

@@ -17,9 +17,11 @@ use crate::kafka::refusal::{Refusal, TOO_LARGE, TopicProblem, classify};
 use crate::kafka::{Delivery, Ticket};
 use crate::units::counted;
 
-/// Purges are repeated, because a batch that fails while others are in flight returns to the queue afterwards.
+/// The interval between purges during a drain. Purges are repeated, because a batch that fails while others are in
+/// flight returns to the queue afterwards.
 const PURGE_EVERY: Duration = Duration::from_millis(20);
-/// This is longer than librdkafka's socket timeout, so that requests to a live broker are never cut off.
+/// The time limit of a drain. It is longer than librdkafka's socket timeout, so that requests to a live broker are
+/// never cut off.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
 /// How long the sink waits for the records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,7 +96,8 @@ impl KafkaSink {
         self.mode = SinkMode::Draining { text, since: now, purge_at: purge.then_some(now) };
     }
 
-    /// librdkafka cannot change the password or the certificate of a running producer.
+    /// Starts replacing a producer whose credentials have been renewed, because librdkafka cannot change the password
+    /// or the certificate of a running producer.
     pub(super) fn replace_outdated_producer(&mut self, now: Instant) {
         if matches!(self.mode, SinkMode::Producing { .. }) && self.producers.are_outdated() {
             self.drain("credentials", "its credentials have been renewed".to_owned(), false, now);
@@ -138,7 +141,8 @@ impl KafkaSink {
         let mut failed = std::mem::take(&mut self.pending.failed);
         failed.sort_by_key(|report| report.ticket);
         if let Some(report) = failed.iter().find(|it| it.without_offset && self.pending.was_overtaken(it.ticket)) {
-            // A retry would make this record the newest of its key. Publishing all of them again restores the order.
+            // A retry would make this record the newest of its key. Republishing it together with the later records
+            // restores the order.
             self.mode = SinkMode::Broken(format!(
                 "later records of its partition were stored, and a record for the topic {:?} was not",
                 report.record.topic

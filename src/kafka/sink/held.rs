@@ -15,10 +15,11 @@ use crate::message::router::Record;
 
 /// A queue that no event has woken is retried at this interval.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
-/// A larger record keeps little other memory alive, and copying it would cost more than that saves.
+/// The size of the largest record that [`detached`] copies. A larger record keeps little other memory alive, and
+/// copying it would cost more than that saves.
 const DETACHED_BYTES_MAX: usize = 128 * 1024;
 
-/// The variants are in the order in which the sink serves them.
+/// The queue in which a held record waits. The variants are in the order in which the sink serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Queue {
     /// The record has failed, or the producer cannot accept it. All later records wait.

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 use super::burst::Burst;
 use crate::kafka::TopicId;
 
-/// This is well before a broker forgets an idle producer (`producer.id.expiration.ms`, a day by default).
+/// The idle time after which a producer must open a partition again. It is much shorter than the time after which a
+/// broker forgets an idle producer (`producer.id.expiration.ms`, a day by default).
 const REOPEN_AFTER: Duration = Duration::from_secs(600);
 
 /// The state of all partitions, indexed by topic and by partition number.

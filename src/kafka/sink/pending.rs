@@ -25,7 +25,7 @@ pub struct PendingRecords {
     pub failed: Vec<Box<FailedReport>>,
     /// The poison records on which the relay has not decided yet.
     pub undecided: BTreeSet<usize>,
-    /// The records that were found in their topics. The next turn reports them.
+    /// The records that were found in their topics. The next iteration reports them.
     pub duplicates: Vec<Ticket>,
 }
 

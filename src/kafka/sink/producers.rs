@@ -23,7 +23,7 @@ use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{self, ProducerKind};
 use crate::message::router::Record;
 
-/// Batching resumes after this many deliveries.
+/// The number of deliveries after which isolation ends and batching resumes.
 const ISOLATED_DELIVERIES: usize = 1_000;
 
 /// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
@@ -135,7 +135,7 @@ impl Producers {
         self.pool.active_count()
     }
 
-    /// Nothing is in flight any more. A partition whose first record was rejected must not wait for it any longer.
+    /// Resets the pool after a drain, so that a partition whose first record was rejected no longer waits for it.
     pub fn on_drained(&mut self) {
         self.pool.reset();
     }
@@ -206,7 +206,7 @@ impl Producers {
         self.pool.on_delivery((record.topic, record.partition), report, now)
     }
 
-    /// The change takes full effect with the next restart.
+    /// Turns isolation on or off. The change takes full effect with the next restart.
     pub fn set_isolation(&mut self, isolate: bool) {
         self.isolated_left = if isolate { ISOLATED_DELIVERIES } else { 0 };
     }
@@ -218,7 +218,8 @@ impl Producers {
         last
     }
 
-    /// An isolating producer stays usable, so that many poison records do not cost a restart each.
+    /// Whether the producer stays usable after a poison record. An isolating producer does, so that many poison records
+    /// do not cost a restart each.
     pub fn survives_poison(&self) -> bool {
         self.kind == Some(ProducerKind::Isolating) && self.isolated_left > 0 && self.fatal_error().is_none()
     }

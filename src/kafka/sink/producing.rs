@@ -85,7 +85,8 @@ impl KafkaSink {
             && not_before.is_none_or(|at| now >= at)
     }
 
-    /// No earlier record may be in the main queue for the same topic, or in the topic's queue.
+    /// Tries to produce a record. The caller must ensure that no earlier record of the same topic is in the main queue
+    /// or in the topic's queue.
     fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,

@@ -186,7 +186,7 @@ impl Topics {
         self.on_response(id, Err(problem), false, now);
     }
 
-    /// The topic's limit may have been lowered, so it is read again.
+    /// Notes that a broker has rejected a batch. The topic's size limit may have been lowered, so it is read again.
     pub fn on_batch_rejected(&mut self, id: TopicId, too_large: bool) {
         let limit_unknown = self.list[id.0 as usize].info().is_some_and(|info| info.max_message_bytes.is_none());
         if too_large && limit_unknown && self.batch_size > FALLBACK_BATCH_SIZE {

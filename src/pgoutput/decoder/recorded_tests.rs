@@ -1,6 +1,7 @@
-//! What real servers sent: `tests/fixtures/pgoutput/pgNN.txt`, recorded with `record.sql` there. All of them must come
-//! out as `expected.txt`, save for the empty transactions of 14. With `WALPOST_BLESS_FIXTURES` set, `expected.txt` is
-//! written again from what 17 sent; read the difference before you commit it.
+//! Tests the decoder with messages from real servers. The files `tests/fixtures/pgoutput/pgNN.txt` were recorded with
+//! `record.sql` in the same directory. Each must decode to `expected.txt`, except for the empty transactions of
+//! PostgreSQL 14. If `WALPOST_BLESS_FIXTURES` is set, `expected.txt` is rewritten from the messages of PostgreSQL 17.
+//! Review the difference before you commit it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,7 +20,7 @@ pub const SERVERS: [(u32, &str); 6] = [
 
 const EXPECTED: &str = include_str!("../../../tests/fixtures/pgoutput/expected.txt");
 
-/// Up to 14 a transaction that touched no published table is sent as Begin and Commit.
+/// The last major version that sends Begin and Commit for a transaction that touched no published table.
 const WITH_EMPTY_TRANSACTIONS: u32 = 14;
 
 /// The recorded messages of one server by scenario.
@@ -76,7 +77,7 @@ fn told(messages: &[Vec<u8>]) -> String {
                 Message::Relation(relation) => {
                     write!(text, "relation {}.{}", relation.schema, relation.name).unwrap();
                     for column in relation.columns {
-                        // From 16384 on, types are numbered as they are made.
+                        // OIDs from 16384 on belong to user-defined types, and differ between runs.
                         let type_oid = if column.type_oid < 16384 { column.type_oid } else { 0 };
                         write!(text, " {}{}:{type_oid}", if column.key { "*" } else { "" }, column.name).unwrap();
                     }

@@ -157,7 +157,7 @@ fn an_invalid_value_is_reported_with_its_column_name() {
     assert_eq!(toast, DecodeError::UnchangedToast { table: table.clone(), column: column.clone() });
     let binary = feed(&mut inside(), encode::insert(5, &["1".into(), Cell::Binary(vec![0])])).unwrap_err();
     assert_eq!(binary, DecodeError::BinaryValue { table, column });
-    // Where the relation or the column is not known, by number.
+    // The error gives the number if the relation or the column is unknown.
     let unknown = feed(&mut inside(), encode::insert(6, &[Cell::UnchangedToast])).unwrap_err();
     assert!(matches!(unknown, DecodeError::Message(PgoutputError::UnchangedToast { relation_oid: 6, column: 1 })));
 }

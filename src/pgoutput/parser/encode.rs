@@ -86,7 +86,7 @@ pub fn insert(relation_oid: u32, row: &[Cell]) -> Vec<u8> {
     Writer::new(b'I').put(relation_oid.to_be_bytes()).put(b"N").row(row).0
 }
 
-/// `old`: `K` or `O` and its row.
+/// Encodes an Update message. `old` is the tag `K` or `O` with the old row.
 pub fn update(relation_oid: u32, old: Option<(u8, &[Cell])>, new: &[Cell]) -> Vec<u8> {
     let mut writer = Writer::new(b'U').put(relation_oid.to_be_bytes());
     if let Some((kind, old)) = old {

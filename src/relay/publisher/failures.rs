@@ -62,7 +62,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.observer.failed(reason);
         match (self.policy(), self.source) {
             (OnPoison::Park, _) => {
-                // A row that is not a valid message still holds its key.
+                // A row that is not a valid message still blocks later rows with its key.
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
                 let queue = (self.router.topic(&message, row).ok(), self.router.key(&message, row));
                 let state = ParkedState::because(reason, &poison.sentence);
@@ -110,7 +110,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    /// The broker has proved that a record can never be stored as it is.
+    /// Applies `on_poison` to a record that the broker will never store as it is.
     pub(super) fn on_refused(&mut self, ticket: Ticket, reason: &'static str, error: &str, record: Record) {
         self.observer.failed(reason);
         if self.on_retry_refused(ticket, reason, error) {

@@ -50,7 +50,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let message_id = self.router.message_id(&record).map(|id| String::from_utf8_lossy(&id).into_owned());
         let Record { topic, key, value, headers, partition_hash, timestamp } = record;
         let by_key = self.router.partition_hash(key.as_ref(), message_id.as_deref().unwrap_or_default().as_bytes());
-        // Without an id, the table makes one up, which would give a message without a key another hash.
+        // A message without an id gets a generated one when it is parked, which changes its hash if it has no key.
         let follows_key =
             partition_hash == by_key && (message_id.is_some() || key.as_ref().is_some_and(|key| !key.is_empty()));
         let mut message =
@@ -192,7 +192,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.parking.next_batch(|ticket, message| {
             let must_wait = match message.scope().filter(|_| message.state != ParkedState::Waiting) {
                 None => false,
-                // The topics and keys of its rows are unknown.
+                // The row's topic and key are unknown, so it waits for all earlier records.
                 Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),
                 Some(OrderingScope { topic, key }) => {
                     let hash = stored_partition_hash(message.row.as_deref());

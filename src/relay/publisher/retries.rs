@@ -61,7 +61,7 @@ impl ParkedRetries {
         self.allowance -= 1;
     }
 
-    /// True if the record was a parked one.
+    /// Notes a delivery, and returns whether the record was a parked one.
     pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
         let Some((id, _)) = self.in_flight.remove(&ticket) else { return false };
         self.outcome.done.push(id);
@@ -92,7 +92,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Advances the round. Returns what the control connection must do for it.
     pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<ControlRequest> {
         if self.stopped.is_some() {
-            // The sink would hold them behind the row that stopped the relay, indefinitely.
+            // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
         }
         let retries = &mut self.retries;
@@ -190,7 +190,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    /// None if the settings skip the row, and it was parked only because its whole table was.
+    /// Builds the record of a parked message. Returns `None` if the settings skip the row, and it was parked only
+    /// because its whole table was blocked.
     fn record_of(&mut self, parked: ResolvedMessage, tables: &KnownTables) -> Result<Option<Record>, Poison> {
         if let Some(why) = parked.missing {
             return Err(Poison::new(PoisonReason::ValueGone, why));
@@ -246,7 +247,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         Ok(Some(record))
     }
 
-    /// True if the refused record was a parked one. The rest of its queue then stays in the table.
+    /// Notes a rejection, and returns whether the record was a parked one. The rest of its queue then stays in the
+    /// table.
     pub(super) fn on_retry_refused(&mut self, ticket: Ticket, reason: &str, error: &str) -> bool {
         let Some((id, queue)) = self.retries.in_flight.remove(&ticket) else { return false };
         self.abandon(ticket);
@@ -257,8 +259,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
         true
     }
 
-    /// A streamed record of `scope` is about to be parked. Its queue must wait for it, and so must whole tables with a
-    /// row in that scope.
+    /// Withdraws the unsent retries that must wait because a streamed record of `scope` is about to be parked. These
+    /// are the retries of that scope's queue, and of each whole-table queue with a row in that scope.
     pub(super) fn withdraw_retries_to(&mut self, scope: &OrderingScope) {
         let records = self.unsent().filter(|(_, record)| scope.contains(record));
         let queues = records.filter_map(|(ticket, _)| self.retries.in_flight.get(&ticket)?.1.clone());
@@ -280,7 +282,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    /// The round's outcome is committed.
+    /// Ends the round after its outcome has been committed.
     pub fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
         self.retries.phase = RetryPhase::Idle;
         self.retries.allowance = i64::try_from(removed.messages / 2).unwrap_or(i64::MAX);

@@ -13,7 +13,8 @@ use crate::postgres::{QueryError, query};
 use crate::sql::fill;
 use crate::store::parked_queues::reference::{self, ValueReference};
 
-/// This is below the control connection's statement timeout, so that a slow value fails only its own message.
+/// The timeout for reading one value. It is below the control connection's statement timeout, so that a slow value
+/// fails only its own message.
 const READ_WITHIN: Duration = Duration::from_secs(8);
 
 /// Truncates `messages` before the second one with a value in the outbox, so that at most one such value is in memory.
