@@ -99,9 +99,9 @@ const OWN_SLOT: &str =
 /// The remedy if there is no checkpoint.
 const ACCEPT: &str =
     "if consumers are missing rows, republish them from the table; `walpost setup --accept-gap` then continues";
-const RECOVERING: &str = "if no `walpost recover` (or `walpost backfill`) is running, run it again: it starts over, \
-                          and duplicates the rows that it has already published; `walpost setup --accept-gap` \
-                          abandons the recovery";
+const RECOVERING: &str = "if no `walpost recover`, `walpost backfill` or `walpost hand-back` is running, run the \
+                          interrupted command again: a recovery starts over, and duplicates the rows that it has \
+                          already published; `walpost setup --accept-gap` abandons the recovery";
 
 /// Applies the rules in the module's documentation.
 pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {

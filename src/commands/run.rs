@@ -96,8 +96,11 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     let cleanup = CleanupThreads::start(&config, &status, &shutdown)?;
     let until_caught_up = options.until_caught_up;
     systemd::start(status.clone(), shutdown.clone())?;
-    let outcome = fleet::run(&config, options, telemetry, &status, shutdown).await;
+    let outcome = fleet::run(&config, options, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {
+        if shutdown.is_asked() {
+            tracing::warn!("a signal stopped walpost, so it may not have caught up; run the command again");
+        }
         cleanup.finish().await;
     }
     systemd::stopping();

@@ -23,7 +23,7 @@ use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, Ticket, TopicId, WaitReason};
 use crate::message::router::Record;
-use crate::units::{Lsn, human_estimate};
+use crate::units::{Lsn, human_seconds};
 
 mod batching;
 mod broker_watch;
@@ -251,7 +251,7 @@ impl KafkaSink {
             && self.brokers.on_throttle(delay, now)
         {
             let throttle_ms = delay.as_millis() as u64;
-            let delay = human_estimate(delay.as_secs_f64());
+            let delay = human_seconds(delay.as_secs_f64());
             tracing::warn!(
                 throttle_ms,
                 "Kafka is throttling walpost by {delay}, because it exceeds a quota of the cluster"

@@ -54,7 +54,8 @@ fn producers(status: &Status) -> Option<String> {
     if let Some(recent) = &status.recent
         && let Some((median, p99)) = recent.acknowledgement_p50_seconds.zip(recent.acknowledgement_p99_seconds)
     {
-        text += &format!("; Kafka acknowledges in {} (p99 {})", latency_bound(median), latency_bound(p99));
+        let (median, p99) = (latency_bound(median), latency_bound(p99));
+        text += &format!("; acknowledgement time in the last minute: median {median}, p99 {p99}");
     }
     if status.producers.throttled == Some(true) {
         text += "; throttled by a quota";

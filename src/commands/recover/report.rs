@@ -65,7 +65,9 @@ impl Recovery<'_> {
     pub(super) fn print_preview(&self, plan: &RecoveryPlan, tally: &RowCounts, out: &mut dyn Write) -> CommandResult {
         writeln!(out, "{}", plan.reason)?;
         self.print_rows(plan, tally, out)?;
-        writeln!(out, "  {}", plan.first.select)?;
+        for rows in plan.tables() {
+            writeln!(out, "  {}", rows.select)?;
+        }
         if let Some(first) = &tally.first_unsendable {
             let effect = match self.config.on_poison {
                 OnPoison::Park => {
@@ -118,9 +120,11 @@ impl Recovery<'_> {
             RowsAtRisk::All if self.args.backfill => "not marked as published",
             RowsAtRisk::All => "all of them",
         };
-        let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref());
+        let tables = Vec::from_iter(plan.tables().map(|rows| rows.table.sql()));
+        // The ids of different tables do not form a range.
+        let ids = tally.first_id.as_ref().zip(tally.last_id.as_ref()).filter(|_| tables.len() == 1);
         let ids = ids.map_or(String::new(), |(first, last)| format!(", from id {first} to {last}"));
-        writeln!(out, "rows of {}, {which}: {}{ids}", plan.first.table.sql(), tally.rows)?;
+        writeln!(out, "rows of {}, {which}: {}{ids}", tables.join(" and "), tally.rows)?;
         let topics = topics(tally);
         for (topic, count) in topics.iter().take(TOPICS_SHOWN) {
             writeln!(out, "  {topic}: {count}")?;

@@ -126,8 +126,9 @@ impl Setup<'_> {
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {
                     Ok(()) => writeln!(
                         out,
-                        "note: a role that calls walpost.emit() requires a grant: GRANT EXECUTE ON FUNCTION \
-                         pg_logical_emit_message(boolean, text, text{flush}) TO your_application"
+                        "note: a role that calls walpost.emit() needs USAGE on the schema walpost, and requires a \
+                         grant: GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text{flush}) TO \
+                         your_application"
                     )?,
                     Err(_) => writeln!(
                         out,

@@ -21,7 +21,10 @@ impl<S: Transport> Session<'_, S> {
         if injected_bug!(ReadsPastAFallback) && matches!(cause, FallbackCause::Decode(_)) {
             return;
         }
-        tracing::info!("walpost reconnects without streaming until a large transaction has ended: {cause}");
+        tracing::info!(
+            "walpost reconnects without streaming of uncommitted transactions (pgoutput protocol 1), and keeps \
+             publishing that way until a large transaction has ended: {cause}"
+        );
         self.telemetry.metrics.streamed("fallback");
         let until = self.stream.received().max(self.gate.read_to);
         self.gate.switching = Some((ProtocolSwitch::FallBack { until, cause }, now + DELIVER_WITHIN));
@@ -33,7 +36,10 @@ impl<S: Transport> Session<'_, S> {
         let delay = self.publisher.tracker().oldest_commit_time().and_then(|at| self.server.clock.age(at, now));
         let is_caught_up = delay.is_none_or(|delay| delay < CAUGHT_UP_WITHIN) && self.may_read();
         if is_caught_up && self.gate.next_row.is_none() && !self.gate.is_ending() && protocol::is_past(slot, until) {
-            tracing::info!("walpost reconnects with streaming, because the large transaction has ended");
+            tracing::info!(
+                "walpost reconnects with streaming of uncommitted transactions (pgoutput protocol 2), because the \
+                 large transaction has ended"
+            );
             self.gate.switching = Some((ProtocolSwitch::Resume, now + DELIVER_WITHIN));
         }
     }

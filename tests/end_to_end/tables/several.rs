@@ -267,6 +267,10 @@ fn tables_in_one_slot_are_recovered_together() {
     shared.insert(3, "payload");
     sql.execute(&format!("select pg_drop_replication_slot('{}')", shared.name));
     shared.insert(4, "payload");
+    let preview = walpost("recover --dry-run").succeeds(seconds(60)).stdout;
+    let summary = preview.lines().find(|line| line.starts_with("rows of ")).expect("a summary");
+    assert!(summary.contains("public.odd") && !summary.contains("from id"), "{preview}");
+    assert_eq!(preview.lines().filter(|line| line.trim_start().starts_with("SELECT")).count(), 3, "{preview}");
     assert_eq!(walpost("recover --yes --json").succeeds(seconds(60)).json()["healed"], true);
     shared.insert(5, "payload");
     shared.set("payload,body");
