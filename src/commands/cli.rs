@@ -96,9 +96,9 @@ pub enum Command {
     /// Publish the rows that may be missing after a lost slot
     ///
     /// Use this command if the slot was dropped, invalidated, advanced or recreated, or if the publication was changed.
-    /// It reads every row that may not have been published from the table, and publishes these rows in the order of
-    /// their ids. Some of them may be duplicates. The records have their original message ids and the header `origin`,
-    /// but no token. A new slot then continues from exactly the point at which the table was read.
+    /// It reads every row that may not have been published from the table, and publishes these rows in approximate
+    /// commit order. Some of them may be duplicates. The records have their original message ids and the header
+    /// `origin`, but no token. A new slot then continues from exactly the point at which the table was read.
     ///
     /// If the command is interrupted, run it again, and it starts over. It cannot recover rows that have been deleted
     /// from the table.
@@ -135,12 +135,12 @@ pub enum Command {
     /// Publish the rows that a polling relay left unpublished
     ///
     /// Run this command after you have stopped the polling relay permanently, and before the first `walpost run`. It
-    /// reads the rows that are not marked as published from the table, and publishes them in the order of their ids,
+    /// reads the rows that are not marked as published from the table, and publishes them in approximate commit order,
     /// with the header `origin`. It then lets a new slot continue from exactly the point at which the table was read.
     ///
-    /// If walpost has already run, the command keeps the slot and publishes only the rows from before the slot, which
-    /// then arrive after newer messages with the same keys. If the command is interrupted, run it again, and it starts
-    /// over.
+    /// If walpost has already run, the command keeps the slot and publishes only the unmarked rows from before the slot
+    /// or from an accepted gap. They then arrive after newer messages with the same keys. If the command is
+    /// interrupted, run it again, and it starts over.
     Backfill(recover::BackfillArgs),
     /// Return the outbox to a polling relay
     ///

@@ -54,7 +54,7 @@ pub fn from_command(words: &[Secret]) -> Result<Token, Diagnosis> {
 /// Returns the start of a program's error message on one line, and masks words that could be a token or one of its
 /// arguments.
 pub(super) fn without_secrets<'a>(stderr: &[u8], arguments: impl Iterator<Item = &'a str>) -> String {
-    let parts = arguments.flat_map(|argument| argument.split([' ', '=', ':', '\'', '"']));
+    let parts = arguments.flat_map(|argument| argument.split([' ', '=', ':', '\'', '"']).chain([argument]));
     // A short option can be joined to its value, as in `-pSECRET`. The name of a long option is no secret.
     let values = parts.filter_map(|part| match part.strip_prefix('-') {
         Some(option) if option.starts_with('-') => None,
@@ -84,8 +84,9 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_joined_to_a_short_option_is_masked() {
-        let arguments = ["-phunter2", "--profile", "-v"].into_iter();
+    fn a_joined_value_and_an_argument_with_short_parts_are_masked() {
+        let arguments = ["-phunter2", "--profile", "-v", "me:pw123"].into_iter();
+        assert_eq!(without_secrets(b"not me:pw123", arguments.clone()), "not ***");
         assert_eq!(
             without_secrets(b"bad -phunter2 or hunter2 for --profile", arguments),
             "bad *** or *** for --profile"
