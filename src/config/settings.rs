@@ -103,7 +103,8 @@ pub static SETTINGS: &[Setting] = &[
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
         "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. To find these \
-         rows, it reads the newest records of each topic after every connection to Postgres",
+         rows, it reads the newest records of each topic after every connection to Postgres. It cannot find them if \
+         headers.id or headers.token is empty",
     )
     .default("true"),
     Setting::new(
@@ -112,8 +113,9 @@ pub static SETTINGS: &[Setting] = &[
             "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
         }),
         "What the relay does with a message that can never be sent. `park` stores the message in a table, and queues \
-         later messages with the same key behind it. `stop` stops publishing until the cause is fixed. `dead_letter` \
-         sends the message to dead_letter.topic. `skip` logs the message and continues",
+         later messages with the same topic and key behind it. `stop` stops publishing until you fix the cause and \
+         restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs the message and \
+         continues",
     )
     .default("park"),
     Setting::new(
@@ -244,7 +246,7 @@ pub static SETTINGS: &[Setting] = &[
     .flag("brokers")
     .variable_is("WALPOST_BROKERS")
     .foreign(&["KAFKA_BOOTSTRAP_SERVERS", "KAFKA_BROKERS", "KAFKA_URL"])
-    .unset("the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
+    .unset("no broker is configured, so the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
     Setting::new(
         "kafka.token_file",
         Kind::Path(|c, path| c.kafka.token.file = Some(path)),
@@ -355,7 +357,7 @@ pub static SETTINGS: &[Setting] = &[
     column!(
         published_at,
         "The column or condition that identifies a row as published. This setting is used by after_publish, \
-         `backfill`, `hand-back` and `tail --compare`"
+         `backfill`, `recover`, `hand-back` and `tail --compare`"
     )
     .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
     .empty("walpost uses the column published_at"),
