@@ -82,14 +82,14 @@ pub struct Config {
     pub read_back: bool,
     pub on_poison: OnPoison,
     pub on_route_error: OnRouteError,
-    pub parked: Parked,
+    pub parked: ParkedLimits,
     pub dead_letter: DeadLetter,
     pub on_null_payload: OnNullPayload,
     pub on_null_key: OnNullKey,
     pub after_publish: AfterPublish,
     pub prune: Prune,
     pub messages: Messages,
-    pub window: Window,
+    pub window: WindowLimits,
     pub feedback: Feedback,
     pub shutdown: Shutdown,
     pub http: Http,
@@ -330,7 +330,7 @@ pub enum OnRouteError {
 
 /// The limits for parked messages, at which the relay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Parked {
+pub struct ParkedLimits {
     /// The maximum number of messages.
     pub max_rows: u64,
     /// The maximum total size of their payloads.
@@ -368,7 +368,7 @@ pub enum OnNullKey {
 
 /// The limits for the rows in flight.
 #[derive(Clone, Copy, Debug)]
-pub struct Window {
+pub struct WindowLimits {
     /// The maximum number of rows.
     pub messages: usize,
     /// The maximum total size of the rows.

@@ -2,8 +2,8 @@
 //! one connection string, one TLS implementation and one set of session settings.
 //!
 //! `dsn` splits a connection string into names and values, `keys` recognizes the names, and `settings` combines them
-//! with the `PG*` variables and the defaults into an [`Address`]. `dial` then tries its hosts until one accepts the
-//! login.
+//! with the `PG*` variables and the defaults into a [`ConnectionConfig`]. `dial` then tries its hosts until one accepts
+//! the login.
 
 use std::future::poll_fn;
 use std::ops::Deref;
@@ -37,7 +37,7 @@ pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamEr
 pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
-use address::{Address, ChannelBinding, PasswordSource};
+use address::{ChannelBinding, ConnectionConfig, PasswordSource};
 use dial::{Login, LoginContext};
 use socket::Socket;
 
@@ -70,7 +70,7 @@ pub(crate) fn options_lost(failure: ConnectionFailure) -> ConnectionFailure {
 }
 
 /// Returns the startup parameter `options`. The user's settings come first, so that walpost's take precedence.
-pub(crate) fn session_options(address: &Address) -> String {
+pub(crate) fn session_options(address: &ConnectionConfig) -> String {
     match &address.options {
         Some(options) => format!("{options} {SESSION_OPTIONS}"),
         None => SESSION_OPTIONS.to_owned(),
@@ -123,9 +123,10 @@ impl Connector {
     }
 
     /// Reads and parses the current connection string.
-    pub(crate) fn address(&self) -> Result<Address, AddressError> {
+    pub(crate) fn address(&self) -> Result<ConnectionConfig, AddressError> {
         let url = read(self.postgres.url.as_ref(), "the Postgres connection string")?;
-        let mut address = Address::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
+        let mut address =
+            ConnectionConfig::parse(url.as_ref().map_or("", Secret::expose), &|name| std::env::var(name).ok())?;
         if let Some(method) = self.postgres.token.method() {
             token::require_tls(&mut address)?;
             (address.password, address.password_from) = (None, PasswordSource::Token(method));
@@ -219,14 +220,16 @@ impl Login for SqlLogin<'_> {
                 ChannelBinding::Require => tokio_postgres::config::ChannelBinding::Require,
             })
             // The socket already has its TLS. Direct negotiation makes the client skip its own request and call
-            // `EstablishedTls`.
+            // `PassthroughTlsConnector`.
             .ssl_mode(SslMode::Require)
             .ssl_negotiation(SslNegotiation::Direct);
         if let Some(password) = &entry.password {
             config.password(password.expose());
         }
-        let (client, mut connection) =
-            config.connect_raw(socket, EstablishedTls).await.map_err(|error| ConnectionFailure::from_client(&error))?;
+        let (client, mut connection) = config
+            .connect_raw(socket, PassthroughTlsConnector)
+            .await
+            .map_err(|error| ConnectionFailure::from_client(&error))?;
         entry.check_attrs(|name| connection.parameter(name).map(str::to_owned))?;
         let server_version = connection.parameter("server_version").map_or(0, version_number);
         let (report, ending) = oneshot::channel();
@@ -261,9 +264,9 @@ fn ended(error: &tokio_postgres::Error) -> CloseReason {
 }
 
 /// A TLS connector that returns the socket unchanged, because its TLS is already established.
-struct EstablishedTls;
+struct PassthroughTlsConnector;
 
-impl tokio_postgres::tls::TlsConnect<Socket> for EstablishedTls {
+impl tokio_postgres::tls::TlsConnect<Socket> for PassthroughTlsConnector {
     type Stream = Socket;
     type Error = std::io::Error;
     type Future = std::future::Ready<Result<Socket, std::io::Error>>;
@@ -303,7 +306,7 @@ mod tests {
 
     #[test]
     fn walpost_session_settings_come_last_and_take_precedence() {
-        let address = Address::parse("host=h user=u options='-c timezone=CET'", &|_| None).unwrap();
+        let address = ConnectionConfig::parse("host=h user=u options='-c timezone=CET'", &|_| None).unwrap();
         let options = session_options(&address);
         assert!(options.find("timezone=CET") < options.find("timezone=UTC"), "{options}");
     }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A relay keeps running through any failure of either server, and its state says what it is waiting for. It gives up
-//! with a [`RelayError`] only if it was asked to end when it has caught up.
+//! with a [`CatchUpError`] only if it was asked to end when it has caught up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +89,7 @@ pub enum RunOutcome {
 
 /// The reason why a relay that was asked to catch up could not do so.
 #[derive(Debug, thiserror::Error)]
-pub enum RelayError {
+pub enum CatchUpError {
     #[error("{}\n{}", .0.reason, .0.remedy)]
     Unreachable(Diagnosis),
     #[error("{}\n{}", .0.reason, .0.remedy)]
@@ -159,7 +159,7 @@ impl Relay {
     }
 
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
-    pub async fn run(mut self) -> Result<RunOutcome, RelayError> {
+    pub async fn run(mut self) -> Result<RunOutcome, CatchUpError> {
         if !self.wait_for_kafka().await? {
             return Ok(RunOutcome::Done);
         }
@@ -221,8 +221,8 @@ impl Relay {
                     self.report(State::Standby, why);
                     STANDBY_EVERY
                 }
-                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, RelayError::Decision)?,
-                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, RelayError::Blocked)?,
+                Err(StartBlocked::DecisionRequired(state, why)) => self.blocked(state, why, CatchUpError::Decision)?,
+                Err(StartBlocked::Misconfigured(why)) => self.blocked(State::Starting, why, CatchUpError::Blocked)?,
                 Err(StartBlocked::Transient(kind, why)) if self.until_caught_up => return Err(gave_up(kind, why)),
                 Err(StartBlocked::Transient(kind, why)) => {
                     self.reconnect(kind.as_str(), why.reason.clone(), State::Starting, why)
@@ -236,7 +236,7 @@ impl Relay {
 
     /// Waits until a broker responds, so that no slot retains WAL before Kafka is reachable. Returns false if the relay
     /// is asked to stop in the meantime.
-    async fn wait_for_kafka(&mut self) -> Result<bool, RelayError> {
+    async fn wait_for_kafka(&mut self) -> Result<bool, CatchUpError> {
         let began = Instant::now();
         let waiting = |error| {
             let Diagnosis { reason, remedy } = crate::kafka::no_broker(error);
@@ -255,7 +255,7 @@ impl Relay {
                 Some(Err(answer)) => {
                     let why = waiting(error.unwrap_or_else(|| Diagnosis::new(answer, "")));
                     if self.until_caught_up && began.elapsed() > PATIENCE {
-                        return Err(RelayError::Unreachable(why));
+                        return Err(CatchUpError::Unreachable(why));
                     }
                     self.telemetry.set_state(State::Starting, why.reason, why.remedy);
                     self.sink.request_cluster();
@@ -278,7 +278,7 @@ impl Relay {
     }
 
     /// Returns the delay before the next session, or None if the relay is done.
-    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, RelayError> {
+    fn after(&mut self, end: SessionEnd) -> Result<Option<Duration>, CatchUpError> {
         let reconnects =
             |reason| Diagnosis::new(reason, "no action is needed, because walpost reconnects automatically");
         Ok(Some(match end {
@@ -295,9 +295,9 @@ impl Relay {
                 self.telemetry.set_state(State::Starting, reason, "");
                 RETRY_DELAY_MIN
             }
-            SessionEnd::Stopped(why) => return Err(RelayError::Decision(why)),
+            SessionEnd::Stopped(why) => return Err(CatchUpError::Decision(why)),
             SessionEnd::Failed(error) => match self.unreadable.clone() {
-                Some(why) if self.until_caught_up => return Err(RelayError::Decision(why)),
+                Some(why) if self.until_caught_up => return Err(CatchUpError::Decision(why)),
                 Some(why) => self.reconnect("session", error.text(), State::Stalled, why).max(UNREADABLE_EVERY),
                 None => self.reconnect("session", error.text(), State::Starting, reconnects(error.text())),
             },
@@ -309,7 +309,7 @@ impl Relay {
                 self.reconnect("shutting_down", text, State::Starting, reconnects(why)).max(SERVER_STOPPING)
             }
             SessionEnd::PublicationChanged(why) => {
-                self.blocked(State::PublicationChanged, why, RelayError::Decision)?
+                self.blocked(State::PublicationChanged, why, CatchUpError::Decision)?
             }
         }))
     }
@@ -339,9 +339,9 @@ impl Relay {
         self.telemetry.set_state(state, why.reason, why.remedy);
     }
 
-    fn check_patience(&mut self, why: Diagnosis) -> Result<(), RelayError> {
+    fn check_patience(&mut self, why: Diagnosis) -> Result<(), CatchUpError> {
         let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
-        if self.until_caught_up && waited > PATIENCE { Err(RelayError::Temporary(why)) } else { Ok(()) }
+        if self.until_caught_up && waited > PATIENCE { Err(CatchUpError::Temporary(why)) } else { Ok(()) }
     }
 
     /// Reports a problem that the user must fix. A relay that gives up logs nothing, because its caller prints the
@@ -350,8 +350,8 @@ impl Relay {
         &self,
         state: State,
         why: Diagnosis,
-        give_up: fn(Diagnosis) -> RelayError,
-    ) -> Result<Duration, RelayError> {
+        give_up: fn(Diagnosis) -> CatchUpError,
+    ) -> Result<Duration, CatchUpError> {
         if self.until_caught_up {
             return Err(give_up(why));
         }
@@ -410,17 +410,17 @@ fn log_stop(drained: DrainResult) {
     }
 }
 
-fn gave_up(kind: ErrorKind, why: Diagnosis) -> RelayError {
+fn gave_up(kind: ErrorKind, why: Diagnosis) -> CatchUpError {
     match kind {
         ErrorKind::Unreachable | ErrorKind::Tls | ErrorKind::Pooler | ErrorKind::Protocol => {
-            RelayError::Unreachable(why)
+            CatchUpError::Unreachable(why)
         }
-        ErrorKind::Auth | ErrorKind::NotPermitted => RelayError::NotPermitted(why),
+        ErrorKind::Auth | ErrorKind::NotPermitted => CatchUpError::NotPermitted(why),
         ErrorKind::ShuttingDown
         | ErrorKind::TooManyConnections
         | ErrorKind::SlotInUse
         | ErrorKind::ReadOnly
-        | ErrorKind::Other => RelayError::Temporary(why),
-        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => RelayError::Blocked(why),
+        | ErrorKind::Other => CatchUpError::Temporary(why),
+        ErrorKind::NoDatabase | ErrorKind::UndefinedObject | ErrorKind::ObjectNotInState => CatchUpError::Blocked(why),
     }
 }

@@ -41,7 +41,8 @@ pub use cleanup_metrics::CleanupMetrics;
 pub use describe::{facts, or_unknown};
 pub use events::Events;
 pub use health::{
-    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status, WalStatus,
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
+    WalStatus,
 };
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
@@ -51,7 +52,7 @@ pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, History, RecentActivity, TopicStatus};
 pub use summary::{KeyFigure, Severity, outbox_title, readiness, severity, state_title, summaries};
-pub use traces::{Traces, TracesError};
+pub use traces::{TraceExporter, TracesError};
 
 /// The interval at which a state that is not ready is logged again.
 const LOG_AGAIN_EVERY: Duration = Duration::from_secs(60);
@@ -63,7 +64,7 @@ pub struct Telemetry {
     /// Milliseconds from `started` to the latest iteration of the main loop, plus one. Zero before the first.
     last_iteration: AtomicU64,
     inner: Mutex<ReportedState>,
-    traces: OnceLock<Arc<Traces>>,
+    traces: OnceLock<Arc<TraceExporter>>,
     is_shard: bool,
     /// Receives state changes, once a `ProcessStatus` shows this relay.
     events: OnceLock<Events>,
@@ -105,11 +106,11 @@ impl Telemetry {
     }
 
     /// Starts exporting a span for each row that belongs to a trace.
-    pub fn export_traces(&self, traces: Arc<Traces>) {
+    pub fn export_traces(&self, traces: Arc<TraceExporter>) {
         let _ = self.traces.set(traces);
     }
 
-    pub fn traces(&self) -> Option<Arc<Traces>> {
+    pub fn traces(&self) -> Option<Arc<TraceExporter>> {
         self.traces.get().cloned()
     }
 
@@ -180,7 +181,7 @@ impl Telemetry {
     pub fn producers(&self, count: usize, is_throttled: bool, delays: Duration) {
         self.metrics.kafka_producers.set(count as i64);
         self.metrics.kafka_throttled_seconds.inc_by(delays.as_secs_f64());
-        self.lock().status.producers = ProducerStatus { count: Some(count as u64), throttled: Some(is_throttled) };
+        self.lock().status.producers = ProducerPoolStatus { count: Some(count as u64), throttled: Some(is_throttled) };
     }
 
     /// Reports when the oldest unacknowledged row was read. Its age is computed on request, so that it keeps growing

@@ -18,7 +18,7 @@ use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::config::Config;
 use crate::postgres::Connector;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::{RelayError, RunOptions, RunOutcome};
+use crate::relay::{CatchUpError, RunOptions, RunOutcome};
 use crate::status::{State, Telemetry};
 
 mod load;
@@ -191,7 +191,7 @@ struct MeasuredRelay {
     telemetry: Arc<Telemetry>,
     stop: watch::Sender<bool>,
     /// The result of the relay. As in `walpost run`, the relay has a thread to itself.
-    relay: oneshot::Receiver<Result<RunOutcome, RelayError>>,
+    relay: oneshot::Receiver<Result<RunOutcome, CatchUpError>>,
 }
 
 impl MeasuredRelay {

@@ -12,7 +12,7 @@ use crate::message::router::TemplateError;
 use crate::names::TableNameError;
 use crate::postgres::error::{StreamError, may_pass};
 use crate::postgres::{AddressError, ConnectError, ErrorKind, QueryError, SqlError};
-use crate::relay::RelayError;
+use crate::relay::CatchUpError;
 use crate::relay::table_publisher::PublishError;
 
 /// The exit codes of the process.
@@ -144,7 +144,7 @@ conversions! { error:
     TemplateError => exit::CONFIGURATION, context("route.topic is invalid");
     crate::store::shards::ShardError => exit::CONFIGURATION;
     InvalidKafkaSettings => exit::CONFIGURATION;
-    RelayError => exit_code_for_relay(&error);
+    CatchUpError => exit_code_for_relay(&error);
     PublishError => exit_code_for_publishing(&error), with_remedy(publishing_remedy(&error));
 }
 
@@ -181,13 +181,13 @@ pub(super) fn exit_code_for_reconnection(error: &ConnectError) -> u8 {
     }
 }
 
-fn exit_code_for_relay(why: &RelayError) -> u8 {
+fn exit_code_for_relay(why: &CatchUpError) -> u8 {
     match why {
-        RelayError::Unreachable { .. } => exit::UNREACHABLE,
-        RelayError::NotPermitted { .. } => exit::NOT_PERMITTED,
-        RelayError::Temporary { .. } => exit::TEMPORARY,
-        RelayError::Blocked { .. } => exit::CONFIGURATION,
-        RelayError::Decision { .. } => exit::DECISION,
+        CatchUpError::Unreachable { .. } => exit::UNREACHABLE,
+        CatchUpError::NotPermitted { .. } => exit::NOT_PERMITTED,
+        CatchUpError::Temporary { .. } => exit::TEMPORARY,
+        CatchUpError::Blocked { .. } => exit::CONFIGURATION,
+        CatchUpError::Decision { .. } => exit::DECISION,
     }
 }
 
@@ -217,6 +217,6 @@ mod tests {
         let error = CommandError::from(io::Error::other("disk full")).context("report").with_remedy("free space");
         assert_eq!(error.text(), "report: cannot write the output: disk full; free space");
         assert_eq!(error.exit_code(), exit::TEMPORARY);
-        assert!(error.cause::<io::Error>().is_some() && error.cause::<RelayError>().is_none());
+        assert!(error.cause::<io::Error>().is_some() && error.cause::<CatchUpError>().is_none());
     }
 }

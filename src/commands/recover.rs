@@ -15,7 +15,7 @@ use crate::message::router::PublishingCommand;
 use crate::postgres::{ConnectError, Connector, SqlSession};
 use crate::relay::continuity::TopicGate;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::table_publisher::{TablePublisher, TableSource};
+use crate::relay::table_publisher::{TablePublisher, ValidatedTable};
 use crate::store::definition;
 use crate::store::parked::ParkedStore;
 use crate::table::reader::TableReader;
@@ -63,7 +63,7 @@ pub struct RecoverArgs {
     pub unmarked_only: bool,
     /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE
     #[arg(long, value_name = "ACTION")]
-    pub filtered_rows: Option<FilteredRows>,
+    pub filtered_rows: Option<FilteredRowsPolicy>,
     /// Set by `backfill`, which recreates even a healthy slot as long as no relay has streamed from it.
     #[arg(skip)]
     backfill: bool,
@@ -71,7 +71,7 @@ pub struct RecoverArgs {
 
 /// The operator's decision about rows that may have matched the row filter when they were inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum FilteredRows {
+pub enum FilteredRowsPolicy {
     /// Skip these rows, which is correct if the filter's columns are never updated
     Skip,
     /// Publish these rows, including those that never matched the filter
@@ -178,7 +178,7 @@ impl Recovery<'_> {
         let (mut publisher, mut reader) = self.open(plan, None).await?;
         for rows in plan.tables() {
             rows.open(&mut reader).await?;
-            let mut source = TableSource::new(&rows.config, &rows.relation)?;
+            let mut source = ValidatedTable::new(&rows.config, &rows.relation)?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
         }
         // No transaction may stay open during the prompt.

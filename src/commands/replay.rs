@@ -23,7 +23,7 @@ use crate::message::router::{PublishingCommand, check_topic_name};
 use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
-use crate::relay::table_publisher::{RowCounts, TablePublisher, TableSource};
+use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
 use crate::store::definition;
 use crate::table::evidence::InspectedOutbox;
 use crate::table::reader::TableReader;
@@ -169,7 +169,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let config = Arc::new(Config { read_back: false, on_poison, ..config.clone() });
     let mut sink = KafkaSink::start(config.clone())?;
     connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
-    let mut source = TableSource::new(&config, &relation)?;
+    let mut source = ValidatedTable::new(&config, &relation)?;
     let mut publisher = TablePublisher::new(PublishingCommand::Replay);
     publisher.to = args.to.as_deref().map(Arc::from);
     let mut reader = TableReader::connect(&connector, APPLICATION_NAME).await?;

@@ -21,7 +21,7 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{SetupHook, StartBlocked, held};
 use crate::relay::{Relay, RunOptions};
 use crate::status::server::{self, Server};
-use crate::status::{Events, ProcessStatus, Target, Telemetry, Traces};
+use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 
 mod fleet;
 mod cleanup;
@@ -69,7 +69,7 @@ pub async fn run(mut config: Config, options: RunOptions, events: Events) -> Com
     config.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let telemetry = telemetry_of(&config, None);
     let traces = match &config.traces.endpoint {
-        Some(endpoint) => Some(Arc::new(Traces::to(endpoint, &config.name).map_err(|error| {
+        Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &config.name).map_err(|error| {
             CommandError::caused_by(exit::CONFIGURATION, error).context("traces.endpoint is invalid")
         })?)),
         None => None,

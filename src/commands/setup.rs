@@ -13,7 +13,7 @@ use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
 use crate::store::backlog::PreSlotRows;
-use crate::store::checkpoint::{self, Checkpoint, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::checkpoint::{self, Checkpoint, CheckpointState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::definition;
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::table::cleanup::CleanupMode;
@@ -351,7 +351,7 @@ impl Setup<'_> {
             kafka_cluster_id: None,
             fingerprint: &database.fingerprint,
             state: CheckpointState::SignedOff,
-            replaces: ReplacedCheckpoint::Any,
+            replaces: ReplaceableCheckpoint::Any,
         };
         let checkpoint::EpochStart { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;
         writeln!(

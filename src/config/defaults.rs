@@ -7,8 +7,8 @@ use super::accept::RawValue;
 use super::settings::{SETTINGS, Setting};
 use super::{
     AfterPublish, Columns, Config, ConnectFormat, DeadLetter, Feedback, Headers, Http, Kafka, Log, Messages,
-    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, Parked, Partitioner, Postgres, Prune, Route,
-    Shutdown, Topics, TopicsCreate, Traces, Window,
+    OnMovedKeys, OnNullKey, OnNullPayload, OnPoison, OnRouteError, ParkedLimits, Partitioner, Postgres, Prune, Route,
+    Shutdown, Topics, TopicsCreate, Traces, WindowLimits,
 };
 
 /// Applies a `headers.profile`.
@@ -67,14 +67,14 @@ fn blank() -> Config {
         read_back: true,
         on_poison: OnPoison::Stop,
         on_route_error: OnRouteError::Wait,
-        parked: Parked { max_rows: 0, max_bytes: 0 },
+        parked: ParkedLimits { max_rows: 0, max_bytes: 0 },
         dead_letter: DeadLetter { topic: String::new() },
         on_null_payload: OnNullPayload::Error,
         on_null_key: OnNullKey::Error,
         after_publish: AfterPublish::Keep,
         prune: Prune { older_than: None },
         messages: Messages::default(),
-        window: Window { messages: 0, bytes: 0 },
+        window: WindowLimits { messages: 0, bytes: 0 },
         feedback: Feedback { interval: Duration::ZERO },
         shutdown: Shutdown { timeout: Duration::ZERO },
         http: Http::default(),

@@ -60,7 +60,7 @@ impl ConnectorFiles {
     pub fn translate(&self, tables: TableSource<'_>, environment: &Environment) -> Result<String, ImportError> {
         let options = self.connector.clone();
         let worker = self.worker.clone();
-        let mut import = Import { options, worker, environment, out: ImportOutput::default() };
+        let mut import = ConnectorTranslation { options, worker, environment, out: ImportOutput::default() };
         import.check_class();
         import.connect_to_postgres();
         let routing = import.outbox_tables(tables)?;
@@ -76,14 +76,14 @@ impl ConnectorFiles {
 }
 
 /// A translation in progress. The submodules implement its steps as methods.
-struct Import<'a> {
+struct ConnectorTranslation<'a> {
     options: ConnectorOptions,
     worker: Option<ConnectorOptions>,
     environment: &'a Environment,
     out: ImportOutput,
 }
 
-impl Import<'_> {
+impl ConnectorTranslation<'_> {
     /// Returns an option that affects the records. Variables in it are replaced with their current values, because the
     /// translation depends on them.
     fn value(&mut self, key: &str) -> Option<String> {

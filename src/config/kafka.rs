@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::normalize::fold;
 use super::problem::nearest;
-use super::{Secret, Window, redact};
+use super::{Secret, WindowLimits, redact};
 
 mod java;
 mod names;
@@ -174,7 +174,7 @@ pub fn refusal(canonical: &str, value: &str) -> Option<String> {
 
 /// Reports queue limits that are smaller than the window. With such a limit, the relay would wait for the queue
 /// forever.
-pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &Window) -> Vec<(&'static str, String)> {
+pub fn queue_below_window(properties: &BTreeMap<String, Secret>, window: &WindowLimits) -> Vec<(&'static str, String)> {
     let number = |name: &str| properties.get(name).and_then(|value| value.expose().trim().parse::<u64>().ok());
     let mut problems = Vec::new();
     // The value 0 means that the number of messages is unlimited.
@@ -435,7 +435,7 @@ mod tests {
 
     #[test]
     fn a_queue_below_the_window_is_a_problem() {
-        let window = Window { messages: 1000, bytes: 1 << 20 };
+        let window = WindowLimits { messages: 1000, bytes: 1 << 20 };
         let below = |name: &str, value: &str| {
             !queue_below_window(&BTreeMap::from([(name.to_owned(), Secret::new(value))]), &window).is_empty()
         };

@@ -19,7 +19,7 @@ use crate::message::router::Record;
 /// Creates producers, and requests metadata and the ends of partitions.
 pub trait Client: Send {
     /// Creates a producer whose reports carry `generation`. Only the first call may block, to validate the settings.
-    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn Produce>>;
+    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn RecordProducer>>;
 
     fn request(&self, request: MetadataRequest);
 
@@ -27,7 +27,7 @@ pub trait Client: Send {
 }
 
 /// A producer. Each record that it accepts gets exactly one report.
-pub trait Produce: Send {
+pub trait RecordProducer: Send {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code>;
 
     /// Returns false while the producer is still being created in the background.
@@ -72,7 +72,7 @@ impl Librdkafka {
 }
 
 impl Client for Librdkafka {
-    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn Produce>> {
+    fn producer(&self, kind: ProducerKind, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         let background = self.has_producer.replace(true);
         Ok(Box::new(Producer::start(&self.config, kind, generation, &self.mailbox, background)?))
     }

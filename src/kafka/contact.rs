@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{CredentialFiles, Credentials};
-use crate::kafka::login::LoginAdvice;
+use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{Inbox, Mailbox};
 use crate::kafka::metadata::ClusterIdentity;
 use crate::kafka::{InvalidKafkaSettings, properties, worker};
@@ -46,7 +46,7 @@ fn attempt(
     is_trial: bool,
 ) -> Result<(ClusterIdentity, Metadata), Diagnosis> {
     let mailbox = Arc::<Mailbox>::default();
-    let advice = LoginAdvice::new(config);
+    let advice = ConnectionDiagnoser::new(config);
     let context = ReportingContext::new(config, credentials, mailbox.clone(), 0);
     context.quiet.store(is_trial, Relaxed);
     // A trial of new credentials needs no grace period, because it is repeated if it fails.

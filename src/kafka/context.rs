@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::config::kafka::{is_event_hubs, without_secrets};
 use crate::kafka::credentials::Credentials;
 use crate::kafka::ffi;
-use crate::kafka::login::LoginAdvice;
+use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{FailedReport, Mailbox};
 use crate::kafka::refusal::code_of;
 use crate::kafka::repeats::RepeatFilter;
@@ -29,7 +29,7 @@ use crate::message::router::{Header, Record};
 pub struct ReportingContext {
     mailbox: Arc<Mailbox>,
     generation: u32,
-    advice: LoginAdvice,
+    advice: ConnectionDiagnoser,
     credentials: Arc<Credentials>,
     is_event_hubs: bool,
     /// While new credentials are tried, this lowers the log level to debug. Errors are still reported.
@@ -49,7 +49,7 @@ impl ReportingContext {
         ReportingContext {
             mailbox,
             generation,
-            advice: LoginAdvice::new(config),
+            advice: ConnectionDiagnoser::new(config),
             credentials: credentials.clone(),
             is_event_hubs: config.kafka.brokers.as_deref().is_some_and(is_event_hubs),
             quiet: AtomicBool::new(false),

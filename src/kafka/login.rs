@@ -21,11 +21,11 @@ const CERTIFICATE_ALERTS: [&str; 7] = [
 
 /// Turns connection errors into diagnoses, using the Kafka settings.
 #[derive(Clone, Debug)]
-pub struct LoginAdvice(config::Kafka);
+pub struct ConnectionDiagnoser(config::Kafka);
 
-impl LoginAdvice {
-    pub fn new(config: &Config) -> LoginAdvice {
-        LoginAdvice(config.kafka.clone())
+impl ConnectionDiagnoser {
+    pub fn new(config: &Config) -> ConnectionDiagnoser {
+        ConnectionDiagnoser(config.kafka.clone())
     }
 
     /// The remedy is empty unless the error concerns the login. `error` must not contain secrets.
@@ -178,12 +178,16 @@ mod tests {
     #[test]
     fn a_disconnect_during_login_is_not_attributed_to_credentials() {
         let error = "sasl_ssl://k:9093/1: SASL PLAIN mechanism handshake failed: Local: Broker transport failure";
-        assert_eq!(LoginAdvice(config::Kafka::default()).of_error(Code::Authentication, error.into()).remedy, "");
+        assert_eq!(
+            ConnectionDiagnoser(config::Kafka::default()).of_error(Code::Authentication, error.into()).remedy,
+            ""
+        );
     }
 
     #[test]
     fn an_unconfigured_address_is_reported_as_advertised() {
-        let advice = LoginAdvice(config::Kafka { brokers: Some("kafka:9092, other".into()), ..Default::default() });
+        let advice =
+            ConnectionDiagnoser(config::Kafka { brokers: Some("kafka:9092, other".into()), ..Default::default() });
         let failed = |broker: &str| {
             let error = format!("{broker}: Connect to ipv4#10.0.0.1:9092 failed: timed out");
             advice.of_error(Code::BrokerTransportFailure, error).reason

@@ -11,7 +11,7 @@ use rdkafka::producer::{Producer as _, PurgeConfig};
 
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::client::Produce;
+use crate::kafka::client::RecordProducer;
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::delivery_poller::DeliveryPoller;
@@ -84,7 +84,7 @@ impl Producer {
     }
 }
 
-impl Produce for Producer {
+impl RecordProducer for Producer {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         match self.running() {
             Ok(running) => running.topics.borrow_mut().produce(ticket, record, partition.cast_signed()),

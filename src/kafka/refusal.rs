@@ -12,7 +12,7 @@ const PART_OF_A_BATCH: &str = "part of a batch which had";
 
 /// Why a delivery failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FailureCause {
     /// The record can never be stored as it is. The value is the metric label.
     Poison(&'static str),
     /// One record of the batch is poison, and sending them one by one will show which.
@@ -27,35 +27,35 @@ pub enum Refusal {
     Transient,
 }
 
-impl Refusal {
+impl FailureCause {
     /// The metric label of the producer restart that it causes.
     pub fn label(self) -> &'static str {
         match self {
-            Refusal::Poison(reason) => reason,
-            Refusal::Route => "route",
-            Refusal::PoisonInBatch | Refusal::NotAtFault => "batch",
-            Refusal::Clock | Refusal::Transient => "producer",
+            FailureCause::Poison(reason) => reason,
+            FailureCause::Route => "route",
+            FailureCause::PoisonInBatch | FailureCause::NotAtFault => "batch",
+            FailureCause::Clock | FailureCause::Transient => "producer",
         }
     }
 }
 
 /// `alone` means that no other record was in the batch. `detail` is the broker's message about this record.
-pub fn classify(code: Code, alone: bool, detail: Option<&str>) -> Refusal {
-    let proven = |reason| if alone { Refusal::Poison(reason) } else { Refusal::PoisonInBatch };
+pub fn classify(code: Code, alone: bool, detail: Option<&str>) -> FailureCause {
+    let proven = |reason| if alone { FailureCause::Poison(reason) } else { FailureCause::PoisonInBatch };
     match code {
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge | Code::InvalidMessageSize => proven(TOO_LARGE),
-        Code::InvalidTimestamp => Refusal::Clock,
+        Code::InvalidTimestamp => FailureCause::Clock,
         Code::InvalidRecord => match detail {
-            Some(text) if text.contains(PART_OF_A_BATCH) => Refusal::NotAtFault,
-            Some(text) if !text.is_empty() => Refusal::Poison("invalid_record"),
+            Some(text) if text.contains(PART_OF_A_BATCH) => FailureCause::NotAtFault,
+            Some(text) if !text.is_empty() => FailureCause::Poison("invalid_record"),
             _ => proven("invalid_record"),
         },
-        Code::InvalidDifferentRecord | Code::PurgeQueue | Code::PurgeInflight => Refusal::NotAtFault,
+        Code::InvalidDifferentRecord | Code::PurgeQueue | Code::PurgeInflight => FailureCause::NotAtFault,
         _ if code == Code::InvalidTopic || is_missing(code) || is_denied(code) || is_unsupported(code) => {
-            Refusal::Route
+            FailureCause::Route
         }
         // This includes codes that librdkafka adds later, because a retry is always safe.
-        _ => Refusal::Transient,
+        _ => FailureCause::Transient,
     }
 }
 
@@ -167,18 +167,18 @@ mod tests {
 
     #[test]
     fn a_rejected_batch_does_not_identify_the_poison_record() {
-        assert_eq!(classify(Code::MessageSizeTooLarge, true, None), Refusal::Poison("too_large"));
-        assert_eq!(classify(Code::MessageSizeTooLarge, false, None), Refusal::PoisonInBatch);
-        assert_eq!(classify(Code::InvalidRecord, false, None), Refusal::PoisonInBatch);
+        assert_eq!(classify(Code::MessageSizeTooLarge, true, None), FailureCause::Poison("too_large"));
+        assert_eq!(classify(Code::MessageSizeTooLarge, false, None), FailureCause::PoisonInBatch);
+        assert_eq!(classify(Code::InvalidRecord, false, None), FailureCause::PoisonInBatch);
     }
 
     #[test]
     fn the_brokers_message_identifies_the_poison_record() {
         let culprit = "Compacted topic cannot accept message without key in topic partition a-0.";
         let innocent = "Failed to append record because it was part of a batch which had one more more invalid records";
-        assert_eq!(classify(Code::InvalidRecord, false, Some(culprit)), Refusal::Poison("invalid_record"));
-        assert_eq!(classify(Code::InvalidRecord, false, Some(innocent)), Refusal::NotAtFault);
-        assert_eq!(classify(Code::InvalidDifferentRecord, true, None), Refusal::NotAtFault);
+        assert_eq!(classify(Code::InvalidRecord, false, Some(culprit)), FailureCause::Poison("invalid_record"));
+        assert_eq!(classify(Code::InvalidRecord, false, Some(innocent)), FailureCause::NotAtFault);
+        assert_eq!(classify(Code::InvalidDifferentRecord, true, None), FailureCause::NotAtFault);
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_temporary_error_is_never_poison() {
-        assert_eq!(classify(Code::InvalidTimestamp, true, Some("Timestamp is out of range")), Refusal::Clock);
+        assert_eq!(classify(Code::InvalidTimestamp, true, Some("Timestamp is out of range")), FailureCause::Clock);
         for code in [
             Code::NetworkException,
             Code::UnknownProducerId,
@@ -200,9 +200,9 @@ mod tests {
             Code::MessageTimedOut,
             Code::Unknown,
         ] {
-            assert_eq!(classify(code, true, Some("text")), Refusal::Transient, "{code:?}");
+            assert_eq!(classify(code, true, Some("text")), FailureCause::Transient, "{code:?}");
         }
-        assert_eq!(classify(Code::PurgeQueue, true, None), Refusal::NotAtFault);
-        assert_eq!(classify(Code::TopicAuthorizationFailed, true, None), Refusal::Route);
+        assert_eq!(classify(Code::PurgeQueue, true, None), FailureCause::NotAtFault);
+        assert_eq!(classify(Code::TopicAuthorizationFailed, true, None), FailureCause::Route);
     }
 }

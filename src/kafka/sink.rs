@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::{Client, Librdkafka};
-use crate::kafka::login::LoginAdvice;
+use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, Ticket, TopicId, WaitReason};
@@ -65,7 +65,7 @@ pub struct KafkaSink {
     topics: Topics,
     deduplication: Deduplication,
     brokers: BrokerWatch,
-    advice: LoginAdvice,
+    advice: ConnectionDiagnoser,
     batching: BacklogBatching,
     /// The number of retries since the last delivery.
     attempts: u32,
@@ -118,7 +118,7 @@ impl KafkaSink {
             topics,
             deduplication: Deduplication::new(config),
             brokers: BrokerWatch::new(Instant::now()),
-            advice: LoginAdvice::new(config),
+            advice: ConnectionDiagnoser::new(config),
             batching: BacklogBatching::new(config, Instant::now()),
             attempts: 0,
             rebuilds: Vec::new(),

@@ -62,7 +62,7 @@ pub enum DecodeError {
 
 /// How a streamed transaction has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StreamOutcome {
+pub enum StreamedTransactionEnd {
     Committed,
     RolledBack,
 }
@@ -87,7 +87,7 @@ pub struct Decoder {
     block: Option<u32>,
     /// The remaining rows and the `Commit` of a streamed transaction that has committed.
     released: Option<(std::vec::IntoIter<Row>, SourceEvent)>,
-    outcome: Option<StreamOutcome>,
+    outcome: Option<StreamedTransactionEnd>,
 }
 
 impl Decoder {
@@ -114,7 +114,7 @@ impl Decoder {
     }
 
     /// Returns the outcome of the streamed transaction that has ended since the last call, if there is one.
-    pub fn take_outcome(&mut self) -> Option<StreamOutcome> {
+    pub fn take_outcome(&mut self) -> Option<StreamedTransactionEnd> {
         self.outcome.take()
     }
 
@@ -263,7 +263,7 @@ impl Decoder {
             self.relations.adopt(transaction.relations);
         }
         self.released = Some((transaction.rows.into_iter(), SourceEvent::Commit { commit_lsn, end_lsn }));
-        self.outcome = Some(StreamOutcome::Committed);
+        self.outcome = Some(StreamedTransactionEnd::Committed);
         Ok(SourceEvent::Begin { final_lsn: commit_lsn, commit_time, xid })
     }
 
@@ -274,7 +274,7 @@ impl Decoder {
         // No row of a subtransaction is held, and the server repeats its Relation messages after such an abort.
         if subxid == xid {
             held.remove(xid);
-            self.outcome = Some(StreamOutcome::RolledBack);
+            self.outcome = Some(StreamedTransactionEnd::RolledBack);
         }
         None
     }

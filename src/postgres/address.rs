@@ -134,7 +134,7 @@ impl PasswordSource {
 
 /// A parsed connection string, with everything that a connection needs. Its `Debug` output contains no secret.
 #[derive(Clone, Debug)]
-pub struct Address {
+pub struct ConnectionConfig {
     pub servers: Vec<Server>,
     pub user: String,
     pub database: String,
@@ -158,9 +158,9 @@ pub struct Address {
 /// Looks up `PG*` variables and `HOME`, either in the process environment or in a test's table.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-impl Address {
+impl ConnectionConfig {
     /// Parses `text`. Settings that it omits come from `environment`, and then from libpq's defaults.
-    pub fn parse(text: &str, environment: Environment) -> Result<Address, AddressError> {
+    pub fn parse(text: &str, environment: Environment) -> Result<ConnectionConfig, AddressError> {
         let mut settings = ConnectionSettings::default();
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
             settings.set(&name, value)?;
@@ -172,7 +172,7 @@ impl Address {
         };
         settings.fill(environment)?;
         let address = settings.address(environment)?;
-        Ok(Address { password_from, ..address })
+        Ok(ConnectionConfig { password_from, ..address })
     }
 
     /// Returns `host:port/database as user`, which contains no secret.

@@ -5,7 +5,7 @@ use crate::postgres::error::{ConnectionFailure, ErrorKind};
 
 /// The target and the failure of one connection attempt.
 #[derive(Debug)]
-pub struct ConnectAttempt {
+pub struct FailedAttempt {
     /// The host, port and IP address, or the path of the socket.
     pub target: String,
     pub failure: ConnectionFailure,
@@ -22,13 +22,13 @@ pub enum ConnectError {
         database: String,
         /// The origin of the password that was sent.
         password_from: PasswordSource,
-        attempts: Vec<ConnectAttempt>,
+        attempts: Vec<FailedAttempt>,
     },
     #[error("{operation} failed at {server}: {failure}")]
     Command { operation: String, server: String, user: String, database: String, failure: ConnectionFailure },
 }
 
-fn list(attempts: &[ConnectAttempt]) -> String {
+fn list(attempts: &[FailedAttempt]) -> String {
     let texts: Vec<String> =
         attempts.iter().map(|attempt| format!("{}: {}", attempt.target, attempt.failure)).collect();
     texts.join("; ")
@@ -111,7 +111,7 @@ mod tests {
             attempts: failures
                 .into_iter()
                 .enumerate()
-                .map(|(n, failure)| ConnectAttempt { target: format!("h{n}:5432 (IPv4 10.0.0.{n})"), failure })
+                .map(|(n, failure)| FailedAttempt { target: format!("h{n}:5432 (IPv4 10.0.0.{n})"), failure })
                 .collect(),
         };
         let mixed = error(vec![refused(), server("57P03"), refused()]);

@@ -12,8 +12,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 
 use crate::config::Secret;
-use crate::postgres::address::{Address, Host, Keepalive, PasswordSource, Server, SessionAttrs};
-use crate::postgres::connect_error::{ConnectAttempt, ConnectError};
+use crate::postgres::address::{ConnectionConfig, Host, Keepalive, PasswordSource, Server, SessionAttrs};
+use crate::postgres::connect_error::{ConnectError, FailedAttempt};
 use crate::postgres::error::{ConnectionFailure, ErrorKind};
 use crate::postgres::replication::protocol::ProtocolError;
 use crate::postgres::socket::Socket;
@@ -35,7 +35,7 @@ pub(crate) trait Login: Sync {
 
 /// The settings and the password for logging in to one server.
 pub(crate) struct LoginContext<'a> {
-    pub address: &'a Address,
+    pub address: &'a ConnectionConfig,
     pub password: Option<Secret>,
     pub session_attrs: SessionAttrs,
     /// The host, port and IP address, for use in messages.
@@ -64,7 +64,7 @@ impl LoginContext<'_> {
 }
 
 /// Tries the servers until one accepts the login. The error lists every attempt.
-pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L::Session, ConnectError> {
+pub(crate) async fn connect<L: Login>(address: &ConnectionConfig, login: &L) -> Result<L::Session, ConnectError> {
     match search(address, login, false).await {
         // The cached token may have been revoked, or may have expired without saying when it would.
         Err(error) if matches!(address.password_from, PasswordSource::Token(_)) && error.is_refused_login() => {
@@ -74,7 +74,11 @@ pub(crate) async fn connect<L: Login>(address: &Address, login: &L) -> Result<L:
     }
 }
 
-async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> Result<L::Session, ConnectError> {
+async fn search<L: Login>(
+    address: &ConnectionConfig,
+    login: &L,
+    token_refused: bool,
+) -> Result<L::Session, ConnectError> {
     let mut attempts = Vec::new();
     let refused = |attempts| ConnectError::Connect {
         user: address.user.clone(),
@@ -87,7 +91,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
         Some(Ok(tls)) => Some(tls),
         Some(Err(error)) => {
             let target = address.servers.first().map(Server::to_string).unwrap_or_default();
-            attempts.push(ConnectAttempt { target, failure: error.into() });
+            attempts.push(FailedAttempt { target, failure: error.into() });
             return Err(refused(attempts));
         }
     };
@@ -101,7 +105,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
             let endpoints = match within(address, endpoints(server)).await {
                 Ok(endpoints) => endpoints,
                 Err(failure) => {
-                    attempts.push(ConnectAttempt { target: server.to_string(), failure });
+                    attempts.push(FailedAttempt { target: server.to_string(), failure });
                     continue;
                 }
             };
@@ -109,7 +113,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
                 PasswordSource::Token(method) => match token::obtain(method, address, server, token_refused).await {
                     Ok(token) => Some(token),
                     Err(failure) => {
-                        attempts.push(ConnectAttempt { target: server.to_string(), failure });
+                        attempts.push(FailedAttempt { target: server.to_string(), failure });
                         return Err(refused(attempts));
                     }
                 },
@@ -134,7 +138,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
                     };
                     let ends = ends_the_search(&failure);
                     let other_way = helped_by_other_way(step, &failure);
-                    attempts.push(ConnectAttempt { target: entry.target.clone(), failure });
+                    attempts.push(FailedAttempt { target: entry.target.clone(), failure });
                     if other_way {
                         continue;
                     }
@@ -150,7 +154,7 @@ async fn search<L: Login>(address: &Address, login: &L, token_refused: bool) -> 
 }
 
 async fn within<T>(
-    address: &Address,
+    address: &ConnectionConfig,
     work: impl Future<Output = Result<T, ConnectionFailure>>,
 ) -> Result<T, ConnectionFailure> {
     match address.connect_timeout {
@@ -228,12 +232,12 @@ fn describe(server: &Server, endpoint: &Endpoint) -> String {
     }
 }
 
-fn passfile(address: &Address) -> Option<PathBuf> {
+fn passfile(address: &ConnectionConfig) -> Option<PathBuf> {
     address.passfile.clone().or_else(|| Some(address.home.as_ref()?.join(".pgpass")))
 }
 
 /// Returns the origin of the password that was sent.
-fn password_from(address: &Address) -> PasswordSource {
+fn password_from(address: &ConnectionConfig) -> PasswordSource {
     match (&address.password, passfile(address)) {
         _ if matches!(address.password_from, PasswordSource::Token(_)) => address.password_from.clone(),
         (Some(_), _) | (None, None) => address.password_from.clone(),
@@ -241,7 +245,7 @@ fn password_from(address: &Address) -> PasswordSource {
     }
 }
 
-fn password(address: &Address, server: &Server) -> Option<Secret> {
+fn password(address: &ConnectionConfig, server: &Server) -> Option<Secret> {
     if address.password.is_some() {
         return address.password.clone();
     }
@@ -294,7 +298,7 @@ async fn open(
     endpoint: &Endpoint,
     step: TlsAttempt,
     tls: Option<&Tls>,
-    address: &Address,
+    address: &ConnectionConfig,
 ) -> Result<Socket, ConnectionFailure> {
     let mut raw = match endpoint {
         Endpoint::Unix(path) => Socket::unix(UnixStream::connect(path).await.map_err(ConnectionFailure::Connect)?),
@@ -386,7 +390,7 @@ mod tests {
 
     #[test]
     fn target_session_attrs_go_by_what_the_server_reports() {
-        let address = Address::parse("host=h user=u", &|_| None).unwrap();
+        let address = ConnectionConfig::parse("host=h user=u", &|_| None).unwrap();
         let accepts = |session_attrs, standby: &str, read_only: &str| {
             let entry = LoginContext { address: &address, password: None, session_attrs, target: String::new() };
             let parameter = |name: &str| match name {

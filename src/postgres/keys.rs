@@ -3,7 +3,7 @@
 //! walpost cannot honor are rejected.
 
 /// One known setting of a connection string.
-pub(super) struct ConnectionKey {
+pub(super) struct ConnectionParameter {
     /// The name that libpq uses.
     pub name: &'static str,
     pub variable: &'static str,
@@ -12,7 +12,7 @@ pub(super) struct ConnectionKey {
     pub treatment: KeySupport,
 }
 
-impl ConnectionKey {
+impl ConnectionParameter {
     /// Returns whether its value may contain any character.
     pub(super) fn is_free_text(&self) -> bool {
         self.name == "options" || self.name.ends_with("password")
@@ -28,15 +28,15 @@ pub(super) enum KeySupport {
     Unsupported(&'static str),
 }
 
-const fn used(name: &'static str, variable: &'static str, also: &'static [&'static str]) -> ConnectionKey {
-    ConnectionKey { name, variable, also, treatment: KeySupport::Used }
+const fn used(name: &'static str, variable: &'static str, also: &'static [&'static str]) -> ConnectionParameter {
+    ConnectionParameter { name, variable, also, treatment: KeySupport::Used }
 }
-const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> ConnectionKey {
-    ConnectionKey { name, variable, also: &[], treatment: KeySupport::Unsupported(why) }
+const fn unsupported(name: &'static str, variable: &'static str, why: &'static str) -> ConnectionParameter {
+    ConnectionParameter { name, variable, also: &[], treatment: KeySupport::Unsupported(why) }
 }
 /// Defines a well-known setting that has no effect.
-const fn ignored(name: &'static str, also: &'static [&'static str]) -> ConnectionKey {
-    ConnectionKey { name, variable: "", also, treatment: KeySupport::Ignored }
+const fn ignored(name: &'static str, also: &'static [&'static str]) -> ConnectionParameter {
+    ConnectionParameter { name, variable: "", also, treatment: KeySupport::Ignored }
 }
 
 const SERVICE: &str = "copy the service's settings into the connection string";
@@ -45,7 +45,7 @@ const SCRAM_KEY: &str = "use the password instead";
 const VERIFY: &str = "use sslmode=verify-full, with sslrootcert=FILE or sslrootcert=system";
 const PEM: &str = "use sslcert=FILE and sslkey=FILE, both in PEM format";
 
-pub(super) const KEYS: &[ConnectionKey] = &[
+pub(super) const KEYS: &[ConnectionParameter] = &[
     used("host", "PGHOST", &["server", "hostname", "datasource", "addr", "socketdir", "unixsocket"]),
     used("hostaddr", "PGHOSTADDR", &[]),
     used("port", "PGPORT", &[]),
@@ -139,7 +139,7 @@ pub(super) const KEYS: &[ConnectionKey] = &[
 
 /// Substrings of the names that frameworks use for their connection pools and prepared statements.
 const OF_POOLS: &[&str] = &["pool", "cache", "prepare", "lifetime", "idle", "timeout"];
-const POOL: ConnectionKey = ignored("pool", &[]);
+const POOL: ConnectionParameter = ignored("pool", &[]);
 
 /// Normalizes a name, so that `SSL Mode`, `ssl_mode` and `sslMode` are equal.
 pub(super) fn bare(name: &str) -> String {
@@ -147,7 +147,7 @@ pub(super) fn bare(name: &str) -> String {
 }
 
 /// Looks up a setting by any program's spelling, or by a variable name such as `PGHOST`, `POSTGRES_HOST` or `DB_HOST`.
-pub(super) fn known(name: &str) -> Option<&'static ConnectionKey> {
+pub(super) fn known(name: &str) -> Option<&'static ConnectionParameter> {
     let bare_name = bare(name);
     let find = |wanted: &str| KEYS.iter().find(|key| bare(key.name) == wanted || key.also.contains(&wanted));
     let prefixed =
@@ -156,7 +156,7 @@ pub(super) fn known(name: &str) -> Option<&'static ConnectionKey> {
 }
 
 /// Like [`known`], but also accepts any name that looks like a pool setting.
-pub(super) fn find(name: &str) -> Option<&'static ConnectionKey> {
+pub(super) fn find(name: &str) -> Option<&'static ConnectionParameter> {
     let of_pool = || OF_POOLS.iter().any(|part| bare(name).contains(part)) && nearest(name).is_none();
     known(name).or_else(|| of_pool().then_some(&POOL))
 }

@@ -1,4 +1,5 @@
-//! Builds an [`Address`] from names and values, the `PG*` variables and libpq's defaults. No error repeats a value.
+//! Builds a [`ConnectionConfig`] from names and values, the `PG*` variables and libpq's defaults. No error repeats a
+//! value.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use openssl::ssl::SslVersion;
 use crate::config::Secret;
 use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::postgres::address::{
-    Address, ChannelBinding, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
+    ChannelBinding, ConnectionConfig, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
 use crate::postgres::address_error::AddressError;
 use crate::postgres::keys::{self, KEYS, KeySupport, bare};
@@ -132,7 +133,7 @@ impl ConnectionSettings {
         Ok(Some(number.max(0) as u64))
     }
 
-    pub(super) fn address(self, environment: Environment) -> Result<Address, AddressError> {
+    pub(super) fn address(self, environment: Environment) -> Result<ConnectionConfig, AddressError> {
         let home = environment("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
         let user = match self.get("user") {
             // With `user%3Apassword@host`, the password would be shown wherever the user is.
@@ -185,7 +186,7 @@ impl ConnectionSettings {
         if self.get("gssencmode").is_some_and(|mode| bare(mode) == "require") {
             return Err(AddressError::Unsupported { key: "gssencmode", why: "walpost encrypts with TLS: use sslmode" });
         }
-        Ok(Address {
+        Ok(ConnectionConfig {
             servers: self.servers()?,
             database: self.get("dbname").unwrap_or(&user).to_owned(),
             password: self.get("password").map(Secret::new),

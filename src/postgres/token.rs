@@ -2,14 +2,14 @@
 
 use crate::config::{Secret, TokenMethod};
 use crate::diagnosis::Diagnosis;
-use crate::postgres::address::{Address, AddressError, Host, Server};
+use crate::postgres::address::{AddressError, ConnectionConfig, Host, Server};
 use crate::postgres::error::ConnectionFailure;
 use crate::postgres::tls::SslMode;
 use crate::token::{Audience, TokenSource};
 
 /// Upgrades the default, `sslmode=prefer`, to `require`, and rejects any connection string that would connect without
 /// TLS.
-pub(super) fn require_tls(address: &mut Address) -> Result<(), AddressError> {
+pub(super) fn require_tls(address: &mut ConnectionConfig) -> Result<(), AddressError> {
     let is_tcp = |server: &Server| matches!(server.host, Host::Tcp(_)) || server.hostaddr.is_some();
     if address.tls.mode < SslMode::Prefer || !address.servers.iter().all(is_tcp) {
         return Err(AddressError::TokenWithoutTls);
@@ -23,7 +23,7 @@ pub(super) fn require_tls(address: &mut Address) -> Result<(), AddressError> {
 /// Obtains the token for one server. `refused` means that the server has just rejected the cached token.
 pub(super) async fn obtain(
     method: &TokenMethod,
-    address: &Address,
+    address: &ConnectionConfig,
     server: &Server,
     refused: bool,
 ) -> Result<Secret, ConnectionFailure> {
@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn a_token_is_never_sent_without_tls() {
         let mode = |text: &str| {
-            let mut address = Address::parse(&format!("user=u {text}"), &|_| None).unwrap();
+            let mut address = ConnectionConfig::parse(&format!("user=u {text}"), &|_| None).unwrap();
             require_tls(&mut address).ok().map(|()| address.tls.mode)
         };
         assert_eq!(mode("host=h"), Some(SslMode::Require));

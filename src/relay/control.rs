@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Connector, SqlSession};
 use crate::store::checkpoint::CheckpointWriter;
-use crate::store::parked::{ParkedSize, ParkedStore, ResolvedMessage, RetryOutcome};
+use crate::store::parked::{ActionableMessage, ParkedSize, ParkedStore, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedMessage};
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
@@ -52,7 +52,7 @@ pub enum ControlRequest {
     /// Count the parked messages. The response is [`ControlEvent::ParkedSize`].
     CountParked,
     /// Store the outcome of a round of retries.
-    Settle(RetryOutcome),
+    Settle(RetryBatchResults),
     /// Record that nothing is in flight, and end the task.
     SignOff,
     /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
@@ -82,7 +82,7 @@ pub enum ControlEvent {
     /// change.
     ParkedSize(ParkedSize),
     /// The answer to [`ControlRequest::FindResolved`].
-    Resolved(Vec<ResolvedMessage>),
+    Resolved(Vec<ActionableMessage>),
     /// The oldest [`ControlRequest::Settle`] is committed. It removed `gone`, and left the queues in `empty` without
     /// messages.
     Settled {

@@ -20,7 +20,7 @@ use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
 use crate::relay::parking::Parking;
 use crate::relay::receipts::ReceiptIssuer;
-use crate::store::parked_queues::reference::LargeRow;
+use crate::store::parked_queues::reference::LargeRowReference;
 use crate::store::parked_queues::{ParkedState, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
@@ -89,7 +89,7 @@ pub(super) struct Publisher<'a, O> {
     /// Checks the topics of a new relay before their first records.
     topic_gate: Option<TopicGate>,
     /// The rows in flight that are too large to be parked as a copy.
-    large_rows: BTreeMap<Ticket, LargeRow>,
+    large_rows: BTreeMap<Ticket, LargeRowReference>,
     /// The reason why no more rows are accepted until the user acts.
     stopped: Option<Diagnosis>,
     last_delivery: Instant,
@@ -267,7 +267,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     }
 
     fn remember_if_large(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
-        if let Some(large) = LargeRow::of(row, mapping, self.config) {
+        if let Some(large) = LargeRowReference::of(row, mapping, self.config) {
             self.large_rows.insert(ticket, large);
         }
     }

@@ -13,12 +13,12 @@ use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::postgres::{Client, QueryError, query};
 use crate::store::first_rows;
-use crate::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentOutcome};
+use crate::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
 use crate::table::cleanup::CleanupMode;
 use crate::table::evidence::HorizonScope;
 
-/// The maximum number of receipts that a session issues for [`EarlyRows`]. Without cleanup, nothing removes the
-/// receipts of a plain table.
+/// The maximum number of receipts that a session issues for [`RowsOutsideHorizon`]. Without cleanup, nothing removes
+/// the receipts of a plain table.
 const EARLY_RECEIPTS_MAX: u64 = 250_000;
 
 /// Decides which rows of one table get receipts.
@@ -33,19 +33,19 @@ pub struct ReceiptPolicy {
     /// Whether the role has SELECT on the table. Without it, the role could never remove the receipts of rows that the
     /// application deletes.
     may_read_table: bool,
-    early_rows: Option<EarlyRows>,
+    early_rows: Option<RowsOutsideHorizon>,
 }
 
 /// The streamed rows of a plain table whose ids are below its first row, so that the horizon does not cover them. They
 /// were committed between the creation of the slot and the recording of the first row, or after the ids were restarted.
 #[derive(Debug)]
-struct EarlyRows {
+struct RowsOutsideHorizon {
     id_column: String,
     first_row: i64,
     receipts_left: AtomicU64,
 }
 
-impl EarlyRows {
+impl RowsOutsideHorizon {
     fn takes_receipt(&self, id: &[u8]) -> bool {
         let id = std::str::from_utf8(id).ok().and_then(|id| id.parse::<i64>().ok());
         let take = || self.receipts_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
@@ -75,7 +75,7 @@ impl ReceiptPolicy {
         let first_row = first_rows::read(client, config.postgres.outbox(), table.oid).await?;
         let limit = if CleanupMode::asked_for(config).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
         let early_rows = first_row.filter(|first_row| *first_row > 0).zip(mapping.column_name(Field::Id));
-        let early_rows = early_rows.map(|(first_row, id_column)| EarlyRows {
+        let early_rows = early_rows.map(|(first_row, id_column)| RowsOutsideHorizon {
             id_column: id_column.to_string(),
             first_row,
             receipts_left: AtomicU64::new(limit),
@@ -125,7 +125,7 @@ struct RelationReceiptPlan {
     relation: Arc<Relation>,
     /// The policy and the reader of the table, or None for logical messages and unknown tables.
     table: Option<(Arc<ReceiptPolicy>, ReceiptReader)>,
-    /// The position of [`EarlyRows::id_column`].
+    /// The position of [`RowsOutsideHorizon::id_column`].
     id: Option<usize>,
 }
 
@@ -192,7 +192,7 @@ impl ReceiptIssuer {
     }
 
     /// Records that the horizon must not cover this message. It never covers a row without a message id.
-    pub(super) fn record_unsent(&self, message_id: Option<&[u8]>, outcome: UnsentOutcome) {
+    pub(super) fn record_unsent(&self, message_id: Option<&[u8]>, outcome: UnsentReason) {
         if let Some((message_id, queue)) = message_id.zip(self.queue.as_ref()) {
             queue.push_unsent(message_id, outcome);
         }

@@ -9,7 +9,7 @@ use crate::catalog::history::{self, ResumeVerdict, SlotHistory, StreamProgress};
 use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::protocol::{self, Protocol};
-use crate::relay::session::SessionResult;
+use crate::relay::session::SessionCarryover;
 use crate::store::checkpoint::{Checkpoint, CheckpointState as RecordState};
 use crate::units::Lsn;
 
@@ -114,7 +114,7 @@ impl ResumeState {
     }
 
     /// Stores the result of a session. At most `most` delivered rows and transactions are remembered.
-    pub fn keep(&mut self, left: SessionResult, most: usize) {
+    pub fn keep(&mut self, left: SessionCarryover, most: usize) {
         self.makes_room = left.makes_room;
         self.fallback_until = left.fallback_until.or(self.fallback_until);
         if let Some(memory) = &mut self.memory {
@@ -272,7 +272,7 @@ mod tests {
         let recorded = Lsn(0x100);
         let remembered = Some(DeliveredRows::default());
         resume_state.keep(
-            SessionResult {
+            SessionCarryover {
                 confirmed,
                 received,
                 recorded,

@@ -33,8 +33,8 @@ mod switching;
 mod tables;
 
 use lifecycle::close_gracefully;
-pub use lifecycle::{DrainResult, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart};
-use metrics::StreamMetrics;
+pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
+use metrics::StreamObserver;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
 pub use tables::KnownTables;
@@ -46,7 +46,7 @@ const YIELD_EVERY: Duration = Duration::from_millis(1);
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 
 /// The publisher for rows from the replication stream.
-type StreamPublisher<'a> = Publisher<'a, StreamMetrics<'a>>;
+type StreamPublisher<'a> = Publisher<'a, StreamObserver<'a>>;
 
 /// Runs the relay over one replication connection, until the connection fails or the relay has a reason to end it.
 pub struct Session<'a, S = Socket> {
@@ -76,7 +76,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
         let source = RowSource::Stream { epoch };
-        let metrics = StreamMetrics::new(config, telemetry, topics);
+        let metrics = StreamObserver::new(config, telemetry, topics);
         let mut publisher =
             Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
@@ -108,7 +108,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     /// Runs until the session is over, then releases the producer.
-    pub async fn run(mut self) -> (SessionEnd, SessionResult) {
+    pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
         self.publisher.sink_mut().begin(self.checkpointer.confirmed);
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
@@ -139,7 +139,7 @@ impl<'a, S: Transport> Session<'a, S> {
         gate.remembered.merge(delivered);
         gate.remembered.forget_below(confirmed);
         let remembered = (!matches!(end, SessionEnd::Failed(SessionError::Sink(_)))).then_some(gate.remembered);
-        let result = SessionResult {
+        let result = SessionCarryover {
             confirmed,
             received,
             recorded,

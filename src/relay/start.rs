@@ -26,7 +26,7 @@ use crate::relay::control::{self, CheckpointMode, ControlConnection, ControlCont
 use crate::relay::protocol::Protocol;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
-use crate::relay::session::{KnownTables, SessionResult, SessionStart};
+use crate::relay::session::{KnownTables, SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, Telemetry};
 use crate::store::checkpoint::{self, Checkpoint, CheckpointWriter};
 use crate::store::leader;
@@ -167,7 +167,7 @@ impl SessionStarter {
     }
 
     /// Stores the result of a session for the next one.
-    pub fn keep(&mut self, mut left: SessionResult) {
+    pub fn keep(&mut self, mut left: SessionCarryover) {
         self.reservation = left.reservation.take();
         self.resume_state.keep(left, self.config.window.messages.saturating_mul(2));
     }

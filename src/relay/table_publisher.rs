@@ -113,23 +113,23 @@ impl PublishObserver for &mut RowCounts {
 }
 
 /// A table whose columns fit its settings.
-pub struct TableSource<'a> {
+pub struct ValidatedTable<'a> {
     config: &'a Config,
     router: Router,
-    layout: TableLayout,
+    layout: TableMapping,
     is_new: bool,
 }
 
 /// The column mapping of a table whose rows are being published.
-struct TableLayout {
+struct TableMapping {
     mapping: Mapping,
     id_column: Option<usize>,
     /// The queue of the whole table, if the slot carries several.
     scope: Option<OrderingScope>,
 }
 
-impl<'a> TableSource<'a> {
-    pub fn new(config: &'a Config, relation: &Arc<Relation>) -> Result<TableSource<'a>, ColumnsError> {
+impl<'a> ValidatedTable<'a> {
+    pub fn new(config: &'a Config, relation: &Arc<Relation>) -> Result<ValidatedTable<'a>, ColumnsError> {
         let mapping = Mapping::of_stream(relation, config)?;
         let mut router = Router::new(config)?;
         router.bind(relation, &mapping)?;
@@ -137,8 +137,8 @@ impl<'a> TableSource<'a> {
         let columns = crate::config::Columns { published_at: Vec::new(), ..config.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, config.preset)?.column(Field::Id);
         let scope = (!config.postgres.others.is_empty()).then(|| OrderingScope::table(relation.oid));
-        let layout = TableLayout { mapping, id_column, scope };
-        Ok(TableSource { config, router, layout, is_new: true })
+        let layout = TableMapping { mapping, id_column, scope };
+        Ok(ValidatedTable { config, router, layout, is_new: true })
     }
 }
 
@@ -191,7 +191,7 @@ impl<'a> TablePublisher<'a> {
             return Ok(());
         }
         let load = async {
-            // An invalid template is reported by `TableSource::new`.
+            // An invalid template is reported by `ValidatedTable::new`.
             if let Some((config, Ok(mut router))) = settings.map(|config| (config, Router::new(config))) {
                 let name =
                     |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
@@ -232,7 +232,11 @@ impl<'a> TablePublisher<'a> {
     }
 
     /// Counts the rows that `reader` has open, without publishing them.
-    pub async fn count(&mut self, source: &mut TableSource<'_>, reader: &mut TableReader) -> Result<(), ConnectError> {
+    pub async fn count(
+        &mut self,
+        source: &mut ValidatedTable<'_>,
+        reader: &mut TableReader,
+    ) -> Result<(), ConnectError> {
         let mut tally = self.take_tally(source);
         let queues = &self.parking.queues;
         while !reader.is_at_end() {
@@ -260,13 +264,13 @@ impl<'a> TablePublisher<'a> {
     /// Publishes the rows that `reader` has open. Returns when each is confirmed by Kafka or committed as parked.
     pub async fn publish(
         &mut self,
-        source: &mut TableSource<'_>,
+        source: &mut ValidatedTable<'_>,
         reader: &mut TableReader,
         sink: &mut KafkaSink,
     ) -> Result<(), PublishError> {
         let mut tally = self.take_tally(source);
         let parking = take(&mut self.parking);
-        let TableSource { config, router, layout, .. } = source;
+        let ValidatedTable { config, router, layout, .. } = source;
         let rows = RowSource::Table(self.origin);
         let mut publisher = Publisher::new(config, router, sink, rows, &mut tally, parking, Lsn::INVALID)
             .with_topic_gate(self.topic_gate.clone());
@@ -326,7 +330,7 @@ impl<'a> TablePublisher<'a> {
         store.flush(client).await
     }
 
-    fn take_tally(&mut self, source: &mut TableSource<'_>) -> RowCounts {
+    fn take_tally(&mut self, source: &mut ValidatedTable<'_>) -> RowCounts {
         if take(&mut source.is_new) {
             // The ids of different tables do not form a range.
             self.tally.first_id = None;
@@ -338,7 +342,7 @@ impl<'a> TablePublisher<'a> {
     fn on_row(
         &mut self,
         read: &TableRow,
-        layout: &TableLayout,
+        layout: &TableMapping,
         publisher: &mut Publisher<&mut RowCounts>,
         now: Instant,
     ) {
@@ -362,7 +366,7 @@ impl<'a> TablePublisher<'a> {
     fn prepare(
         &self,
         TableRow { row, marked }: &TableRow,
-        layout: &TableLayout,
+        layout: &TableMapping,
         router: &mut Router,
         queues: &ParkedQueues,
         tally: &mut RowCounts,

@@ -83,11 +83,11 @@ fn unix(time: &Asn1TimeRef) -> Result<f64, ErrorStack> {
 
 /// The source of the certificate metrics. It reads the files for each scrape, so that a renewal is visible at once.
 #[derive(Default)]
-pub struct Certificates {
+pub struct CertificateMetrics {
     shown: OnceLock<Vec<Certificate>>,
 }
 
-impl Certificates {
+impl CertificateMetrics {
     /// Sets the certificates to report. Only the first call has an effect.
     pub fn watch(&self, shown: Vec<Certificate>) {
         let _ = self.shown.set(shown);
@@ -140,7 +140,7 @@ mod tests {
         let names = vec!["relay".to_owned()];
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("tls.crt");
-        let certificates = Certificates::default();
+        let certificates = CertificateMetrics::default();
         certificates.watch(vec![Certificate { shown_to: CertificatePeer::Kafka, pem: PemSource::File(path.clone()) }]);
         let shown = || {
             let families = certificates.gather();

@@ -106,7 +106,7 @@ pub struct Status {
     #[serde(default)]
     pub postgres: ConnectionStatus,
     #[serde(default)]
-    pub producers: ProducerStatus,
+    pub producers: ProducerPoolStatus,
     /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
@@ -257,7 +257,7 @@ pub struct InFlightStatus {
 /// The pool of Kafka producers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProducerStatus {
+pub struct ProducerPoolStatus {
     pub count: Option<u64>,
     /// Whether a broker has recently delayed records because of a quota.
     pub throttled: Option<bool>,

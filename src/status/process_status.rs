@@ -8,10 +8,10 @@ use prometheus::proto::MetricFamily;
 use prometheus::{IntGauge, Opts, Registry, TextEncoder};
 use tokio::time::Instant;
 
-use super::certificates::Certificates;
+use super::certificates::CertificateMetrics;
 use super::events::Events;
 use super::health::{
-    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status,
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
 };
 use super::metrics::add;
 use super::recent::Samples;
@@ -27,7 +27,7 @@ pub struct ProcessStatus {
     relays: RwLock<Vec<Arc<Telemetry>>>,
     /// The cleanup metrics, which all relays share.
     pub cleanup: CleanupMetrics,
-    pub certificates: Certificates,
+    pub certificates: CertificateMetrics,
     /// Holds `walpost_relay_info`, whose labels identify the outbox.
     info: Registry,
     samples: Mutex<Samples>,
@@ -63,7 +63,7 @@ impl ProcessStatus {
         let relays = RwLock::new(vec![relay]);
         let samples = Mutex::default();
         let cleanup = CleanupMetrics::default();
-        let certificates = Certificates::default();
+        let certificates = CertificateMetrics::default();
         let database = (!database.is_empty()).then(|| database.to_owned());
         let latencies = Mutex::default();
         Arc::new(ProcessStatus { outbox, database, relays, cleanup, certificates, info, samples, latencies, events })
@@ -230,7 +230,7 @@ fn aggregate(outbox: &str, shards: Vec<Status>) -> Status {
         published: sum(|status| status.published),
         kafka: end(|status| &status.kafka),
         postgres: end(|status| &status.postgres),
-        producers: ProducerStatus {
+        producers: ProducerPoolStatus {
             count: shards.iter().filter_map(|status| status.producers.count).reduce(u64::saturating_add),
             throttled: shards.iter().filter_map(|status| status.producers.throttled).max(),
         },

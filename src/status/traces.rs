@@ -26,15 +26,15 @@ const EXPORT_WITHIN: Duration = Duration::from_secs(5);
 const PATH: &str = "/v1/traces";
 
 /// The exporter of the spans of published rows.
-pub struct Traces {
+pub struct TraceExporter {
     tracer: SdkTracer,
     provider: SdkTracerProvider,
     propagator: TraceContextPropagator,
 }
 
-impl Traces {
+impl TraceExporter {
     /// Creates an exporter for the collector at `endpoint`. `OTEL_SERVICE_NAME` takes precedence over `service`.
-    pub fn to(endpoint: &str, service: &str) -> Result<Traces, TracesError> {
+    pub fn to(endpoint: &str, service: &str) -> Result<TraceExporter, TracesError> {
         let endpoint = endpoint.trim_end_matches('/');
         let endpoint = if endpoint.ends_with(PATH) { endpoint.to_owned() } else { format!("{endpoint}{PATH}") };
         // The exporter logs its endpoint, so the credentials are removed from it.
@@ -54,7 +54,7 @@ impl Traces {
         let provider = SdkTracerProvider::builder().with_resource(resource).with_batch_exporter(exporter).build();
         let tracer = provider.tracer("walpost");
         let propagator = TraceContextPropagator::new();
-        Ok(Traces { tracer, provider, propagator })
+        Ok(TraceExporter { tracer, provider, propagator })
     }
 
     /// Extracts a trace from W3C headers. Returns `None` if they are invalid or the trace is not sampled.

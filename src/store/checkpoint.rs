@@ -24,30 +24,30 @@ pub struct NewCheckpoint<'a> {
     /// The fingerprint at the time when the publication was checked.
     pub fingerprint: &'a str,
     pub state: CheckpointState,
-    pub replaces: ReplacedCheckpoint,
+    pub replaces: ReplaceableCheckpoint,
 }
 
 /// The checkpoint that a new one is allowed to replace. Any other checkpoint was written after the caller's inspection,
 /// perhaps by an earlier attempt whose response was lost. Replacing it would discard its progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplacedCheckpoint {
+pub enum ReplaceableCheckpoint {
     Any,
     Epoch(i64),
     /// No checkpoint may exist.
     Nothing,
 }
 
-impl ReplacedCheckpoint {
-    pub fn seen(record: Option<&Checkpoint>) -> ReplacedCheckpoint {
-        record.map_or(ReplacedCheckpoint::Nothing, |record| ReplacedCheckpoint::Epoch(record.epoch))
+impl ReplaceableCheckpoint {
+    pub fn seen(record: Option<&Checkpoint>) -> ReplaceableCheckpoint {
+        record.map_or(ReplaceableCheckpoint::Nothing, |record| ReplaceableCheckpoint::Epoch(record.epoch))
     }
 
     /// Returns whether the current checkpoint may be replaced. `epoch` is `None` if there is no checkpoint.
     pub fn allows(self, epoch: Option<i64>) -> bool {
         match self {
-            ReplacedCheckpoint::Any => true,
-            ReplacedCheckpoint::Epoch(seen) => epoch.is_none_or(|epoch| epoch == seen),
-            ReplacedCheckpoint::Nothing => epoch.is_none(),
+            ReplaceableCheckpoint::Any => true,
+            ReplaceableCheckpoint::Epoch(seen) => epoch.is_none_or(|epoch| epoch == seen),
+            ReplaceableCheckpoint::Nothing => epoch.is_none(),
         }
     }
 }
@@ -70,9 +70,9 @@ pub async fn begin(client: &Client, new: NewCheckpoint<'_>) -> Result<EpochStart
     let state = new.state.as_str();
     // -1 matches no epoch.
     let replaces = match new.replaces {
-        ReplacedCheckpoint::Any => None,
-        ReplacedCheckpoint::Epoch(epoch) => Some(epoch),
-        ReplacedCheckpoint::Nothing => Some(-1),
+        ReplaceableCheckpoint::Any => None,
+        ReplaceableCheckpoint::Epoch(epoch) => Some(epoch),
+        ReplaceableCheckpoint::Nothing => Some(-1),
     };
     let NewCheckpoint { slot, relay, table_oid, kafka_cluster_id: cluster, fingerprint, .. } = new;
     let DatabaseIdentity { system_identifier: system, database_oid, .. } = new.identity;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio_postgres::{Client, Row};
 
 use crate::message::router::Header;
-use crate::postgres::query::{self, FromRow, Params, Query};
+use crate::postgres::query::{self, FromRow, Params, QueryRunner};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedQueues, ParkedState, StreamPosition, headers_from_json, headers_to_json,
@@ -43,7 +43,7 @@ pub struct ParkedSize {
 
 /// A parked message that the relay may publish or discard now.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ResolvedMessage {
+pub struct ActionableMessage {
     pub id: i64,
     pub epoch: u64,
     pub position: StreamPosition,
@@ -60,7 +60,7 @@ pub struct ResolvedMessage {
     pub resolution: ParkedAction,
 }
 
-impl ResolvedMessage {
+impl ActionableMessage {
     /// Returns the topic and key within which the message is ordered.
     pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(&self.topic.as_deref()?.into(), self.key.as_ref())
@@ -77,7 +77,7 @@ pub enum ParkedAction {
 
 /// The results of processing a batch of parked messages.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct RetryOutcome {
+pub struct RetryBatchResults {
     pub done: Vec<i64>,
     /// The ids in `done` that were not published.
     pub discarded: Vec<i64>,
@@ -105,11 +105,11 @@ impl ParkedIds {
     }
 }
 
-fn read(client: &Client) -> Query<'_> {
+fn read(client: &Client) -> QueryRunner<'_> {
     query::read(client, "walpost.parked_messages")
 }
 
-fn write(client: &Client) -> Query<'_> {
+fn write(client: &Client) -> QueryRunner<'_> {
     query::to(client, "write to", "walpost.parked_messages")
 }
 
@@ -177,7 +177,7 @@ impl ParkedStore {
 
     /// Returns the oldest messages that have no unresolved message ahead of them in their queue. Values that stayed in
     /// the outbox are read from there.
-    pub async fn resolved(&self, client: &Client) -> Result<Vec<ResolvedMessage>, QueryError> {
+    pub async fn resolved(&self, client: &Client) -> Result<Vec<ActionableMessage>, QueryError> {
         let params: Params<'_> = &[&self.slot, &self.system_identifier, &BATCH_MESSAGES, &BATCH_BYTES];
         // A queue grows faster than its statistics are updated, and with stale statistics the planner would sort all of
         // it.
@@ -196,10 +196,10 @@ impl ParkedStore {
     pub async fn settle(
         &self,
         client: &Client,
-        outcome: &RetryOutcome,
+        outcome: &RetryBatchResults,
         receipts: Option<&ReceiptStore>,
     ) -> Result<(ParkedSize, Vec<OrderingScope>), QueryError> {
-        let RetryOutcome { done, failed, scopes, .. } = outcome;
+        let RetryBatchResults { done, failed, scopes, .. } = outcome;
         let ids = column(failed, |(id, ..)| *id);
         let reasons = column(failed, |(_, reason, _)| reason);
         let errors = column(failed, |(.., error)| without_nul(error));
@@ -286,10 +286,10 @@ impl FromRow for ParkedSize {
     }
 }
 
-impl FromRow for ResolvedMessage {
+impl FromRow for ActionableMessage {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         let headers = headers_from_json(row.try_get(8)?);
-        Ok(ResolvedMessage {
+        Ok(ActionableMessage {
             id: row.try_get(0)?,
             epoch: unsigned(row, 1)?,
             position: position((row.try_get(2)?, row.try_get(3)?)),

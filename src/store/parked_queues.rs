@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use crate::config::Parked as ParkedLimits;
+pub use crate::config::ParkedLimits;
 use crate::message::router::{Header, Record, Token};
 use crate::pgoutput::StoredText;
 use crate::units::Lsn;

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio_postgres::Client;
 
 use super::first_rows;
-use super::parked::RetryOutcome;
+use super::parked::RetryBatchResults;
 use crate::catalog::setup_plan;
 use crate::diagnosis::ErrorText as _;
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
@@ -76,7 +76,7 @@ pub enum ReceiptOutcome {
 
 /// The reason why a message will never be in its own topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnsentOutcome {
+pub enum UnsentReason {
     Skipped,
     DeadLetter,
 }
@@ -101,7 +101,7 @@ struct QueuedReceipts {
     closed: VecDeque<Arc<ReceiptBatch>>,
     count: usize,
     dropped: u64,
-    unsent: Vec<(String, UnsentOutcome)>,
+    unsent: Vec<(String, UnsentReason)>,
     is_failing: bool,
 }
 
@@ -150,7 +150,7 @@ impl ReceiptQueue {
         }
     }
 
-    pub fn push_unsent(&self, message_id: &[u8], outcome: UnsentOutcome) {
+    pub fn push_unsent(&self, message_id: &[u8], outcome: UnsentReason) {
         let mut queued = self.lock();
         queued.unsent.push((String::from_utf8_lossy(message_id).replace('\0', "\u{fffd}"), outcome));
         if queued.unsent.len().is_multiple_of(BATCH_ROWS) {
@@ -233,7 +233,7 @@ impl ReceiptStore {
         if unsent.is_empty() {
             return Ok(());
         }
-        let outcome = |outcome| if outcome == UnsentOutcome::Skipped { "skipped" } else { "dead_letter" };
+        let outcome = |outcome| if outcome == UnsentReason::Skipped { "skipped" } else { "dead_letter" };
         let (ids, outcomes): (Vec<&str>, Vec<&str>) = unsent.iter().map(|(id, of)| (&**id, outcome(*of))).unzip();
         let params: Params<'_> = &[&self.outbox, &ids, &outcomes];
         let insert = async {
@@ -253,7 +253,7 @@ impl ReceiptStore {
     }
 
     /// Sets the outcome of the receipts of resolved messages. It must run in the transaction that deletes the messages.
-    pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryOutcome) -> Result<(), QueryError> {
+    pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryBatchResults) -> Result<(), QueryError> {
         if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
             let params: Params<'_> = &[&self.outbox, &outcome.done, &outcome.discarded];
             query::write(client, WHAT).execute(statement!(receipts, resolve_parked), params).await?;
@@ -289,7 +289,7 @@ mod tests {
             let receipt = Receipt { columns: columns.clone(), key: Vec::new(), witness: Witness::default() };
             queue.push(receipt, ReceiptOutcome::Published, false);
         }
-        queue.push_unsent(b"7", UnsentOutcome::Skipped);
+        queue.push_unsent(b"7", UnsentReason::Skipped);
         assert_eq!((queue.take_dropped(), queue.take_dropped()), (3, 0));
         let queued = queue.lock();
         assert_eq!((queued.closed.len(), queued.unsent.len()), (QUEUED_MAX / BATCH_ROWS, 1));

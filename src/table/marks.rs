@@ -12,7 +12,7 @@ use crate::units::Lsn;
 
 /// Reads the marks of one table. All fields are SQL fragments.
 #[derive(Clone, Debug)]
-pub struct PollerMarks {
+pub struct PollerMarkReader {
     table: String,
     message_id: String,
     message_id_type: String,
@@ -22,13 +22,13 @@ pub struct PollerMarks {
     mark: String,
 }
 
-impl PollerMarks {
+impl PollerMarkReader {
     /// Returns `None` if the table has no mark, or no id that SQL can compute.
-    pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarks> {
+    pub fn of(table: &TableFacts, mapping: &Mapping) -> Option<PollerMarkReader> {
         let field = if mapping.found(Field::MessageId).is_some() { Field::MessageId } else { Field::Id };
         let column = mapping.column(field).and_then(|index| table.columns.get(index));
         let micros = |time| format!("CASE WHEN isfinite({time}) THEN (extract(epoch FROM {time}) * 1e6)::int8 END");
-        Some(PollerMarks {
+        Some(PollerMarkReader {
             table: table.sql(),
             message_id: if column.is_some() { mapping.sql(field)? } else { mapping.message_id_sql()? },
             message_id_type: column.map_or("text", |column| &column.type_name).to_owned(),

@@ -71,7 +71,7 @@ pub async fn begin(client: &Client, record: &Checkpoint, holder: &str) -> Result
 
 /// The contents of the checkpoint after a recovery.
 #[derive(Clone, Copy, Debug)]
-pub struct RecoveredSlot<'a> {
+pub struct RecoveredCheckpoint<'a> {
     /// The checkpoint as it was inspected.
     pub record: &'a Checkpoint,
     /// The new slot's consistent point. Every row that was committed before it is in Kafka.
@@ -85,7 +85,7 @@ pub struct RecoveredSlot<'a> {
 
 /// Ends the recovery. Returns `None` and changes nothing if the checkpoint is no longer `recovering`, or if the new
 /// slot was replaced or lost.
-pub async fn finish(client: &Client, new: RecoveredSlot<'_>) -> Result<Option<EpochStart>, QueryError> {
+pub async fn finish(client: &Client, new: RecoveredCheckpoint<'_>) -> Result<Option<EpochStart>, QueryError> {
     let params: Params<'_> = &[
         &new.record.slot_name,
         &new.record.epoch,

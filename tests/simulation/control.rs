@@ -9,7 +9,7 @@ use walpost::catalog::history;
 use walpost::catalog::slot::SlotFacts;
 use walpost::relay::control::{ControlConnection, ControlEvent, ControlRequest};
 use walpost::store::checkpoint::CheckpointOutcome;
-use walpost::store::parked::RetryOutcome;
+use walpost::store::parked::RetryBatchResults;
 use walpost::store::parked_queues::ParkedMessage;
 use walpost::units::Lsn;
 
@@ -72,7 +72,7 @@ enum PendingControlRequest {
     CheckPublication,
     Park(Vec<Arc<ParkedMessage>>),
     FindResolved,
-    Settle(Arc<RetryOutcome>),
+    Settle(Arc<RetryBatchResults>),
     SignOff,
     ReserveSlot,
 }

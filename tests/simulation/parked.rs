@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use walpost::config::Config;
 use walpost::message::router::Router;
-use walpost::store::parked::{ParkedAction, ParkedSize, ResolvedMessage, RetryOutcome};
+use walpost::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
 use walpost::units::Lsn;
 
@@ -114,7 +114,7 @@ impl ParkedTable {
     }
 
     /// Returns the messages that precede the first undecided message of their queue.
-    pub fn work(&self) -> Vec<ResolvedMessage> {
+    pub fn work(&self) -> Vec<ActionableMessage> {
         let mut all: Vec<&ParkedEntry> = self.messages.iter().collect();
         all.sort_by_key(|entry| entry.place());
         let mut blocked: Vec<OrderingScope> = Vec::new();
@@ -131,9 +131,9 @@ impl ParkedTable {
     }
 }
 
-fn work(entry: &ParkedEntry) -> ResolvedMessage {
+fn work(entry: &ParkedEntry) -> ActionableMessage {
     let message = (*entry.message).clone();
-    ResolvedMessage {
+    ActionableMessage {
         id: entry.id,
         epoch: entry.epoch.unsigned_abs(),
         position: message.position,
@@ -193,7 +193,7 @@ impl WorldState {
     }
 
     /// Stores the outcome of a retry. Returns the size of the deleted messages and the queues that are now empty.
-    pub fn settle(&mut self, outcome: &RetryOutcome) -> (ParkedSize, Vec<OrderingScope>) {
+    pub fn settle(&mut self, outcome: &RetryBatchResults) -> (ParkedSize, Vec<OrderingScope>) {
         let parked = &mut self.parked;
         parked.change(self.log.end);
         for entry in &mut parked.messages {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::slot::{SlotFacts, WalStatus};
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, CheckpointState, ReplacedCheckpoint};
+use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, CheckpointState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
@@ -145,7 +145,7 @@ impl WorldState {
         &mut self,
         relay: &str,
         cluster: Option<&str>,
-        replaces: ReplacedCheckpoint,
+        replaces: ReplaceableCheckpoint,
     ) -> Option<Checkpoint> {
         let before = self.postgres.record.as_ref();
         if !replaces.allows(before.map(|before| before.epoch)) {

@@ -15,11 +15,11 @@ use walpost::postgres::replication::stream::Stream;
 use walpost::relay::protocol::{Protocol, ProtocolSwitch};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
-    DrainResult, KnownTables, Session, SessionContext, SessionEnd, SessionError, SessionResult, SessionStart,
+    DrainResult, KnownTables, Session, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart,
 };
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::{CheckpointState, ReplacedCheckpoint};
+use walpost::store::checkpoint::{CheckpointState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::control::{self, statement};
@@ -217,7 +217,7 @@ impl RelayProcess {
         }
     }
 
-    fn after(&mut self, end: SessionEnd, left: SessionResult, epoch: u64) -> Result<Duration, DrainResult> {
+    fn after(&mut self, end: SessionEnd, left: SessionCarryover, epoch: u64) -> Result<Duration, DrainResult> {
         let most = self.config.window.messages * 2;
         {
             let number = self.number;
@@ -349,7 +349,7 @@ impl RelayProcess {
         let (epoch, confirmed) = match (&again.record, same_history) {
             (Some(record), true) => (record.epoch, self.resume_state.confirmed(record.confirmed_lsn)),
             _ => {
-                let replaces = ReplacedCheckpoint::seen(again.record.as_ref());
+                let replaces = ReplaceableCheckpoint::seen(again.record.as_ref());
                 let begun = statement(&self.world, move |state| state.begin_epoch(NAME, Some("kafka"), replaces)).await;
                 let begun = begun.flatten().ok_or(StartBlocked::Transient)?;
                 self.maybe_fail()?;

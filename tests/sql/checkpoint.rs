@@ -6,7 +6,7 @@ use walpost::postgres::QueryError;
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -310,10 +310,10 @@ async fn a_new_epoch_replaces_only_the_expected_epoch() {
     };
     database.begin().await;
     let seen = database.record().await.epoch;
-    assert!(begin(ReplacedCheckpoint::Nothing).await.is_err(), "a checkpoint already exists");
-    let next = begin(ReplacedCheckpoint::Epoch(seen)).await.unwrap();
-    assert!(begin(ReplacedCheckpoint::Epoch(seen)).await.is_err(), "the epoch has already been replaced");
+    assert!(begin(ReplaceableCheckpoint::Nothing).await.is_err(), "a checkpoint already exists");
+    let next = begin(ReplaceableCheckpoint::Epoch(seen)).await.unwrap();
+    assert!(begin(ReplaceableCheckpoint::Epoch(seen)).await.is_err(), "the epoch has already been replaced");
     assert_eq!(database.record().await.epoch, next);
-    assert!(begin(ReplacedCheckpoint::Any).await.unwrap() > next);
+    assert!(begin(ReplaceableCheckpoint::Any).await.unwrap() > next);
     database.clean_up().await;
 }

@@ -11,7 +11,7 @@ use walpost::commands::teardown::TeardownArgs;
 use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, CheckpointState, CheckpointWriter, NewCheckpoint, ReplacedCheckpoint};
+use walpost::store::checkpoint::{self, CheckpointState, CheckpointWriter, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -117,7 +117,7 @@ impl TestDatabase {
             kafka_cluster_id: None,
             fingerprint,
             state: CheckpointState::SignedOff,
-            replaces: ReplacedCheckpoint::Any,
+            replaces: ReplaceableCheckpoint::Any,
         }
     }
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use walpost::message::router::Header;
-use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryOutcome};
+use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryBatchResults};
 use walpost::store::parked_queues::reference::{self, ValueReference};
 use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
 use walpost::units::Lsn;
@@ -81,7 +81,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     ];
     store.park(&database.client, &messages).await.unwrap();
     let lsns =
-        |work: &[parked::ResolvedMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
+        |work: &[parked::ActionableMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
     assert_eq!(lsns(&store.resolved(&database.client).await.unwrap()), [0; 0]);
 
     let slots = [store.slot.clone()];
@@ -100,7 +100,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
 
     // The first message was published and the second was rejected. The second now waits for an operator, so the queue
     // is not empty.
-    let outcome = RetryOutcome {
+    let outcome = RetryBatchResults {
         done: vec![work[0].id],
         discarded: Vec::new(),
         failed: vec![(work[1].id, "invalid_record".into(), "no".into())],
@@ -118,7 +118,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
     assert_eq!(work.iter().filter(|work| work.resolution == ParkedAction::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
-    let outcome = RetryOutcome { done, scopes: vec![scope("a"), scope("b")], ..RetryOutcome::default() };
+    let outcome = RetryBatchResults { done, scopes: vec![scope("a"), scope("b")], ..RetryBatchResults::default() };
     let (gone, mut empty) = store.settle(&database.client, &outcome, None).await.unwrap();
     empty.sort_by(|one, other| one.key.cmp(&other.key));
     assert_eq!((gone.messages, empty), (5, vec![scope("a"), scope("b")]));
@@ -165,7 +165,7 @@ async fn a_referenced_value_is_read_from_the_outbox_or_reported_missing() {
         parked::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true).await.unwrap();
         let work = store.resolved(&database.client).await.unwrap();
         assert_eq!(work.len(), 1, "referenced values are read one at a time");
-        let done = RetryOutcome { done: vec![work[0].id], ..RetryOutcome::default() };
+        let done = RetryBatchResults { done: vec![work[0].id], ..RetryBatchResults::default() };
         store.settle(&database.client, &done, None).await.unwrap();
         found.push((work[0].value.clone(), work[0].missing.clone().unwrap_or_default()));
     }

@@ -9,15 +9,15 @@ use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
 use walpost::store::checkpoint::{self, CheckpointState};
 use walpost::table::reader::TableReader;
-use walpost::table::recovery::{self, RecoveredSlot, RowSelection};
+use walpost::table::recovery::{self, RecoveredCheckpoint, RowSelection};
 use walpost::units::Lsn;
 
 fn recovered<'a>(
     record: &'a checkpoint::Checkpoint,
     identity: &'a walpost::catalog::DatabaseIdentity,
     at: Lsn,
-) -> RecoveredSlot<'a> {
-    RecoveredSlot {
+) -> RecoveredCheckpoint<'a> {
+    RecoveredCheckpoint {
         record,
         consistent_point: at,
         identity,

@@ -1,7 +1,7 @@
 //! Protocol version 2 against a real server: the decoder yields the same events as with version 1, or refuses.
 
 use walpost::pgoutput::SourceEvent;
-use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamOutcome};
+use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamedTransactionEnd};
 use walpost::pgoutput::streamed::TransactionBufferError;
 use walpost::postgres::SqlSession;
 use walpost::postgres::replication::protocol::Frame;
@@ -20,7 +20,7 @@ struct StreamReader {
     decoder: Decoder,
     /// The transactions that have rows, with all fields of their events.
     events: Vec<String>,
-    outcomes: Vec<StreamOutcome>,
+    outcomes: Vec<StreamedTransactionEnd>,
 }
 
 impl StreamReader {
@@ -96,7 +96,7 @@ async fn streamed_transactions_yield_the_events_of_protocol_1() {
     );
     commits.batch_execute(&rest).await.unwrap();
     reader.catch_up(&session, 101).await.unwrap();
-    assert_eq!(reader.outcomes, [StreamOutcome::RolledBack, StreamOutcome::Committed]);
+    assert_eq!(reader.outcomes, [StreamedTransactionEnd::RolledBack, StreamedTransactionEnd::Committed]);
 
     // After this transaction, the server sends the marker without a new Relation message.
     let migrate = "ALTER TABLE outbox DROP COLUMN added";

@@ -26,7 +26,7 @@ pub struct LoadGenerator<'a> {
 }
 
 /// The number of rows that the steady load wrote, and the time that it took.
-pub struct WrittenRows {
+pub struct LoadTotals {
     pub rows: u64,
     pub took: Duration,
 }
@@ -62,7 +62,7 @@ impl LoadGenerator<'_> {
     }
 
     /// Commits single rows at `--rate` for `time`. A writer that falls behind catches up as fast as it can.
-    pub async fn steady(&self, time: Duration) -> CommandResult<WrittenRows> {
+    pub async fn steady(&self, time: Duration) -> CommandResult<LoadTotals> {
         let writers = self.args.writers.min(self.args.rate);
         let statement = &fill(statement!(bench, row), &[("outbox_messages", &quote_ident(self.table))]);
         let mut sessions = Vec::new();
@@ -86,6 +86,6 @@ impl LoadGenerator<'_> {
             CommandResult::Ok(())
         });
         tasks.collect::<FuturesUnordered<_>>().try_collect::<()>().await?;
-        Ok(WrittenRows { rows: rows.load(Ordering::Relaxed), took: started.elapsed() })
+        Ok(LoadTotals { rows: rows.load(Ordering::Relaxed), took: started.elapsed() })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::commands::doctor::{Check, Findings};
+use crate::commands::doctor::{Check, CheckGroup};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
@@ -22,7 +22,7 @@ const TOPICS_MAX: usize = 20;
 const READ_MAX: usize = 3;
 
 /// Runs the Kafka checks on a separate thread, because each request blocks.
-pub async fn look(config: &Config) -> Findings {
+pub async fn look(config: &Config) -> CheckGroup {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
@@ -30,7 +30,7 @@ pub async fn look(config: &Config) -> Findings {
     })
 }
 
-fn check_cluster(config: &Config) -> Findings {
+fn check_cluster(config: &Config) -> CheckGroup {
     let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
     // A check must not create a topic.
     let mut asked = config.clone();
@@ -78,11 +78,11 @@ fn check_cluster(config: &Config) -> Findings {
     }
     checks.extend(topics(config, &cluster.topics, &admin));
     // Some compatible brokers have no id.
-    Findings { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
+    CheckGroup { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
 }
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
-pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option<Check> {
+pub fn same_cluster(slot: &str, postgres: &CheckGroup, kafka: &CheckGroup) -> Option<Check> {
     let recorded = postgres.kafka_cluster_id.as_ref()?;
     let answering = kafka.kafka_cluster_id.as_ref()?;
     let name = "kafka.cluster";
@@ -100,7 +100,7 @@ pub fn same_cluster(slot: &str, postgres: &Findings, kafka: &Findings) -> Option
 }
 
 /// The requests that the topic checks make. Tests provide their own implementation.
-trait TopicInspector {
+trait TopicCheckRequests {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem>;
     /// Returns recent records, or an empty sample if the topic cannot be read.
     fn sample(&self, config: &Config, topic: &str) -> TopicSample;
@@ -108,7 +108,7 @@ trait TopicInspector {
     fn validate_creation(&self, topic: &str, shape: TopicsCreate) -> Result<(), TopicProblem>;
 }
 
-impl TopicInspector for AdminClient {
+impl TopicCheckRequests for AdminClient {
     fn describe(&self, topic: &str) -> Result<TopicInfo, TopicProblem> {
         AdminClient::describe(self, topic)
     }
@@ -126,7 +126,7 @@ impl TopicInspector for AdminClient {
     }
 }
 
-fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicInspector) -> Vec<Check> {
+fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckRequests) -> Vec<Check> {
     let template = config.route.topic.as_str();
     let prefix = template.split_once('{').map_or(template, |(before, _)| before);
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
@@ -249,13 +249,13 @@ mod tests {
     }
 
     /// The access that every topic reports.
-    struct ScriptedTopicInspector {
+    struct ScriptedTopicRequests {
         info: TopicInfo,
         access: TopicAccess,
         creates: Result<(), TopicProblem>,
     }
 
-    impl TopicInspector for ScriptedTopicInspector {
+    impl TopicCheckRequests for ScriptedTopicRequests {
         fn describe(&self, _: &str) -> Result<TopicInfo, TopicProblem> {
             Ok(self.info)
         }
@@ -273,8 +273,8 @@ mod tests {
         }
     }
 
-    fn brokers(access: TopicAccess) -> ScriptedTopicInspector {
-        ScriptedTopicInspector { info: info(3, Some(2)), access, creates: Ok(()) }
+    fn brokers(access: TopicAccess) -> ScriptedTopicRequests {
+        ScriptedTopicRequests { info: info(3, Some(2)), access, creates: Ok(()) }
     }
 
     fn cluster(topics: &[&str]) -> Vec<Arc<str>> {
@@ -316,7 +316,8 @@ mod tests {
 
     #[test]
     fn a_cluster_that_differs_from_the_recorded_cluster_fails() {
-        let findings = |id: Option<&str>| Findings { kafka_cluster_id: id.map(str::to_owned), ..Findings::default() };
+        let findings =
+            |id: Option<&str>| CheckGroup { kafka_cluster_id: id.map(str::to_owned), ..CheckGroup::default() };
         let outcome = |recorded, answering| {
             same_cluster("s", &findings(recorded), &findings(answering)).map(|check| check.outcome)
         };

@@ -79,15 +79,15 @@ impl Check {
 
 /// The checks of either Postgres or Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Findings {
+pub struct CheckGroup {
     pub checks: Vec<Check>,
     /// The id of the Kafka cluster, as the brokers report it or as the checkpoint records it.
     pub kafka_cluster_id: Option<String>,
 }
 
-impl From<Vec<Check>> for Findings {
-    fn from(checks: Vec<Check>) -> Findings {
-        Findings { checks, kafka_cluster_id: None }
+impl From<Vec<Check>> for CheckGroup {
+    fn from(checks: Vec<Check>) -> CheckGroup {
+        CheckGroup { checks, kafka_cluster_id: None }
     }
 }
 

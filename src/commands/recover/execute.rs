@@ -22,12 +22,12 @@ use crate::commands::{CommandError, CommandResult, Console, exit};
 use crate::diagnosis::ErrorText as _;
 use crate::kafka::KafkaSink;
 use crate::relay::receipts::ReceiptPolicy;
-use crate::relay::table_publisher::TableSource;
+use crate::relay::table_publisher::ValidatedTable;
 use crate::store::backlog;
-use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::checkpoint::{self, CheckpointState, EpochStart, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::{definition, first_rows};
 use crate::table::reader::TableReader;
-use crate::table::recovery::{self, RecoveredSlot, RowsAtRisk};
+use crate::table::recovery::{self, RecoveredCheckpoint, RowsAtRisk};
 use crate::units::Lsn;
 
 /// Requests from a relay that has died can still reach the brokers for this long.
@@ -53,7 +53,7 @@ impl Recovery<'_> {
         // Invalid settings and missing privileges must be detected before the slot is dropped.
         let mut sources = Vec::new();
         for rows in plan.tables() {
-            sources.push((rows, TableSource::new(&rows.config, &rows.relation)?));
+            sources.push((rows, ValidatedTable::new(&rows.config, &rows.relation)?));
             log_lock_wait("the table", rows.open(&mut reader)).await?;
         }
         let mut consistent_point = None;
@@ -96,7 +96,7 @@ impl Recovery<'_> {
             kafka_cluster_id: None,
             fingerprint: &inferred.fingerprint,
             state: inferred.state,
-            replaces: ReplacedCheckpoint::Nothing,
+            replaces: ReplaceableCheckpoint::Nothing,
         };
         Ok(checkpoint::begin(&self.control, new).await.map(drop)?)
     }
@@ -248,7 +248,7 @@ impl Recovery<'_> {
             ));
         }
         self.check_slot(consistent_point).await?;
-        let new = RecoveredSlot {
+        let new = RecoveredCheckpoint {
             record: &plan.checkpoint,
             consistent_point,
             identity: &database.identity,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use super::plan::RecoveryPlan;
-use super::{FilteredRows, Recovery};
+use super::{FilteredRowsPolicy, Recovery};
 use crate::commands::CommandResult;
 use crate::config::OnPoison;
 use crate::relay::table_publisher::RowCounts;
@@ -169,7 +169,7 @@ impl Recovery<'_> {
             )?;
         }
         if let Some(filter) =
-            plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRows::Publish))
+            plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish))
         {
             writeln!(out, "note: like the publication, this command skips every row for which {filter} is not true")?;
         }

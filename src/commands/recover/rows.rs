@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{FilteredRows, Recovery, replication_failed};
+use super::{FilteredRowsPolicy, Recovery, replication_failed};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, columns, row_moves};
 use crate::commands::slot_admin::{refuse, refuse_if};
@@ -134,10 +134,10 @@ impl Recovery<'_> {
         let constant = row_moves::used_columns(config, &outbox.mapping);
         let mut changing = RowFilter::columns_in(&own, table);
         changing.retain(|column| !constant.contains(column));
-        if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRows::Skip) {
+        if changing.is_empty() || self.args.backfill || self.args.filtered_rows == Some(FilteredRowsPolicy::Skip) {
             return Ok(filter.map(str::to_owned));
         }
-        if self.args.filtered_rows == Some(FilteredRows::Publish) {
+        if self.args.filtered_rows == Some(FilteredRowsPolicy::Publish) {
             return Ok(shard);
         }
         let is_unmarked = outbox.mapping.mark().map_or("true".to_owned(), |mark| format!("{} IS NULL", mark.value));

@@ -11,7 +11,7 @@ use crate::commands::{CommandResult, background};
 use crate::config::Config;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome};
-use crate::status::{ProcessStatus, Telemetry, Traces};
+use crate::status::{ProcessStatus, Telemetry, TraceExporter};
 use crate::store::shard_layout::{ShardLayout, ShardState};
 
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
@@ -45,7 +45,7 @@ async fn shards(
     until_caught_up: bool,
     status: &ProcessStatus,
     shutdown: &Shutdown,
-    traces: Option<Arc<Traces>>,
+    traces: Option<Arc<TraceExporter>>,
 ) -> CommandResult<bool> {
     let places = layout.served_by(config.shard);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();

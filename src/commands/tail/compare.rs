@@ -13,7 +13,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::message::outbox::Mapping;
 use crate::postgres::Client;
-use crate::table::marks::PollerMarks;
+use crate::table::marks::PollerMarkReader;
 use crate::units::{Lsn, counted, human_count};
 
 /// The time that a polling relay has to mark a row. It polls at intervals, and marks a batch only after publishing all
@@ -27,7 +27,7 @@ const NAMED: usize = 10;
 
 /// Collects the ids of the rows in the WAL, to compare them with the polling relay's marks.
 pub(super) struct MarkComparison {
-    marks: PollerMarks,
+    marks: PollerMarkReader,
     /// The highest id at the start. Without it, rows that are missing from the WAL cannot be detected.
     last_id: Option<i64>,
     seen: HashMap<String, Instant>,
@@ -70,7 +70,7 @@ impl MarkComparison {
             format!("there is nothing to compare with, because table {} has no column published_at", table.sql());
         let no_mark =
             CommandError::new(exit::CONFIGURATION, reason, "add --records to compare with the records in Kafka");
-        let Some(marks) = PollerMarks::of(table, &mapping) else {
+        let Some(marks) = PollerMarkReader::of(table, &mapping) else {
             return if is_optional { Ok(None) } else { Err(no_mark) };
         };
         let last_id = marks.last_id(client).await?;

@@ -3,7 +3,7 @@
 use super::output::word;
 use super::router::Routing;
 use super::tables::dotted;
-use super::{Import, references};
+use super::{ConnectorTranslation, references};
 use crate::names::TableName;
 
 const UNUSED: &str = "the transformation or predicate does not apply to the rows of the outbox";
@@ -16,7 +16,7 @@ pub(super) struct Transform {
     class: String,
 }
 
-impl Import<'_> {
+impl ConnectorTranslation<'_> {
     pub(super) fn transforms(&mut self) -> Vec<Transform> {
         let transform = |import: &mut Self, name: String| {
             let prefix = format!("transforms.{name}.");

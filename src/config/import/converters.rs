@@ -1,6 +1,6 @@
 //! Translates the converters of Kafka Connect and the formats of Debezium Server.
 
-use super::Import;
+use super::ConnectorTranslation;
 use super::output::word;
 use crate::config::Converter;
 
@@ -13,7 +13,7 @@ pub(super) struct RecordFormats {
     pub headers: Converter,
 }
 
-impl Import<'_> {
+impl ConnectorTranslation<'_> {
     pub(super) fn converters(&mut self, has_envelope: bool) -> RecordFormats {
         let [_, value, headers] = [("key", "key"), ("value", "value"), ("header", "headers")].map(|(part, setting)| {
             let mut origins = Vec::new();

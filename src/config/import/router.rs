@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use regex_lite::Regex;
 use toml::{Table, Value};
 
-use super::Import;
+use super::ConnectorTranslation;
 use super::chain::literal_around_group;
 use super::converters::RecordFormats;
 use super::output::word;
@@ -56,7 +56,7 @@ impl Routing {
     }
 }
 
-impl Import<'_> {
+impl ConnectorTranslation<'_> {
     pub(super) fn event_router(&mut self, prefix: &str) -> Routing {
         let key = |name: &str| format!("{prefix}{name}");
         let mut column = |name: &str, default: &str| self.value(&key(name)).unwrap_or_else(|| default.to_owned());

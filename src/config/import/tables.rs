@@ -3,7 +3,7 @@
 use regex_lite::{Regex, RegexBuilder};
 
 use super::router::Routing;
-use super::{Import, ImportError};
+use super::{ConnectorTranslation, ImportError};
 use crate::names::TableName;
 
 const INCLUDE: &str = "table.include.list";
@@ -29,7 +29,7 @@ pub struct CatalogTable {
     pub columns: Vec<String>,
 }
 
-impl Import<'_> {
+impl ConnectorTranslation<'_> {
     /// Writes the settings for the tables, and returns what the transformations do with their rows.
     pub(super) fn outbox_tables(&mut self, source: TableSource<'_>) -> Result<Option<Routing>, ImportError> {
         let key = if self.options.has(INCLUDE) || !self.options.has(WHITELIST) { INCLUDE } else { WHITELIST };

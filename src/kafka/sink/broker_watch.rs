@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::diagnosis::Diagnosis;
-use crate::kafka::login::LoginAdvice;
+use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::metadata::{ClusterIdentity, UnderMinIsr};
 use crate::kafka::repeats::RepeatFilter;
 
@@ -104,7 +104,7 @@ impl BrokerWatch {
 
     /// Returns the latest connection error, or else what can be concluded without one. The result has a remedy only if
     /// the cause is known.
-    pub fn problem(&self, advice: &LoginAdvice) -> Option<Diagnosis> {
+    pub fn problem(&self, advice: &ConnectionDiagnoser) -> Option<Diagnosis> {
         match (&self.error, &self.disconnect) {
             (Some(error), _) => Some(error.clone()),
             (None, Some(connection)) if self.has_answered() => Some(Diagnosis::new(

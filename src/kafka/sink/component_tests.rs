@@ -9,7 +9,7 @@ use super::pending::PendingRecord;
 use super::producers::SendResult;
 use super::topics::TopicUnavailable;
 use super::*;
-use crate::kafka::client::Produce;
+use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::ProducerKind;
 use crate::kafka::read_back::{PartitionTail, TailRequest, TailResponse};
@@ -27,7 +27,7 @@ struct Calls {
 }
 
 impl Client for Calls {
-    fn producer(&self, kind: ProducerKind, _: u32) -> KafkaResult<Box<dyn Produce>> {
+    fn producer(&self, kind: ProducerKind, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.producers.borrow_mut().push(kind);
         Ok(Box::new(AcceptAll))
     }
@@ -43,7 +43,7 @@ impl Client for Calls {
 
 pub(super) struct AcceptAll;
 
-impl Produce for AcceptAll {
+impl RecordProducer for AcceptAll {
     fn send(&self, _: usize, _: &Record, _: u32) -> Result<(), Code> {
         Ok(())
     }

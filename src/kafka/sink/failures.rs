@@ -13,7 +13,7 @@ use super::{KafkaSink, SinkMode, backoff};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::{MetadataRequest, ProbeResult};
-use crate::kafka::refusal::{Refusal, TOO_LARGE, TopicProblem, classify};
+use crate::kafka::refusal::{FailureCause, TOO_LARGE, TopicProblem, classify};
 use crate::kafka::{Delivery, Ticket};
 use crate::units::counted;
 
@@ -39,7 +39,7 @@ impl KafkaSink {
         }
         if self.producers.on_oversize_report(report.ticket, report.generation)
             && matches!(self.mode, SinkMode::Producing { .. })
-            && let Refusal::Poison(reason) = classify(report.code, true, report.detail.as_deref())
+            && let FailureCause::Poison(reason) = classify(report.code, true, report.detail.as_deref())
         {
             // Nothing else is in flight, and its producer survives: no drain is needed.
             self.brokers.silent_since = now;
@@ -159,7 +159,7 @@ impl KafkaSink {
             failed.truncate(1);
         }
         // A producer that gets no id purges its own queue, and its reports mention only the purge.
-        let fatal = self.producers.fatal_error().filter(|code| classify(*code, false, None) == Refusal::Route);
+        let fatal = self.producers.fatal_error().filter(|code| classify(*code, false, None) == FailureCause::Route);
         let mut problems = BTreeMap::new();
         let mut transient = false;
         let mut poison = false;
@@ -169,21 +169,21 @@ impl KafkaSink {
             }
             let topic = self.topics.id(&report.record.topic);
             match classify(report.code, self.producers.was_alone_in_batch(&report.record), report.detail.as_deref()) {
-                Refusal::Poison(reason) => {
+                FailureCause::Poison(reason) => {
                     poison = true;
                     deliveries.push(self.mark_poison(&report, reason));
                 }
-                Refusal::PoisonInBatch => {
+                FailureCause::PoisonInBatch => {
                     self.producers.set_isolation(true);
                     self.topics
-                        .on_batch_rejected(topic, classify(report.code, true, None) == Refusal::Poison(TOO_LARGE));
+                        .on_batch_rejected(topic, classify(report.code, true, None) == FailureCause::Poison(TOO_LARGE));
                 }
-                Refusal::Route | Refusal::Clock => {
+                FailureCause::Route | FailureCause::Clock => {
                     let problem = || TopicProblem::new(report.code, report.text());
                     problems.entry(report.record.topic.clone()).or_insert_with(problem);
                 }
-                Refusal::Transient => transient = true,
-                Refusal::NotAtFault => {}
+                FailureCause::Transient => transient = true,
+                FailureCause::NotAtFault => {}
             }
             self.pending.held.push(Queue::Main, report.ticket, topic, report.record);
         }

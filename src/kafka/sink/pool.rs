@@ -16,7 +16,7 @@ use super::connection_load::{ConnectionLoad, PartitionId};
 use super::partitions::{Assignment, PartitionState, PartitionStates};
 use super::pending::wire_size;
 use crate::kafka::TopicId;
-use crate::kafka::client::Produce;
+use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::DeliveredReport;
 use crate::message::router::Record;
 
@@ -39,7 +39,7 @@ pub struct ProducerPool {
 }
 
 struct PoolMember {
-    producer: Box<dyn Produce>,
+    producer: Box<dyn RecordProducer>,
     generation: u32,
     /// The limit of requests in flight on each of its connections.
     requests: usize,
@@ -80,7 +80,7 @@ pub struct Placement {
 
 /// What follows from an acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Acknowledged {
+pub struct AckEffects {
     /// The partition's previous offset, if it shows that the partition has lost records.
     pub higher_offset_before: Option<i64>,
     /// A partition that has been waiting for the connection.
@@ -98,7 +98,7 @@ pub enum NotSent {
 
 impl PoolMember {
     fn new(
-        producer: Box<dyn Produce>,
+        producer: Box<dyn RecordProducer>,
         generation: u32,
         requests: usize,
         state: MemberState,
@@ -122,7 +122,7 @@ impl PoolMember {
 
 impl ProducerPool {
     /// Adds the first producer to an empty pool. It accepts records immediately.
-    pub fn open(&mut self, producer: Box<dyn Produce>, generation: u32, requests: usize, limits: BatchLimits) {
+    pub fn open(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, limits: BatchLimits) {
         self.limits = limits;
         self.members.push(PoolMember::new(producer, generation, requests, MemberState::Active, Instant::now()));
     }
@@ -142,7 +142,7 @@ impl ProducerPool {
         }
     }
 
-    pub fn producers(&self) -> impl Iterator<Item = &dyn Produce> {
+    pub fn producers(&self) -> impl Iterator<Item = &dyn RecordProducer> {
         self.members.iter().map(|member| &*member.producer)
     }
 
@@ -210,9 +210,9 @@ impl ProducerPool {
         Ok(Placement { generation: member.generation, member: index, competitors })
     }
 
-    pub fn on_delivery(&mut self, id: PartitionId, report: &DeliveredReport, now: Instant) -> Acknowledged {
+    pub fn on_delivery(&mut self, id: PartitionId, report: &DeliveredReport, now: Instant) -> AckEffects {
         let Some(member) = self.members.iter_mut().find(|member| member.generation == report.generation) else {
-            return Acknowledged::default();
+            return AckEffects::default();
         };
         let partition = self.partitions.get_mut(id.0, id.1);
         member.in_flight = member.in_flight.saturating_sub(1);
@@ -227,7 +227,7 @@ impl ProducerPool {
             }
         }
         let higher_offset_before = partition.on_acknowledgement(report.generation, report.offset, now);
-        Acknowledged { higher_offset_before, next_turn }
+        AckEffects { higher_offset_before, next_turn }
     }
 
     /// Whether the pool should get another producer now, to reach `size`.
@@ -238,7 +238,7 @@ impl ProducerPool {
             && !self.members.iter().any(is_recent)
     }
 
-    pub fn add(&mut self, producer: Box<dyn Produce>, generation: u32, requests: usize, now: Instant) {
+    pub fn add(&mut self, producer: Box<dyn RecordProducer>, generation: u32, requests: usize, now: Instant) {
         self.members.push(PoolMember::new(producer, generation, requests, MemberState::Starting(now), now));
     }
 

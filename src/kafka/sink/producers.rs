@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use super::burst::BatchLimits;
 use super::held::Queue;
 use super::pending::{PendingRecord, wire_size};
-use super::pool::{Acknowledged, Destination, NotSent, ProducerPool};
+use super::pool::{AckEffects, Destination, NotSent, ProducerPool};
 use super::pool_sizer::PoolSizer;
 use crate::config::Config;
-use crate::kafka::client::{Client, Produce};
+use crate::kafka::client::{Client, RecordProducer};
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{self, ProducerKind};
 use crate::message::router::Record;
@@ -37,7 +37,7 @@ pub struct Producers {
     /// The kind of the pool's producers, or `None` while the pool is closed.
     kind: Option<ProducerKind>,
     /// The producer for oversize records, with its generation.
-    oversize: Option<(Box<dyn Produce>, u32)>,
+    oversize: Option<(Box<dyn RecordProducer>, u32)>,
     /// The ticket and the generation of the oversize record that is in flight.
     oversize_in_flight: Option<(usize, u32)>,
     last_generation: u32,
@@ -96,7 +96,7 @@ impl Producers {
         Ok(())
     }
 
-    fn create(&mut self, kind: ProducerKind, client: &dyn Client) -> KafkaResult<(Box<dyn Produce>, u32)> {
+    fn create(&mut self, kind: ProducerKind, client: &dyn Client) -> KafkaResult<(Box<dyn RecordProducer>, u32)> {
         self.last_generation = self.last_generation.wrapping_add(1);
         Ok((client.producer(kind, self.last_generation)?, self.last_generation))
     }
@@ -141,7 +141,7 @@ impl Producers {
     }
 
     pub fn purge_queues(&self) {
-        self.pool.producers().for_each(Produce::purge_queue);
+        self.pool.producers().for_each(RecordProducer::purge_queue);
         self.oversize.iter().for_each(|(producer, _)| producer.purge_queue());
     }
 
@@ -150,11 +150,11 @@ impl Producers {
     }
 
     pub fn are_outdated(&self) -> bool {
-        self.pool.producers().any(Produce::is_outdated)
+        self.pool.producers().any(RecordProducer::is_outdated)
     }
 
     pub fn fatal_error(&self) -> Option<Code> {
-        self.pool.producers().find_map(Produce::fatal_error)
+        self.pool.producers().find_map(RecordProducer::fatal_error)
     }
 
     /// Returns since when one of the pool's producers has waited for an acknowledgement.
@@ -199,9 +199,9 @@ impl Producers {
         self.oversize_in_flight.take_if(|own| *own == (ticket, generation)).is_some()
     }
 
-    pub fn on_delivery(&mut self, record: &PendingRecord, report: &DeliveredReport, now: Instant) -> Acknowledged {
+    pub fn on_delivery(&mut self, record: &PendingRecord, report: &DeliveredReport, now: Instant) -> AckEffects {
         if self.on_oversize_report(report.ticket, report.generation) {
-            return Acknowledged::default();
+            return AckEffects::default();
         }
         self.pool.on_delivery((record.topic, record.partition), report, now)
     }

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata::{MetadataRequest, TopicInfo};
-use crate::kafka::refusal::{Refusal, TopicProblem, classify};
+use crate::kafka::refusal::{FailureCause, TopicProblem, classify};
 use crate::kafka::{BlockedTopic, TopicId, properties};
 use crate::units::counted;
 
@@ -290,7 +290,7 @@ impl Topic {
             }
         };
         // The first rejection after an outage resets the back-off: the cluster may still be creating the topic.
-        let refused = classify(problem.code, false, None) == Refusal::Route;
+        let refused = classify(problem.code, false, None) == FailureCause::Route;
         let attempts = if refused && refused_since.is_none() { 0 } else { attempts };
         let refused_since = refused.then(|| refused_since.unwrap_or(now));
         self.state = TopicState::RetryAt(now + super::backoff(RETRY_BACKOFF, attempts));

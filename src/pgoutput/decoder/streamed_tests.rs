@@ -102,7 +102,7 @@ fn all_transactions_share_the_budget_and_return_their_part_when_they_end() {
         let commits = xid % 2 == 0;
         let end = if commits { stream_commit(xid, xid.into()) } else { vec![encode::stream_abort(xid, xid)] };
         assert_eq!(rows(decoder, [block(xid, true, &changes), end].concat()).len(), usize::from(commits));
-        let outcome = if commits { StreamOutcome::Committed } else { StreamOutcome::RolledBack };
+        let outcome = if commits { StreamedTransactionEnd::Committed } else { StreamedTransactionEnd::RolledBack };
         assert_eq!(decoder.take_outcome(), Some(outcome));
     }
     let both = [block(100, true, &changes), block(101, true, &changes)].concat();

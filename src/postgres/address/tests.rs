@@ -1,7 +1,7 @@
 use super::*;
 use crate::postgres::tls::SslMode;
 
-fn parse(text: &str, variables: &[(&str, &str)]) -> Result<Address, AddressError> {
+fn parse(text: &str, variables: &[(&str, &str)]) -> Result<ConnectionConfig, AddressError> {
     let environment = |name: &str| {
         variables
             .iter()
@@ -9,11 +9,11 @@ fn parse(text: &str, variables: &[(&str, &str)]) -> Result<Address, AddressError
             .map(|(_, value)| (*value).to_owned())
             .or((name == "PGUSER").then(|| "me".to_owned()))
     };
-    Address::parse(text, &environment)
+    ConnectionConfig::parse(text, &environment)
 }
 
 /// Formats the servers, database, user and password for comparison.
-fn summary(address: &Address) -> String {
+fn summary(address: &ConnectionConfig) -> String {
     let password = address.password.as_ref().map_or("-", Secret::expose);
     format!("{} {password}", address.describe())
 }

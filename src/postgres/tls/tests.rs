@@ -70,7 +70,7 @@ fn channel_binding_hashes_with_the_signature_s_own_hash() {
 fn settings(text: &str, home: &Path) -> TlsSettings {
     let home = home.to_str().unwrap().to_owned();
     let environment = move |name: &str| (name == "HOME").then(|| home.clone());
-    crate::postgres::address::Address::parse(&format!("host=h user=u {text}"), &environment).unwrap().tls
+    crate::postgres::address::ConnectionConfig::parse(&format!("host=h user=u {text}"), &environment).unwrap().tls
 }
 
 #[test]

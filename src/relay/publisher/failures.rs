@@ -15,7 +15,7 @@ use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
 use crate::store::parked_queues::{ParkedLimits, ParkedState, StreamPosition};
-use crate::store::receipts::UnsentOutcome;
+use crate::store::receipts::UnsentReason;
 
 /// A row that cannot be converted to a record, with the reason.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +82,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 };
                 let ticket = self.ticket(row, position);
                 self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::DeadLetter);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::DeadLetter);
                 self.send(ticket, dead_letter::of(self.config, record, reason, &poison.sentence), now);
                 self.observer.dead_lettered();
             }
@@ -93,7 +93,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     row = row_json(row),
                     "skipped a row that cannot be published, because on_poison is \"skip\": {description}: {poison}"
                 );
-                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::Skipped);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::Skipped);
                 self.observer.skipped();
             }
             (OnPoison::Stop, RowSource::Stream { epoch }) => self.stop(Diagnosis::new(
@@ -133,7 +133,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.observer.withdrawn(&record.topic);
                 self.observer.dead_lettered();
                 self.receipts.withdraw(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::DeadLetter);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::DeadLetter);
                 self.sink.replace(ticket, dead_letter::of(self.config, record, reason, error));
             }
             OnPoison::Skip => {
@@ -144,7 +144,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     "skipped a message that Kafka refuses, because on_poison is \"skip\": {description}: {error}"
                 );
                 self.abandon(ticket);
-                self.receipts.record_unsent(message_id.as_deref(), UnsentOutcome::Skipped);
+                self.receipts.record_unsent(message_id.as_deref(), UnsentReason::Skipped);
                 self.observer.withdrawn(&record.topic);
                 self.observer.skipped();
                 self.rows_settled = true;

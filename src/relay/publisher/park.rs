@@ -13,7 +13,7 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
 use crate::store::parked_queues::reference::{
-    KEPT_BYTES_MAX, LargeRow, ValueLocator, row_of_table_to_json, row_to_json,
+    KEPT_BYTES_MAX, LargeRowReference, ValueLocator, row_of_table_to_json, row_to_json,
 };
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes, stored_partition_hash,
@@ -60,9 +60,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             .remove(&ticket)
             .filter(|_| message.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX))
         {
-            Some(LargeRow::Payload(reference)) => message = message.by_reference(&reference),
+            Some(LargeRowReference::Payload(reference)) => message = message.by_reference(&reference),
             // The value is computed from the row, so the row is parked, and a retry computes the record again.
-            Some(LargeRow::Computed(row, locator)) => {
+            Some(LargeRowReference::Computed(row, locator)) => {
                 let row = Some(self.row_json(&row, Some(&locator)));
                 return self.park(ticket, ParkedMessage { value: None, headers: Vec::new(), row, ..message });
             }

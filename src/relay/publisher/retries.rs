@@ -15,7 +15,7 @@ use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
-use crate::store::parked::{ParkedAction, ParkedSize, ResolvedMessage, RetryOutcome};
+use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(super) struct ParkedRetries {
     /// The records that are not sent yet, in order, each with its id and queue.
     waiting: VecDeque<(i64, Option<OrderingScope>, Record)>,
     in_flight: BTreeMap<Ticket, (i64, Option<OrderingScope>)>,
-    outcome: RetryOutcome,
+    outcome: RetryBatchResults,
     /// No new transaction is read until a poll finds nothing to do.
     exclusive: bool,
     /// The round includes the queue of a whole table.
@@ -147,7 +147,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Begins a round with the result of a poll.
-    pub fn on_resolved(&mut self, messages: Vec<ResolvedMessage>, tables: &KnownTables, now: Instant) {
+    pub fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: &KnownTables, now: Instant) {
         self.retries.poll_at = Some(now + POLL_EVERY);
         self.retries.phase = if messages.is_empty() { RetryPhase::Idle } else { RetryPhase::Publishing };
         self.retries.exclusive &= !messages.is_empty();
@@ -192,7 +192,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Builds the record of a parked message. Returns `None` if the settings skip the row, and it was parked only
     /// because its whole table was blocked.
-    fn record_of(&mut self, parked: ResolvedMessage, tables: &KnownTables) -> Result<Option<Record>, Poison> {
+    fn record_of(&mut self, parked: ActionableMessage, tables: &KnownTables) -> Result<Option<Record>, Poison> {
         if let Some(why) = parked.missing {
             return Err(Poison::new(PoisonReason::ValueGone, why));
         }

@@ -111,7 +111,7 @@ pub enum SessionError {
 }
 
 /// The state that a session leaves to the next one.
-pub struct SessionResult {
+pub struct SessionCarryover {
     pub confirmed: Lsn,
     /// The furthest WAL position that the server has reported, sent, or written on behalf of the relay.
     pub received: Lsn,

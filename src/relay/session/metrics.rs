@@ -9,29 +9,29 @@ use crate::config::Config;
 use crate::kafka::{KafkaSink, Ticket, TopicId};
 use crate::message::router::Record;
 use crate::relay::publisher::{DeliveredRecord, PublishObserver};
-use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, Traces};
+use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, TraceExporter};
 
 /// The number of buffered deliveries that triggers a flush. It keeps the buffer within the CPU cache.
 const FLUSH_AT: usize = 512;
 
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
-pub(super) struct StreamMetrics<'a> {
+pub(super) struct StreamObserver<'a> {
     config: &'a Config,
     pub(super) metrics: &'a Metrics,
     /// The metrics of each topic, indexed by [`TopicId`].
     topics: &'a mut Vec<TopicMetrics>,
-    traces: Option<Arc<Traces>>,
+    traces: Option<Arc<TraceExporter>>,
     /// Records in flight that continue a trace, with topic and message id.
     spans: HashMap<Ticket, (Trace, Arc<str>, Option<String>)>,
     /// The records that were delivered since the last flush.
     delivered: Vec<DeliveredRecord>,
 }
 
-impl<'a> StreamMetrics<'a> {
+impl<'a> StreamObserver<'a> {
     pub(super) fn new(config: &'a Config, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
         let metrics = &telemetry.metrics;
         let traces = telemetry.traces();
-        StreamMetrics { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
+        StreamObserver { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
     }
 
     /// Returns the metrics of a topic, which are looked up only on first use.
@@ -63,7 +63,7 @@ impl<'a> StreamMetrics<'a> {
     }
 }
 
-impl PublishObserver for StreamMetrics<'_> {
+impl PublishObserver for StreamObserver<'_> {
     fn sent(&mut self, ticket: Ticket, record: &Record) {
         let Some(traces) = &self.traces else { return };
         let text = |name| record.header(name).and_then(|value| str::from_utf8(value).ok());
@@ -109,7 +109,7 @@ mod tests {
         let topics = [metrics.topic("a"), metrics.topic("b")];
         let mut known = topics.to_vec();
         let clock = SystemTime::now();
-        let mut observer = StreamMetrics::new(&config, &telemetry, &mut known);
+        let mut observer = StreamObserver::new(&config, &telemetry, &mut known);
         let at = |seconds| Some(clock - Duration::from_secs(seconds));
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {

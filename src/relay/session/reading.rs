@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Session, SessionError};
-use crate::pgoutput::decoder::{DecodeError, StreamOutcome};
+use crate::pgoutput::decoder::{DecodeError, StreamedTransactionEnd};
 use crate::pgoutput::{IgnoredChange, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
@@ -93,8 +93,8 @@ impl<S: Transport> Session<'_, S> {
             self.control.request(ControlRequest::CheckPublication);
         }
         match self.decoder.take_outcome() {
-            Some(StreamOutcome::Committed) => self.telemetry.metrics.streamed("committed"),
-            Some(StreamOutcome::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
+            Some(StreamedTransactionEnd::Committed) => self.telemetry.metrics.streamed("committed"),
+            Some(StreamedTransactionEnd::RolledBack) => self.telemetry.metrics.streamed("rolled_back"),
             None => {}
         }
         let is_committed = self.gate.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));

@@ -9,7 +9,7 @@ use crate::catalog::Inspection;
 use crate::catalog::history::ResumeVerdict;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::resume_state::AcquiredSlot;
-use crate::store::checkpoint::{self, CheckpointState, NewCheckpoint, ReplacedCheckpoint};
+use crate::store::checkpoint::{self, CheckpointState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::epoch;
 use crate::units::Lsn;
 
@@ -43,7 +43,7 @@ impl SessionStarter {
                 let relay = &self.config.name;
                 let table_oid = plan.tables[0].oid;
                 let state = CheckpointState::Streaming;
-                let replaces = ReplacedCheckpoint::seen(record);
+                let replaces = ReplaceableCheckpoint::seen(record);
                 let new =
                     NewCheckpoint { slot, relay, identity, table_oid, kafka_cluster_id, fingerprint, state, replaces };
                 let begun = checkpoint::begin(control, new).await?;

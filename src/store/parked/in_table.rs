@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use super::ResolvedMessage;
+use super::ActionableMessage;
 use crate::names::quote_ident;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::postgres::{QueryError, query};
@@ -18,19 +18,19 @@ use crate::store::parked_queues::reference::{self, ValueReference};
 const READ_WITHIN: Duration = Duration::from_secs(8);
 
 /// Truncates `messages` before the second one with a value in the outbox, so that at most one such value is in memory.
-pub(super) fn shorten(messages: &mut Vec<ResolvedMessage>) {
+pub(super) fn shorten(messages: &mut Vec<ActionableMessage>) {
     let mut of_table = messages.iter().enumerate().filter(|(_, message)| is_in_table(message));
     if let Some((second, _)) = of_table.nth(1) {
         messages.truncate(second);
     }
 }
 
-fn is_in_table(message: &ResolvedMessage) -> bool {
+fn is_in_table(message: &ActionableMessage) -> bool {
     message.value.is_none() && message.row.as_deref().is_some_and(|row| row.contains("\"in_table\""))
 }
 
 /// Reads the values that a message has left in the outbox, or records in the message why they are unavailable.
-pub(super) async fn complete(client: &Client, message: &mut ResolvedMessage) -> Result<(), QueryError> {
+pub(super) async fn complete(client: &Client, message: &mut ActionableMessage) -> Result<(), QueryError> {
     let Some(json) = message.row.as_deref().filter(|_| is_in_table(message)) else { return Ok(()) };
     let Ok(mut json) = serde_json::from_str::<serde_json::Value>(json) else { return Ok(()) };
     if let Some(reference) = reference::from_json(&json) {

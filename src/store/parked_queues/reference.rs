@@ -62,17 +62,17 @@ impl ValueLocator {
 
 /// The information that is needed to park a row by reference if Kafka rejects its record.
 #[derive(Debug)]
-pub enum LargeRow {
+pub enum LargeRowReference {
     /// The record's value is this column, unchanged.
     Payload(ValueReference),
     /// The value is a JSON field or the whole row, or is otherwise computed from the row.
     Computed(Row, ValueLocator),
 }
 
-impl LargeRow {
+impl LargeRowReference {
     /// Returns `None` if the row is small enough to be copied, or cannot be found again.
     #[inline]
-    pub fn of(row: &Row, mapping: &Mapping, config: &Config) -> Option<LargeRow> {
+    pub fn of(row: &Row, mapping: &Mapping, config: &Config) -> Option<LargeRowReference> {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
@@ -83,8 +83,8 @@ impl LargeRow {
         let is_unchanged = mapping.found(Field::SchemaId).is_none() && converter.is_none();
         let payload = mapping.column(Field::Payload).filter(|_| is_unchanged);
         match payload.and_then(|index| Some((index, row.text(index)?.len()))) {
-            Some((index, bytes)) => locator.column(&row.relation, index, bytes).map(LargeRow::Payload),
-            None => Some(LargeRow::Computed(row.clone(), locator)),
+            Some((index, bytes)) => locator.column(&row.relation, index, bytes).map(LargeRowReference::Payload),
+            None => Some(LargeRowReference::Computed(row.clone(), locator)),
         }
     }
 }
@@ -140,8 +140,8 @@ mod tests {
         let reference = from_json(&columns[3][2]).unwrap();
         assert_eq!((&*reference.column, &*reference.id_column, &*reference.id), ("payload", "message_id", "m"));
         assert_eq!(reference.bytes, KEPT_BYTES_MAX + 1);
-        let large = LargeRow::of(&row, &mapping, &Config::default());
-        assert!(matches!(large, Some(LargeRow::Payload(payload)) if payload == reference));
+        let large = LargeRowReference::of(&row, &mapping, &Config::default());
+        assert!(matches!(large, Some(LargeRowReference::Payload(payload)) if payload == reference));
         assert!(Row::from_json(&json).is_none(), "it cannot be made again before the value is read");
     }
 
@@ -149,7 +149,9 @@ mod tests {
     fn a_computed_value_is_found_through_its_row_and_a_null_message_id_through_the_id() {
         for payload in ["*", "payload->>'v'"] {
             let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, None, payload);
-            let Some(LargeRow::Computed(_, locator)) = LargeRow::of(&row, &mapping, &Config::default()) else {
+            let Some(LargeRowReference::Computed(_, locator)) =
+                LargeRowReference::of(&row, &mapping, &Config::default())
+            else {
                 panic!("{payload}")
             };
             assert_eq!((locator.id_column, &*locator.id), (0, "7"));

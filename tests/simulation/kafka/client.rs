@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::kafka::client::{Client, Produce};
+use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
 use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, ProbeResult, TopicInfo};
 use walpost::kafka::properties::ProducerKind;
@@ -52,7 +52,7 @@ impl SimulatedKafkaClient {
 }
 
 impl Client for SimulatedKafkaClient {
-    fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn Produce>, KafkaError> {
+    fn producer(&self, kind: ProducerKind, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
         let number = self.world.lock().new_producer(self.process, kind, generation, self.mailbox.clone());
         self.world.kafka_work.notify_one();
         Ok(Box::new(ProducerHandle { world: self.world.clone(), number }))
@@ -80,7 +80,7 @@ struct ProducerHandle {
     number: usize,
 }
 
-impl Produce for ProducerHandle {
+impl RecordProducer for ProducerHandle {
     fn send(&self, ticket: usize, record: &Record, partition: u32) -> Result<(), Code> {
         let sent = self.world.lock().take_record(self.number, ticket, record, partition as usize);
         self.world.kafka_work.notify_one();
