@@ -1,10 +1,12 @@
 //! Starts a private Postgres server for a test, with certificates and one role for each authentication method.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -50,6 +52,28 @@ ALTER ROLE relay SET default_transaction_read_only = on;
 CREATE DATABASE shop;
 ";
 
+/// A tar archive of a new directory `data`. `initdb` takes most of a test's time, so it runs only once.
+static DATA_ARCHIVE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let folder = tempfile::tempdir().unwrap();
+    give(folder.path());
+    let made = as_postgres(&program("initdb"))
+        .args(["-U", "super", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync", "-D"])
+        .arg(folder.path().join("data"))
+        .output()
+        .unwrap();
+    assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
+    let archive = Command::new("tar").args(["-cf", "-", "-C"]).arg(folder.path()).arg("data").output().unwrap();
+    assert!(archive.status.success(), "tar: {}", String::from_utf8_lossy(&archive.stderr));
+    archive.stdout
+});
+
+fn program(name: &str) -> PathBuf {
+    let folder = std::env::var_os("WALPOST_TEST_POSTGRES_BIN").expect(
+        "set WALPOST_TEST_POSTGRES_BIN to the folder of initdb and postgres (14 to 19); this test needs a real server",
+    );
+    Path::new(&folder).join(name)
+}
+
 /// A real Postgres server that belongs to one test, with TLS certificates and one role for each authentication method.
 pub struct PostgresServer {
     pub process: Child,
@@ -59,30 +83,21 @@ pub struct PostgresServer {
 
 impl PostgresServer {
     pub async fn start(settings: &[&str]) -> PostgresServer {
-        let bin = PathBuf::from(std::env::var_os("WALPOST_TEST_POSTGRES_BIN").expect(
-            "set WALPOST_TEST_POSTGRES_BIN to the folder of initdb and postgres (14 to 19); this test needs a real \
-             server",
-        ));
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let data = folder.path().join("data");
-        fs::create_dir(&data).unwrap();
-        fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
         let sockets = folder.path().join("sockets");
         fs::create_dir(&sockets).unwrap();
         TestCertificates::write(folder.path());
-        give(&data);
         give(&sockets);
-        let made = as_postgres(&bin.join("initdb"))
-            .args(["-U", "super", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync", "-D"])
-            .arg(&data)
-            .output()
-            .unwrap();
-        assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
+        let mut tar =
+            Command::new("tar").args(["-xpf", "-", "-C"]).arg(folder.path()).stdin(Stdio::piped()).spawn().unwrap();
+        tar.stdin.take().unwrap().write_all(&DATA_ARCHIVE).unwrap();
+        assert!(tar.wait().unwrap().success());
         fs::write(data.join("pg_hba.conf"), HBA).unwrap();
         // The port is free now. If another program takes it first, the server's log reports that.
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut command = as_postgres(&bin.join("postgres"));
+        let mut command = as_postgres(&program("postgres"));
         command.arg("-D").arg(&data).args(["-p", &port.to_string(), "-k"]).arg(&sockets);
         let common = [
             "listen_addresses=127.0.0.1",
