@@ -230,8 +230,8 @@ fn the_verifier_sees_each_fault() {
     let report = verify(&expected, &seen, four);
     let counts = [&report.lost, &report.repeated, &report.swapped, &report.invented, &report.wrong].map(Vec::len);
     assert_eq!(counts, [1, 1, 1, 1, 1], "{report}");
-    assert_eq!(Token::parse("1700000000-00000000016B3740-0000000A").map(|token| token.ordinal), Some(10));
-    assert_eq!(Token::parse("1700000000-00000000016b3740-0000000A"), None);
+    assert_eq!(PositionToken::parse("1700000000-00000000016B3740-0000000A").map(|token| token.ordinal), Some(10));
+    assert_eq!(PositionToken::parse("1700000000-00000000016b3740-0000000A"), None);
 }
 
 #[test]

@@ -140,7 +140,7 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
             report.swapped.push(format!("{} is {} of its key and came after {latest}", place(record), row.sequence));
         }
         *latest = row.sequence.max(*latest);
-        if let Some(token) = record.header("token").as_deref().and_then(Token::parse) {
+        if let Some(token) = record.header("token").as_deref().and_then(PositionToken::parse) {
             self.positions.entry(row.transaction).or_default().push((token.commit_lsn, token.ordinal));
         }
         RecordVerdict::First
@@ -161,16 +161,16 @@ impl<'a, P: Fn(&str) -> i32> Verifier<'a, P> {
 /// The `token` header of a record, which gives the row's position in commit order. It is parsed independently of
 /// walpost's own code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Token {
+pub struct PositionToken {
     pub epoch: u64,
     pub commit_lsn: u64,
     pub ordinal: u32,
 }
 
-impl Token {
+impl PositionToken {
     /// Parses a token: ten decimal digits, sixteen upper-case hexadecimal digits and another eight, separated by
     /// dashes.
-    pub fn parse(text: &str) -> Option<Token> {
+    pub fn parse(text: &str) -> Option<PositionToken> {
         let bytes = text.as_bytes();
         let wellformed = bytes.len() == 36
             && bytes.iter().enumerate().all(|(at, &byte)| match at {
@@ -179,7 +179,7 @@ impl Token {
                 _ => byte.is_ascii_digit() || (b'A'..=b'F').contains(&byte),
             });
         wellformed.then_some(())?;
-        Some(Token {
+        Some(PositionToken {
             epoch: text[..10].parse().ok()?,
             commit_lsn: u64::from_str_radix(&text[11..27], 16).ok()?,
             ordinal: u32::from_str_radix(&text[28..], 16).ok()?,
@@ -224,7 +224,7 @@ fn faults(row: &ExpectedRecord, record: &ConsumedRecord, partitions: i32) -> Str
         faults.push(format!("partition {} instead of {partition}", record.partition));
     }
     match (record.header("token"), record.header("origin").as_deref()) {
-        (Some(token), None) if Token::parse(&token).is_some() => {}
+        (Some(token), None) if PositionToken::parse(&token).is_some() => {}
         (None, Some("recover" | "backfill" | POLLER)) => {}
         marks => faults.push(format!("token and origin {marks:?}")),
     }

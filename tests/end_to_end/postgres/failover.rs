@@ -114,10 +114,10 @@ fn a_failover_under_load_loses_no_row_that_the_new_primary_has() {
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();
     let topics = workload.topics();
-    let mut firsts: HashMap<String, Token> = HashMap::new();
+    let mut firsts: HashMap<String, PositionToken> = HashMap::new();
     for record in kafka.read(&topics.each_ref().map(String::as_str)) {
         let (id, token) = (record.header("id").expect("an id"), record.header("token").expect("a token"));
-        let token = Token::parse(&token).expect("a token");
+        let token = PositionToken::parse(&token).expect("a token");
         if let Some(first) = firsts.insert(id, token) {
             assert!(first.commit_lsn >= heard, "{first:X?} came again, and the slot's copy stood at {heard:X}");
         }

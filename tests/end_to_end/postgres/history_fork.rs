@@ -132,7 +132,8 @@ impl<'a> ForkedHistory<'a> {
     #[track_caller]
     fn assert_tokens_ascend(&self) {
         let records = self.kafka.read(&[&self.outbox.topic]);
-        let tokens: Vec<Token> = records.iter().filter_map(|record| Token::parse(&record.header("token")?)).collect();
+        let tokens: Vec<PositionToken> =
+            records.iter().filter_map(|record| PositionToken::parse(&record.header("token")?)).collect();
         assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "{:?}: {tokens:?}", self.how);
     }
 
@@ -318,7 +319,7 @@ fn the_epoch_advances_once_after_a_restart_of_postgres() {
         run.succeeds(seconds(60));
     }
     assert_eq!(outbox.arrived(), [1, 2, 3]);
-    let epoch = |record: &ConsumedRecord| Some(Token::parse(&record.header("token")?)?.epoch);
+    let epoch = |record: &ConsumedRecord| Some(PositionToken::parse(&record.header("token")?)?.epoch);
     let epochs: Vec<u64> = kafka.read(&[&outbox.topic]).iter().filter_map(epoch).collect();
     assert!(epochs[0] < epochs[1] && epochs[1] == epochs[2], "{epochs:?}");
     assert_eq!(outbox.sql.value("select epoch from walpost.parked_messages"), epochs[2].to_string());

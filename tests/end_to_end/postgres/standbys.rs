@@ -104,10 +104,10 @@ fn a_slot_that_was_copied_to_the_standby_loses_nothing() {
     new.sql(&outbox.fixture.name).execute(&outbox.row("k", 21..=30));
     let relay = at(&outbox, &new).spawn();
     outbox.wait_arrived(&Vec::from_iter(1..=30));
-    let tokens: Vec<Token> = kafka
+    let tokens: Vec<PositionToken> = kafka
         .read(&[&outbox.topic])
         .iter()
-        .map(|record| Token::parse(&record.header("token").expect("a token")).expect("a token"))
+        .map(|record| PositionToken::parse(&record.header("token").expect("a token")).expect("a token"))
         .collect();
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "a consumer can tell old from new: {tokens:?}");
     assert!(tokens[29].epoch > tokens[0].epoch, "a new history is a new epoch");

@@ -139,7 +139,7 @@ fn no_overlap(kafka: &Kafka, workload: &Workload) {
     let records = kafka.read(&topics.each_ref().map(String::as_str));
     let read: HashSet<String> =
         records.iter().filter(|seen| seen.header("origin").is_some()).filter_map(|seen| seen.header("id")).collect();
-    let token = |seen: &ConsumedRecord| seen.header("token").as_deref().and_then(Token::parse);
+    let token = |seen: &ConsumedRecord| seen.header("token").as_deref().and_then(PositionToken::parse);
     let last_epoch = records.iter().filter_map(token).map(|token| token.epoch).max().expect("streamed rows");
     let of_the_new_slot = records.iter().filter(|seen| token(seen).is_some_and(|token| token.epoch == last_epoch));
     let twice: Vec<_> = of_the_new_slot.filter_map(|seen| seen.header("id")).filter(|id| read.contains(id)).collect();

@@ -180,9 +180,9 @@ impl<'a> SoakFixture<'a> {
         let ledger = self.ledger();
         let mut seen = std::collections::HashSet::new();
         let mut places: HashMap<(String, i32), u64> = HashMap::new();
-        let mut newest: HashMap<String, (Token, u64)> = HashMap::new();
+        let mut newest: HashMap<String, (PositionToken, u64)> = HashMap::new();
         for record in self.kafka.read(&[&self.topic]) {
-            let token = Token::parse(&record.header("token").expect("a token")).expect("a token");
+            let token = PositionToken::parse(&record.header("token").expect("a token")).expect("a token");
             let key = String::from_utf8(record.key.expect("a key")).expect("text");
             let value: serde_json::Value = serde_json::from_slice(&record.value.expect("a value")).expect("JSON");
             let n = value["n"].as_u64().expect("a number");
