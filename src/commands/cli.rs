@@ -112,8 +112,8 @@ pub enum Command {
     Parked(parked::ParkedCommand),
     /// Publish selected rows again
     ///
-    /// The command reads the rows from the table, and publishes them in their original order, with their message ids
-    /// and the header `origin: replay`. Consumers that deduplicate by message id discard these records unless they
+    /// The command reads the rows from the table, and publishes them in approximate commit order, with their message
+    /// ids and the header `origin: replay`. Consumers that deduplicate by message id discard these records unless they
     /// check that header.
     ///
     /// To replay rows to their own topics, stop the relay first. The command then also publishes all later rows with

@@ -1,4 +1,4 @@
-//! `walpost replay` publishes selected rows again, in their original order and with the header `origin: replay`.
+//! `walpost replay` publishes selected rows again, in approximate commit order and with the header `origin: replay`.
 //!
 //! Rows go to their own topics only while no relay streams, and together with all later rows that have the same keys.
 //! Old records of a key are thus never mixed with new ones, and the last record is the latest event. A replay to

@@ -62,7 +62,8 @@ impl ReplayFilter {
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayFilterError {
     #[error(
-        "the ids of {0} are not integers, so its rows cannot be replayed in order; set columns.id to an integer column"
+        "the ids of {0} do not have the type integer or bigint, so its rows cannot be replayed in order; set \
+         columns.id to such a column"
     )]
     NoIntegerId(String),
     #[error(

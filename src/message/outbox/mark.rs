@@ -73,14 +73,16 @@ fn of_column(column: &Column) -> Result<PublishedMark, String> {
 
 /// Accepts only a quoted string, an integer, true or false, so that no other SQL reaches a statement.
 fn literal(value: &str) -> Result<String, String> {
-    if let Some(text) = value.strip_prefix('\'').and_then(|text| text.strip_suffix('\'')) {
+    // A quote that is not doubled ends the string, as in `'a' OR status = 'b'`.
+    let quoted = value.strip_prefix('\'').and_then(|text| text.strip_suffix('\''));
+    if let Some(text) = quoted.filter(|text| !text.replace("''", "").contains('\'')) {
         return Ok(quote_literal(&text.replace("''", "'")));
     }
     let is_plain = value.parse::<i64>().is_ok() || matches!(value.to_lowercase().as_str(), "true" | "false");
     if is_plain {
         Ok(value.to_owned())
     } else {
-        Err(format!("{value} must be a string in single quotes, an integer, true or false"))
+        Err(format!("{value} must be one constant: a string in single quotes, an integer, true or false"))
     }
 }
 
@@ -106,7 +108,7 @@ mod tests {
             let mark = find(text).unwrap().unwrap();
             assert_eq!((&*mark.value, &*mark.assignment), (value, assignment), "{text}");
         }
-        for text in ["status", "absent", "status = now()", "status = 'a' OR true"] {
+        for text in ["status", "absent", "status = now()", "status = 'a' OR true", "status = 'a' OR status = 'b'"] {
             assert!(find(text).is_err(), "{text}");
         }
         assert_eq!(PublishedMark::find(&crate::message::outbox::tests::relation(&["id"]), &[]), Ok(None));
