@@ -16,7 +16,8 @@ Postgres connection string and the Kafka brokers, and no configuration file.
 
 `walpost config template --markdown` prints this page, and `walpost config template` prints the same information as a
 [configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
-setting, and `walpost config check` lists every error.
+setting. `walpost config check` lists the errors in the settings, except those in column expressions and conditions,
+which `walpost doctor` checks against the table.
 
 ## Sources and syntax
 

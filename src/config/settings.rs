@@ -351,8 +351,8 @@ pub static SETTINGS: &[Setting] = &[
     .empty("values have no prefix"),
     column!(
         partition,
-        "The column that contains the record's partition. If the value is NULL, the key determines the partition. You \
-         usually have to name this column, because walpost detects it only in a few table layouts"
+        "The column that contains the record's partition. If the value is NULL, the key determines the partition. \
+         Detection finds this column only in a few table layouts, so you usually have to name it"
     ),
     column!(
         published_at,

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::Instant;
 
 use crate::config::Config;
@@ -326,5 +327,6 @@ impl KafkaSink {
 
 /// Returns a delay that doubles with each attempt, from the first bound up to the second.
 fn backoff((min, max): (Duration, Duration), attempts: u32) -> Duration {
-    min.saturating_mul(1 << attempts.min(16)).min(max)
+    let mut delays = ExponentialBuilder::default().with_min_delay(min).with_max_delay(max).with_max_times(16).build();
+    delays.nth(attempts as usize).unwrap_or(max)
 }

@@ -38,7 +38,7 @@ const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
 const RESERVE_WITHIN: Duration = Duration::from_secs(3);
 
 /// A request from the main loop to the control connection.
-pub enum ControlRequest {
+pub enum ControlConnectionRequest {
     /// Commit this position. It replaces an earlier one that is still waiting.
     Checkpoint(Lsn),
     /// The stream has reached this position, so a server with less WAL must be a different one.
@@ -66,13 +66,13 @@ pub enum ControlEvent {
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
     PublicationChanged(Diagnosis),
-    /// The response to [`ControlRequest::CheckPublication`] if nothing has changed.
+    /// The response to [`ControlConnectionRequest::CheckPublication`] if nothing has changed.
     PublicationUnchanged,
     /// The checkpoint is gone, or belongs to another process now.
     CheckpointLost(String),
     /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
-    /// The messages of the oldest [`ControlRequest::Park`] were committed before `flushed`. `added` excludes messages
+    /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added` excludes messages
     /// that were already in the table.
     Parked {
         added: ParkedSize,
@@ -81,9 +81,9 @@ pub enum ControlEvent {
     /// The size of the parked table. It is read after a lost response, because a repeated statement reports too small a
     /// change.
     ParkedSize(ParkedSize),
-    /// The answer to [`ControlRequest::FindResolved`].
+    /// The answer to [`ControlConnectionRequest::FindResolved`].
     Resolved(Vec<ActionableMessage>),
-    /// The oldest [`ControlRequest::Settle`] is committed. It removed `gone`, and left the queues in `empty` without
+    /// The oldest [`ControlConnectionRequest::Settle`] is committed. It removed `gone`, and left the queues in `empty` without
     /// messages.
     Settled {
         gone: ParkedSize,
@@ -97,7 +97,7 @@ pub enum ControlEvent {
     Synchronous(SynchronousStandbys),
     /// The planner's estimate of the table's rows, or None if the table was never analyzed.
     Rows(Option<f64>),
-    /// The answer to [`ControlRequest::ReserveSlot`].
+    /// The answer to [`ControlConnectionRequest::ReserveSlot`].
     SlotReserved,
     Connected,
     Disconnected(String),
@@ -129,7 +129,7 @@ pub struct ControlContext {
 
 /// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.
 pub struct ControlConnection {
-    requests: mpsc::UnboundedSender<ControlRequest>,
+    requests: mpsc::UnboundedSender<ControlConnectionRequest>,
     events: mpsc::UnboundedReceiver<ControlEvent>,
     task: JoinHandle<()>,
 }
@@ -142,7 +142,7 @@ impl ControlConnection {
 
     /// Starts the task with another worker, which the simulation uses.
     pub fn over<F>(
-        worker: impl FnOnce(mpsc::UnboundedReceiver<ControlRequest>, mpsc::UnboundedSender<ControlEvent>) -> F,
+        worker: impl FnOnce(mpsc::UnboundedReceiver<ControlConnectionRequest>, mpsc::UnboundedSender<ControlEvent>) -> F,
     ) -> ControlConnection
     where
         F: Future<Output = ()> + Send + 'static,
@@ -153,7 +153,7 @@ impl ControlConnection {
     }
 
     /// Sends a request, whose result arrives as a [`ControlEvent`].
-    pub fn request(&self, request: ControlRequest) {
+    pub fn request(&self, request: ControlConnectionRequest) {
         // A failure can be ignored, because the session ends if the task has ended.
         let _ = self.requests.send(request);
     }
@@ -168,14 +168,14 @@ impl ControlConnection {
 
     /// Reserves the slot until the returned connection is dropped. Returns None if that does not succeed in time.
     pub(super) async fn reserve_slot(mut self) -> Option<ControlConnection> {
-        self.request(ControlRequest::ReserveSlot);
+        self.request(ControlConnectionRequest::ReserveSlot);
         let reserved = async { while !matches!(self.event().await, ControlEvent::SlotReserved) {} };
         timeout(RESERVE_WITHIN, reserved).await.ok().map(|()| self)
     }
 
     /// Records in the checkpoint that this relay has nothing in flight, and ends the task.
     pub async fn sign_off(&mut self) {
-        self.request(ControlRequest::SignOff);
+        self.request(ControlConnectionRequest::SignOff);
         if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {
             tracing::info!(
                 "the graceful stop was not recorded in the checkpoint in time; the next relay will wait a few seconds \

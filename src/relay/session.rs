@@ -14,7 +14,7 @@ use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpointer::Checkpointer;
-use crate::relay::control::{ControlConnection, ControlEvent, ControlRequest};
+use crate::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
 use crate::relay::parking::Parking;
 use crate::relay::protocol::{Protocol, ProtocolSwitch};
 use crate::relay::publisher::{Publisher, RowSource};
@@ -220,7 +220,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.report_state(now);
         }
         if let Some(batch) = self.publisher.next_parked_batch() {
-            self.control.request(ControlRequest::Park(batch));
+            self.control.request(ControlConnectionRequest::Park(batch));
         }
         self.checkpoint(now);
         self.telemetry.record_iteration();
@@ -246,7 +246,7 @@ impl<'a, S: Transport> Session<'a, S> {
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
         if self.checkpointer.begin_if_due(confirmable, urgent, now) {
-            self.control.request(ControlRequest::Checkpoint(confirmable));
+            self.control.request(ControlConnectionRequest::Checkpoint(confirmable));
         }
     }
 
@@ -330,7 +330,7 @@ impl<'a, S: Transport> Session<'a, S> {
         // send. It is not requested while reading is paused, because it would not be read.
         let reply_requested = self.publisher.tracker().is_idle() && self.may_read();
         self.send_status(reply_requested).await?;
-        self.control.request(ControlRequest::Received(self.stream.received()));
+        self.control.request(ControlConnectionRequest::Received(self.stream.received()));
         self.server.on_status_sent(reply_requested, now);
         self.report_state(now);
         Ok(())

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::history;
 use walpost::catalog::slot::SlotFacts;
-use walpost::relay::control::{ControlConnection, ControlEvent, ControlRequest};
+use walpost::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
 use walpost::store::checkpoint::CheckpointOutcome;
 use walpost::store::parked::RetryBatchResults;
 use walpost::store::parked_queues::ParkedMessage;
@@ -56,7 +56,7 @@ struct ControlWorker {
     recorded: Lsn,
     epoch: i64,
     server: watch::Receiver<PostgresStatus>,
-    requests: UnboundedReceiver<ControlRequest>,
+    requests: UnboundedReceiver<ControlConnectionRequest>,
     events: UnboundedSender<ControlEvent>,
     /// The checkpoint position that was requested but is not committed yet.
     wanted: Option<Lsn>,
@@ -66,7 +66,7 @@ struct ControlWorker {
     uncertain: bool,
 }
 
-/// A pending request on the control connection. Unlike a `ControlRequest` it can be cloned, so it can be retried.
+/// A pending request on the control connection. Unlike a `ControlConnectionRequest` it can be cloned, so it can be retried.
 #[derive(Clone)]
 enum PendingControlRequest {
     CheckPublication,
@@ -160,14 +160,14 @@ impl ControlWorker {
         Ok(history::is_streamed_wal(&self.streamed, &now, self.received_lsn, self.recorded, found))
     }
 
-    fn take(&mut self, request: ControlRequest) {
+    fn take(&mut self, request: ControlConnectionRequest) {
         self.todo.push_back(match request {
-            ControlRequest::Checkpoint(lsn) => {
+            ControlConnectionRequest::Checkpoint(lsn) => {
                 self.world.lock().postgres.asked_at.get_or_insert_with(Instant::now);
                 self.wanted = Some(lsn);
                 return;
             }
-            ControlRequest::Received(lsn) => {
+            ControlConnectionRequest::Received(lsn) => {
                 self.received_lsn = self.received_lsn.max(lsn);
                 let state = self.world.lock();
                 if state.streaming.is_some() {
@@ -175,18 +175,18 @@ impl ControlWorker {
                 }
                 return;
             }
-            ControlRequest::Park(new_messages) => {
+            ControlConnectionRequest::Park(new_messages) => {
                 PendingControlRequest::Park(new_messages.into_iter().map(Arc::new).collect())
             }
-            ControlRequest::CheckPublication => PendingControlRequest::CheckPublication,
-            ControlRequest::FindResolved => PendingControlRequest::FindResolved,
-            ControlRequest::CountParked => {
+            ControlConnectionRequest::CheckPublication => PendingControlRequest::CheckPublication,
+            ControlConnectionRequest::FindResolved => PendingControlRequest::FindResolved,
+            ControlConnectionRequest::CountParked => {
                 self.uncertain = true;
                 return;
             }
-            ControlRequest::Settle(outcome) => PendingControlRequest::Settle(Arc::new(outcome)),
-            ControlRequest::SignOff => PendingControlRequest::SignOff,
-            ControlRequest::ReserveSlot => PendingControlRequest::ReserveSlot,
+            ControlConnectionRequest::Settle(outcome) => PendingControlRequest::Settle(Arc::new(outcome)),
+            ControlConnectionRequest::SignOff => PendingControlRequest::SignOff,
+            ControlConnectionRequest::ReserveSlot => PendingControlRequest::ReserveSlot,
         });
     }
 

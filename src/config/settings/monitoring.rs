@@ -19,11 +19,11 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. If http.listen is a loopback address, the \
-     server also accepts localhost and loopback addresses. Otherwise, it also accepts every IP address",
+    "The host names that the admin server accepts in the Host header. A server on a loopback address also accepts \
+     localhost and loopback addresses. A server on any other address also accepts every IP address",
 )
-.unset("the server accepts any name, unless http.listen is a loopback address", "[\"walpost.example\"]")
-.empty("the server accepts any name, unless http.listen is a loopback address");
+.unset("a server that is not on a loopback address accepts any name", "[\"walpost.example\"]")
+.empty("a server that is not on a loopback address accepts any name");
 
 pub(super) const HTTP_TOKEN: Setting = Setting::new(
     "http.token",

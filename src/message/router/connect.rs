@@ -41,7 +41,7 @@ const PAYLOAD: &str = "payload";
 #[derive(Debug)]
 pub(super) struct ConnectBinding {
     key: Option<(Converter, TypedColumn)>,
-    value: Option<ValueConversion>,
+    value: Option<RecordValueSettings>,
     /// The converted headers, in the order in which the record has them.
     headers: Vec<(Arc<str>, Converter, TypedColumn)>,
     timestamp: Option<FieldReader>,
@@ -49,7 +49,7 @@ pub(super) struct ConnectBinding {
 
 /// The settings and columns from which a record's value is converted.
 #[derive(Debug)]
-struct ValueConversion {
+struct RecordValueSettings {
     converter: Converter,
     payload: TypedColumn,
     expand_json: bool,
@@ -88,7 +88,7 @@ impl ConnectBinding {
                 Ok((name.clone(), columns.typed("connect.envelope", converter, reader)?))
             };
             let name = [&format.schema_prefix, mapping.described_table()].into_iter();
-            binding.value = Some(ValueConversion {
+            binding.value = Some(RecordValueSettings {
                 converter,
                 payload: columns.typed("connect.value", converter, payload.cloned())?,
                 expand_json: format.expand_json,
@@ -160,7 +160,7 @@ impl ConnectBinding {
     }
 }
 
-impl ValueConversion {
+impl RecordValueSettings {
     fn convert(&self, message: &OutboxMessage, row: &Row) -> Result<Option<Bytes>, String> {
         let text = self.payload.text(row)?;
         let mut value = self.payload.value(text.as_deref())?;

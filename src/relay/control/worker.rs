@@ -8,7 +8,9 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{APPLICATION_NAME, CheckpointMode, ControlContext, ControlEvent, ControlRequest, StatusWriter, TableWatch};
+use super::{
+    APPLICATION_NAME, CheckpointMode, ControlConnectionRequest, ControlContext, ControlEvent, StatusWriter, TableWatch,
+};
 use crate::catalog::fingerprint::difference;
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
@@ -45,12 +47,12 @@ pub(super) struct ControlWorker {
     receipts: Option<ReceiptStore>,
     tables: TableWatch,
     status: StatusWriter,
-    requests: mpsc::UnboundedReceiver<ControlRequest>,
+    requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
     events: mpsc::UnboundedSender<ControlEvent>,
     /// A checkpoint that was requested but is not committed yet.
     wanted: Option<Lsn>,
     /// The other requests. They remain queued across reconnects until they have been executed.
-    todo: VecDeque<ControlRequest>,
+    todo: VecDeque<ControlConnectionRequest>,
     /// Whether the response to a change of the parked table may have been lost.
     uncertain: bool,
 }
@@ -76,7 +78,7 @@ impl ControlWorker {
     pub(super) fn new(
         connector: Connector,
         duties: ControlContext,
-        requests: mpsc::UnboundedReceiver<ControlRequest>,
+        requests: mpsc::UnboundedReceiver<ControlConnectionRequest>,
         events: mpsc::UnboundedSender<ControlEvent>,
     ) -> ControlWorker {
         let ControlContext { config, server, table_oid, checkpointing, parked, receipts, tables, status } = duties;
@@ -186,13 +188,13 @@ impl ControlWorker {
     }
 
     /// Takes `first` and all requests that wait in the channel.
-    fn enqueue(&mut self, mut first: Option<ControlRequest>) {
+    fn enqueue(&mut self, mut first: Option<ControlConnectionRequest>) {
         while let Some(request) = first.take().or_else(|| self.requests.try_recv().ok()) {
             match request {
                 // The newest position covers all earlier ones.
-                ControlRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
-                ControlRequest::Received(lsn) => self.received = self.received.max(lsn),
-                ControlRequest::CountParked => self.uncertain = true,
+                ControlConnectionRequest::Checkpoint(lsn) => self.wanted = Some(lsn),
+                ControlConnectionRequest::Received(lsn) => self.received = self.received.max(lsn),
+                ControlConnectionRequest::CountParked => self.uncertain = true,
                 request => self.todo.push_back(request),
             }
         }
@@ -213,7 +215,7 @@ impl ControlWorker {
         }
         while let Some(request) = self.todo.front() {
             let event = match (request, &self.store) {
-                (ControlRequest::SignOff, _) => {
+                (ControlConnectionRequest::SignOff, _) => {
                     if let CheckpointMode::Enabled(recorder) = &self.checkpointing
                         && let Err(error) = within(recorder.sign_off(session)).await
                     {
@@ -224,13 +226,13 @@ impl ControlWorker {
                     }
                     return Err(ConnectionEnd::Finished);
                 }
-                (ControlRequest::ReserveSlot, _) => {
+                (ControlConnectionRequest::ReserveSlot, _) => {
                     within(leader::reserve_slot(session, &self.slot)).await?;
                     self.emit(ControlEvent::SlotReserved);
                     // The session must stay open and idle until the relay drops its end, which aborts this task.
                     std::future::pending().await
                 }
-                (ControlRequest::Park(messages), Some(store)) => {
+                (ControlConnectionRequest::Park(messages), Some(store)) => {
                     let before = std::mem::replace(&mut self.uncertain, true);
                     let (added, flushed) = match within(store.park(session, messages)).await {
                         Err(error @ QueryError::Superseded(_)) => {
@@ -243,13 +245,13 @@ impl ControlWorker {
                     self.uncertain = before || added.messages < messages.len() as u64;
                     ControlEvent::Parked { added, flushed }
                 }
-                (ControlRequest::CheckPublication, _) => {
+                (ControlConnectionRequest::CheckPublication, _) => {
                     self.changed(session).await?.unwrap_or(ControlEvent::PublicationUnchanged)
                 }
-                (ControlRequest::FindResolved, Some(store)) => {
+                (ControlConnectionRequest::FindResolved, Some(store)) => {
                     ControlEvent::Resolved(within(store.resolved(session)).await?)
                 }
-                (ControlRequest::Settle(outcome), Some(store)) => {
+                (ControlConnectionRequest::Settle(outcome), Some(store)) => {
                     // The receipts of these messages may still be queued.
                     self.write_receipts(session).await?;
                     let before = std::mem::replace(&mut self.uncertain, true);

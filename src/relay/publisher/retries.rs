@@ -12,7 +12,7 @@ use crate::kafka::Ticket;
 use crate::message::outbox::{Poison, PoisonReason, QuotedBytes};
 use crate::message::router::{Header, Record, RouteResult, Token};
 use crate::relay::ack::ROW_OVERHEAD;
-use crate::relay::control::ControlRequest;
+use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
@@ -90,7 +90,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Advances the round. Returns what the control connection must do for it.
-    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<ControlRequest> {
+    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<ControlConnectionRequest> {
         if self.stopped.is_some() {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
@@ -101,17 +101,17 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
         if self.parking.full && retries.count_at.is_none_or(|at| now >= at) {
             retries.count_at = Some(now + COUNT_EVERY);
-            return Some(ControlRequest::CountParked);
+            return Some(ControlConnectionRequest::CountParked);
         }
         // Requests of the slot's previous holder may still reach the same keys.
         let may_poll = !self.parking.queues.is_empty() && !gate.is_ending() && gate.quiet_until.is_none();
         if retries.phase == RetryPhase::Idle && may_poll && retries.poll_at.is_none_or(|at| now >= at) {
             retries.phase = RetryPhase::Polling;
-            return Some(ControlRequest::FindResolved);
+            return Some(ControlConnectionRequest::FindResolved);
         }
         if retries.phase == RetryPhase::Publishing && retries.waiting.is_empty() && retries.in_flight.is_empty() {
             retries.phase = RetryPhase::WritingOutcome;
-            return Some(ControlRequest::Settle(std::mem::take(&mut retries.outcome)));
+            return Some(ControlConnectionRequest::Settle(std::mem::take(&mut retries.outcome)));
         }
         while gate.next_row.is_none() && self.can_send() {
             let (id, queue, record) = self.retries.waiting.pop_front()?;

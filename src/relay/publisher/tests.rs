@@ -4,7 +4,7 @@ use super::*;
 use crate::config::OnPoison;
 use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{Poison, PoisonReason};
-use crate::relay::control::ControlRequest;
+use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_gate::ReadGate;
 use crate::relay::table_publisher::RowCounts;
 use crate::store::parked_queues::ParkedQueues;
@@ -85,7 +85,7 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
             let request = publisher.retry_parked(&ReadGate::default(), Instant::now());
-            assert!(matches!(request, Some(ControlRequest::CountParked)));
+            assert!(matches!(request, Some(ControlConnectionRequest::CountParked)));
         },
     );
 }

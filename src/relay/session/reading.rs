@@ -11,7 +11,7 @@ use crate::pgoutput::{IgnoredChange, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
 use crate::postgres::replication::stream::Transport;
 use crate::postgres::{ServerError, StreamError};
-use crate::relay::control::ControlRequest;
+use crate::relay::control::ControlConnectionRequest;
 use crate::relay::protocol::FallbackCause;
 use crate::relay::read_gate::PUBLICATION_CHECK_WITHIN;
 use crate::status::Activity;
@@ -90,7 +90,7 @@ impl<S: Transport> Session<'_, S> {
         if self.decoder.take_announced() {
             // If the publication has changed, rows may be missing, and the next ones must not overtake them.
             self.gate.checking_until = Some(now + PUBLICATION_CHECK_WITHIN);
-            self.control.request(ControlRequest::CheckPublication);
+            self.control.request(ControlConnectionRequest::CheckPublication);
         }
         match self.decoder.take_outcome() {
             Some(StreamedTransactionEnd::Committed) => self.telemetry.metrics.streamed("committed"),
