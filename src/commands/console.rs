@@ -12,6 +12,13 @@ pub struct Console<'a> {
 }
 
 impl Console<'_> {
+    /// Runs a preview and its prompt. If the command's result is JSON, they go to standard error, so that standard
+    /// output contains only that result.
+    pub fn dialog<T>(&mut self, is_json: bool, dialog: impl FnOnce(&mut Console<'_>) -> T) -> T {
+        let out: &mut (dyn Write + Send) = if is_json { &mut io::stderr() } else { self.out };
+        dialog(&mut Console { out, answers: self.answers.as_mut().map(|answers| answers as _) })
+    }
+
     /// Prompts `Type <word> to <action>: `, and fails on any other answer. The caller skips this if `--yes` is given.
     pub fn confirm(&mut self, word: &str, action: &str) -> CommandResult {
         self.ask(&format!("Type {word} to {action}: "), &[word], action)

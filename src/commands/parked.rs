@@ -92,7 +92,7 @@ impl ParkedCommand {
                          rows. [y/N] ",
                         named(slots)
                     );
-                    out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently")?;
+                    out.dialog(*json, |out| out.ask(&prompt, &["y", "Y", "yes"], "discard the messages permanently"))?;
                 }
                 resolve(&session, slots, "discard", which, *json, out).await
             }

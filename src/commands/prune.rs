@@ -87,17 +87,20 @@ impl PruneArgs {
         if self.dry_run || !self.yes {
             let rows = cleaner.count(session, evidence).await?;
             expected = rows.with_evidence;
-            if self.dry_run && self.json {
+            let is_done = self.dry_run || expected == 0;
+            if is_done && self.json {
                 let report = json!({ "table": table, "deleted": 0, "would_delete": expected, "kept": rows });
                 return Ok(writeln!(console, "{report:#}")?);
             }
             let which = if self.include_earlier { "in Kafka or from before the slot," } else { "in Kafka" };
-            writeln!(console, "{} of {table} {which} and older than {age}", counted(expected, "row"))?;
-            self.explain(&rows, console)?;
-            if self.dry_run || expected == 0 {
+            console.dialog(self.json, |console| {
+                writeln!(console, "{} of {table} {which} and older than {age}", counted(expected, "row"))?;
+                self.explain(&rows, console)?;
+                if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
+            })?;
+            if is_done {
                 return Ok(writeln!(console, "nothing was deleted")?);
             }
-            console.confirm("yes", "delete them")?;
         }
         let progress = bar("deleted", expected);
         let mut deleted = 0;
@@ -149,15 +152,18 @@ impl PruneArgs {
         let name = table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let old = days::old(session, table, older_than).await?;
-        if self.dry_run && self.json {
+        let is_done = self.dry_run || old.is_empty() && !self.yes;
+        if is_done && self.json {
             return Ok(writeln!(console, "{:#}", json!({ "table": name, "dropped": [], "would_drop": old }))?);
         }
         if self.dry_run || !self.yes {
-            writeln!(console, "partitions of {name} older than {age}: {}", old.join(", "))?;
-            if self.dry_run || old.is_empty() {
-                return Ok(writeln!(console, "nothing was dropped")?);
-            }
-            console.confirm("yes", "delete them")?;
+            console.dialog(self.json, |console| {
+                writeln!(console, "partitions of {name} older than {age}: {}", old.join(", "))?;
+                if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
+            })?;
+        }
+        if is_done {
+            return Ok(writeln!(console, "nothing was dropped")?);
         }
         let created = days::create_ahead(session, table).await?;
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;

@@ -186,9 +186,7 @@ impl Recovery<'_> {
         if self.args.json && self.args.dry_run {
             return self.print_json(&plan.reason, Some((plan, &publisher.tally)), None, console);
         }
-        // With --json, standard output contains only the result.
-        let out: &mut (dyn Write + Send) = if self.args.json { &mut std::io::stderr() } else { console.out };
-        let console = &mut Console { out, answers: console.answers.as_mut().map(|answers| answers as _) };
+        console.dialog(self.args.json, |console| {
         self.print_preview(plan, &publisher.tally, console)?;
         if self.args.dry_run {
             return Ok(writeln!(console, "nothing was changed")?);
@@ -199,6 +197,7 @@ impl Recovery<'_> {
             "These rows will be published (consumers discard duplicates by their id), and slot {slot} will {effect}."
         )?;
         console.confirm(slot, action)
+})
     }
 
     /// Returns a publisher that has loaded the parked messages, and a reader in an open transaction. For `requeue`, see

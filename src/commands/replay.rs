@@ -132,17 +132,20 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     let to_own_topics = args.to.is_none();
     let mut rows = choose(args, &session, &outbox).await?;
     if args.dry_run || !args.yes {
-        if args.dry_run && args.json {
+        let is_done = args.dry_run || rows.ids.is_empty();
+        if is_done && args.json {
             let report = json!({ "published": 0, "would_publish": rows.ids.len(), "left_out": rows.left_out });
             return Ok(writeln!(out, "{report:#}")?);
         }
         let with = if to_own_topics { ", including all later rows with the same keys" } else { "" };
-        writeln!(out, "{} of {}{with}", counted(rows.ids.len() as u64, "row"), table.sql())?;
-        print_left_out(rows.left_out, &RowCounts::default(), out)?;
-        if args.dry_run || rows.ids.is_empty() {
+        out.dialog(args.json, |out| {
+            writeln!(out, "{} of {}{with}", counted(rows.ids.len() as u64, "row"), table.sql())?;
+            print_left_out(rows.left_out, &RowCounts::default(), out)?;
+            if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
+        })?;
+        if is_done {
             return Ok(writeln!(out, "nothing was published")?);
         }
-        out.confirm("yes", "publish them again")?;
     }
     let mut lock = None;
     if to_own_topics {

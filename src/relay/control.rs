@@ -72,8 +72,8 @@ pub enum ControlEvent {
     CheckpointLost(String),
     /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
-    /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added` excludes messages
-    /// that were already in the table.
+    /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added`
+    /// excludes messages that were already in the table.
     Parked {
         added: ParkedSize,
         flushed: Lsn,
@@ -83,8 +83,8 @@ pub enum ControlEvent {
     ParkedSize(ParkedSize),
     /// The answer to [`ControlConnectionRequest::FindResolved`].
     Resolved(Vec<ActionableMessage>),
-    /// The oldest [`ControlConnectionRequest::Settle`] is committed. It removed `gone`, and left the queues in `empty` without
-    /// messages.
+    /// The oldest [`ControlConnectionRequest::Settle`] is committed. It removed `gone`, and left the queues in
+    /// `empty` without messages.
     Settled {
         gone: ParkedSize,
         empty: Vec<OrderingScope>,

@@ -66,7 +66,8 @@ struct ControlWorker {
     uncertain: bool,
 }
 
-/// A pending request on the control connection. Unlike a `ControlConnectionRequest` it can be cloned, so it can be retried.
+/// A pending request on the control connection. Unlike a `ControlConnectionRequest` it can be cloned, so it can be
+/// retried.
 #[derive(Clone)]
 enum PendingControlRequest {
     CheckPublication,

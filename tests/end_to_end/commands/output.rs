@@ -84,6 +84,30 @@ fn a_prompt_shows_the_word_to_type_and_explains_a_wrong_answer() {
 }
 
 #[test]
+fn a_prompt_stays_out_of_the_json_result() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = TextOutbox::new(&postgres, "");
+    outbox.run("setup");
+    assert_eq!(outbox.run("replay --all --json").json()["published"], 0);
+    assert_eq!(outbox.run("prune --older-than 0s --json").json()["deleted"], 0);
+    outbox.add("a b");
+    outbox.catch_up();
+    let confirmed = |command: &str| {
+        let output = outbox.walpost(command).typing("yes\n", seconds(60));
+        assert!(
+            output.code == 0 && ["Type yes to", "[y/N]"].iter().any(|prompt| output.stderr.contains(prompt)),
+            "{output:?}"
+        );
+        output.json()
+    };
+    assert_eq!(confirmed("replay --all --json")["published"], 2);
+    assert_eq!(confirmed("prune --older-than 0s --include-earlier --json")["deleted"], 2);
+    outbox.add_too_large();
+    outbox.catch_up();
+    assert_eq!(confirmed("parked discard --all --json")["ids"].as_array().map(Vec::len), Some(1));
+}
+
+#[test]
 fn a_restart_of_the_kafka_client_is_logged() {
     let kafka = Kafka::shared();
     let postgres = Postgres::start_major(MAJOR);
