@@ -310,9 +310,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
-        "What walpost does if a topic already has records, and walpost would send their keys to different partitions. \
-         `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run of a slot, to \
-         a `walpost backfill` before that run, and to `walpost take-over`",
+        "What walpost does if a key's existing records are in one partition, and its new records would go to a \
+         different one. `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run \
+         of a slot, to a `walpost backfill` before that run, and to `walpost take-over`",
     )
     .default("stop"),
     Setting::new(

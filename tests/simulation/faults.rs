@@ -77,9 +77,9 @@ pub async fn happen(world: SharedWorld) {
         };
         match fault {
             Fault::RestartPostgres => restart(&world).await,
-            Fault::KillPostgres => kill(&world, WalLoss::None).await,
-            Fault::FailOver => kill(&world, WalLoss::WithTimeline).await,
-            Fault::LoseWal => kill(&world, WalLoss::Silent).await,
+            Fault::KillPostgres => kill(&world, WalTailLoss::None).await,
+            Fault::FailOver => kill(&world, WalTailLoss::WithTimeline).await,
+            Fault::LoseWal => kill(&world, WalTailLoss::Silent).await,
             Fault::FreezeRelay => freeze(&world).await,
             _ => world.lock().inject_fault(fault),
         }
@@ -90,7 +90,7 @@ pub async fn happen(world: SharedWorld) {
 
 /// Whether Postgres loses the end of its WAL in a crash, and whether a new timeline reveals the loss.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WalLoss {
+enum WalTailLoss {
     None,
     WithTimeline,
     Silent,
@@ -123,18 +123,18 @@ async fn restart(world: &SharedWorld) {
     come_back(world, pause).await;
 }
 
-async fn kill(world: &SharedWorld, loss: WalLoss) {
+async fn kill(world: &SharedWorld, loss: WalTailLoss) {
     world.lock().note(|| "Postgres: crashes".to_owned());
     world.server.send_replace(PostgresStatus::Down);
     let pause = {
         let mut state = world.lock();
         state.postgres.holder = None;
         state.revert_slot();
-        if loss != WalLoss::None {
+        if loss != WalTailLoss::None {
             let lost = state.rng.within(0..=3_000);
             let end = walpost::units::Lsn(state.log.end.0.saturating_sub(lost).max(BEGINNING.0));
-            state.lose_log(end, loss == WalLoss::WithTimeline);
-            if loss == WalLoss::Silent {
+            state.lose_log(end, loss == WalTailLoss::WithTimeline);
+            if loss == WalTailLoss::Silent {
                 let alive = (0..state.relays.len()).filter(|number| state.relays[*number].alive);
                 state.postgres.unaware = alive.map(|number| number as u32).collect();
             }

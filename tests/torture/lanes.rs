@@ -54,7 +54,7 @@ const COMPONENTS: [Component; 9] = [
 ];
 
 /// The remaining steps of the fault that is in progress on one [`Component`].
-struct ComponentFaultQueue {
+struct FaultInProgress {
     component: Component,
     steps: VecDeque<FaultStep>,
     /// The time at which the wait for the first step began.
@@ -62,7 +62,7 @@ struct ComponentFaultQueue {
     look_at: Instant,
 }
 
-impl ComponentFaultQueue {
+impl FaultInProgress {
     fn advance(&mut self, cluster: &mut TortureCluster) {
         while let Some(step) = self.steps.pop_front() {
             let now = Instant::now();
@@ -92,7 +92,7 @@ impl ComponentFaultQueue {
 
 /// Injects the planned faults. It queues each fault until its component is free, and then executes the fault's steps.
 pub struct FaultScheduler {
-    lanes: Vec<ComponentFaultQueue>,
+    lanes: Vec<FaultInProgress>,
     /// The faults that wait for their component, in the order of the plan.
     waiting: VecDeque<Fault>,
     /// The faults that have been injected, in order.
@@ -102,7 +102,7 @@ pub struct FaultScheduler {
 impl FaultScheduler {
     pub fn new() -> FaultScheduler {
         let lane =
-            |component| ComponentFaultQueue { component, steps: VecDeque::new(), since: None, look_at: Instant::now() };
+            |component| FaultInProgress { component, steps: VecDeque::new(), since: None, look_at: Instant::now() };
         FaultScheduler {
             lanes: COMPONENTS.into_iter().map(lane).collect(),
             waiting: VecDeque::new(),
