@@ -5,12 +5,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use rdkafka::admin::{
-    AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication, TopicResult,
+    AdminClient, AdminOptions, AlterConfig, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication,
 };
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::metadata::MetadataPartition;
-use rdkafka::types::RDKafkaErrorCode;
+use rdkafka::types::RDKafkaErrorCode::TopicAlreadyExists;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use super::broker::Broker;
@@ -140,10 +140,9 @@ impl Kafka {
         // A repeated request must not hide a topic that existed before.
         assert!(self.brokers.len() == 1 || !self.topics().contains(&name.to_owned()), "the topic {name} exists");
         let created = block_on(admin.create_topics([&topic], &options())).expect("an answer from Kafka");
-        assert!(
-            self.has_succeeded(&created, RDKafkaErrorCode::TopicAlreadyExists),
-            "creating the topic {name}: {created:?}"
-        );
+        // After the election of a new controller, a broker repeats the request, which may already have been committed.
+        let was_repeated = self.brokers.len() > 1 && matches!(created[..], [Err((_, TopicAlreadyExists))]);
+        assert!(was_repeated || created.iter().all(Result::is_ok), "creating the topic {name}: {created:?}");
         wait_for(seconds(30), "leaders of the new topic", || {
             let metadata = admin.inner().fetch_metadata(Some(name), seconds(5));
             metadata.is_ok_and(|metadata| {
@@ -155,21 +154,11 @@ impl Kafka {
         });
     }
 
-    /// Whether an administrative request has succeeded. If a slow machine makes the cluster elect a new controller, a
-    /// broker forwards the request again, and responds with `already_done` if its first attempt had been committed.
-    fn has_succeeded(&self, results: &[TopicResult], already_done: RDKafkaErrorCode) -> bool {
-        let was_repeated = |code: RDKafkaErrorCode| self.brokers.len() > 1 && code == already_done;
-        results.iter().all(|result| result.as_ref().err().is_none_or(|(_, code)| was_repeated(*code)))
-    }
-
     /// Deletes a topic, and waits until the broker no longer lists it.
     #[track_caller]
     pub fn delete_topic(&self, name: &str) {
         let deleted = block_on(self.admin().delete_topics(&[name], &options())).expect("an answer from Kafka");
-        assert!(
-            self.has_succeeded(&deleted, RDKafkaErrorCode::UnknownTopicOrPartition),
-            "deleting the topic {name}: {deleted:?}"
-        );
+        assert!(deleted.iter().all(Result::is_ok), "deleting the topic {name}: {deleted:?}");
         wait_for(seconds(30), "the topic to be gone", || !self.topics().contains(&name.to_owned()));
     }
 
@@ -178,10 +167,7 @@ impl Kafka {
     pub fn add_partitions(&self, name: &str, partitions: usize) {
         let more = NewPartitions::new(name, partitions);
         let added = block_on(self.admin().create_partitions([&more], &options())).expect("an answer from Kafka");
-        assert!(
-            self.has_succeeded(&added, RDKafkaErrorCode::InvalidPartitions),
-            "adding partitions to {name}: {added:?}"
-        );
+        assert!(added.iter().all(Result::is_ok), "adding partitions to {name}: {added:?}");
     }
 
     /// Replaces the topic's own settings.
