@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::wait::pace;
 
-const SAMPLE_EVERY: Duration = Duration::from_millis(200);
+const SAMPLE_EVERY: Duration = Duration::from_millis(400);
 
 /// The times of the samples that found nothing working.
 static IDLE_SAMPLES: Mutex<Vec<SystemTime>> = Mutex::new(Vec::new());

@@ -1,12 +1,13 @@
 //! Locates the Postgres and Kafka programs by calling `scripts/stack` once per run.
 
-use std::collections::HashMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 
 use super::postgres::checked;
 use super::run::new_dir;
+use super::shared;
 
 /// Every major version of Postgres that walpost supports.
 pub const MAJORS: [u32; 6] = [14, 15, 16, 17, 18, 19];
@@ -16,9 +17,7 @@ pub const MAJOR: u32 = 17;
 
 /// The folder with `postgres` and `initdb` of a major version.
 pub fn postgres_bindir(major: u32) -> PathBuf {
-    static SEEN: LazyLock<Mutex<HashMap<u32, PathBuf>>> = LazyLock::new(Mutex::default);
-    let mut seen = SEEN.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    seen.entry(major).or_insert_with(|| PathBuf::from(stack(&["bindir", &major.to_string()]))).clone()
+    PathBuf::from(stack(&["bindir", &major.to_string()]))
 }
 
 pub fn kafka_classpath() -> &'static str {
@@ -42,12 +41,16 @@ pub fn preloaded_library(name: &str) -> String {
     library.to_str().expect("a plain path").to_owned()
 }
 
+/// Returns the output of `scripts/stack`, which runs only once for these arguments in each test run.
 fn stack(arguments: &[&str]) -> String {
-    let output = Command::new(repository().join("scripts/stack"))
-        .args(arguments)
-        .stderr(Stdio::inherit())
-        .output()
-        .expect("scripts/stack and bash");
-    assert!(output.status.success(), "scripts/stack {arguments:?} failed; it says why above");
-    String::from_utf8(output.stdout).expect("a path").trim().to_owned()
+    let dir = shared::once_per_run(&format!("stack-{}", arguments.join("-").replace('.', "_")), |dir| {
+        let output = Command::new(repository().join("scripts/stack"))
+            .args(arguments)
+            .stderr(Stdio::inherit())
+            .output()
+            .expect("scripts/stack and bash");
+        assert!(output.status.success(), "scripts/stack {arguments:?} failed; it says why above");
+        fs::write(dir.join("output"), output.stdout).expect("a writable folder");
+    });
+    fs::read_to_string(dir.join("output")).expect("a path").trim().to_owned()
 }
