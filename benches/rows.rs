@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use walpost::config::Config;
 use walpost::message::outbox::Mapping;
-use walpost::message::router::{Router, Token};
+use walpost::message::router::{PositionToken, Router};
 use walpost::pgoutput::decoder::Decoder;
 use walpost::pgoutput::parser::encode::{self, Cell};
 use walpost::pgoutput::{Column, Relation, Row, SourceEvent};
@@ -115,7 +115,7 @@ fn frames(criterion: &mut Criterion) {
         router.bind(&relation(), &mapping).expect("the template fits");
         bencher.iter(|| {
             for (ordinal, row) in (0..).zip(&rows) {
-                let token = Token { epoch: 1_700_000_000, commit_lsn: Lsn(1_000), ordinal };
+                let token = PositionToken { epoch: 1_700_000_000, commit_lsn: Lsn(1_000), ordinal };
                 let message = mapping.message(row).expect("a message");
                 black_box(router.route(&message, row, token).expect("a record"));
             }

@@ -34,7 +34,7 @@ mod version;
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use cli::{Cli, Command};
+use cli::{Command, ParsedArguments};
 pub use console::Console;
 pub use error::{CommandError, CommandResult, exit};
 
@@ -42,7 +42,7 @@ use crate::config::{Config, Environment, LogFormat};
 use crate::status::{Events, logging};
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
-pub fn execute(cli: &Cli) -> u8 {
+pub fn execute(cli: &ParsedArguments) -> u8 {
     let mut out = io::stdout();
     let mut answers = io::BufReader::new(io::stdin());
     let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
@@ -59,7 +59,7 @@ pub fn execute(cli: &Cli) -> u8 {
     error.exit_code()
 }
 
-async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
+async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> CommandResult {
     let environment = Environment::from_process();
     let events = Events::default();
     let config = || configure(cli, &environment, events.clone());
@@ -89,7 +89,7 @@ async fn dispatch(cli: &Cli, console: &mut Console<'_>) -> CommandResult {
 }
 
 /// Loads the configuration and starts logging.
-fn configure(cli: &Cli, environment: &Environment, events: Events) -> CommandResult<Config> {
+fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -> CommandResult<Config> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut io::stderr()))?;
     let mut log = loaded.config.log.clone();
     // On a terminal, the log of a one-shot command is read by a person and not by a log collector.

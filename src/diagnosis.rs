@@ -18,14 +18,14 @@ impl Diagnosis {
     }
 }
 
-/// Adds [`ErrorText::text`] to every error. The chain of causes is printed once, where the error is handled, so an
+/// Adds [`ErrorChainText::text`] to every error. The chain of causes is printed once, where the error is handled, so an
 /// error's own message does not repeat its cause.
-pub trait ErrorText {
+pub trait ErrorChainText {
     /// Returns the messages of the error and its causes, separated by colons.
     fn text(&self) -> String;
 }
 
-impl<E: Error> ErrorText for E {
+impl<E: Error> ErrorChainText for E {
     fn text(&self) -> String {
         let mut text = String::new();
         let mut link: Option<&dyn Error> = Some(self);
@@ -51,11 +51,11 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("outer")]
-    struct ErrorWithSource(#[source] std::io::Error);
+    struct TestErrorWithSource(#[source] std::io::Error);
 
     #[test]
     fn causes_are_joined_with_colons_and_printed_once() {
-        assert_eq!(ErrorWithSource(std::io::Error::other("inner")).text(), "outer: inner");
+        assert_eq!(TestErrorWithSource(std::io::Error::other("inner")).text(), "outer: inner");
         assert_eq!(std::io::Error::other("inner").text(), "inner");
     }
 
@@ -63,8 +63,8 @@ mod tests {
     fn the_generic_message_of_tokio_postgres_is_omitted() {
         #[derive(Debug, thiserror::Error)]
         #[error("db error")]
-        struct Client(#[source] std::io::Error);
-        let error = Client(std::io::Error::other("ERROR: no such table"));
+        struct FakePostgresError(#[source] std::io::Error);
+        let error = FakePostgresError(std::io::Error::other("ERROR: no such table"));
         assert_eq!(error.text(), "ERROR: no such table");
     }
 }

@@ -55,7 +55,7 @@ pub struct Ticket(pub usize);
 #[derive(Debug)]
 pub enum Delivery {
     /// The broker has acknowledged the record.
-    Delivered { ticket: Ticket, topic: TopicId, bytes: usize, publish_latency: std::time::Duration, at: Instant },
+    Delivered { ticket: Ticket, topic: TopicIndex, bytes: usize, publish_latency: std::time::Duration, at: Instant },
     /// The record was not produced, because its topic already contains it.
     AlreadyDelivered { ticket: Ticket },
     /// The broker has proved that this record can never be stored as it is. It stays with the sink until
@@ -65,11 +65,11 @@ pub enum Delivery {
 
 /// The number that the sink gives to a topic. [`KafkaSink::topic_name`] returns the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicId(pub u32);
+pub struct TopicIndex(pub u32);
 
 /// The reason why the sink is waiting, which the status reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WaitReason {
+pub enum SinkWaitReason {
     Topic(BlockedTopic),
     /// The producer is being drained and restarted.
     Rebuild {

@@ -1,6 +1,6 @@
 //! Parses the command line, runs the command, and exits with its code.
 
-use walpost::commands::cli::Cli;
+use walpost::commands::cli::ParsedArguments;
 use walpost::commands::{self, exit};
 use walpost::relay::shutdown::leave;
 
@@ -8,7 +8,7 @@ mod allocator;
 
 fn main() {
     allocator::configure();
-    let cli = Cli::parse();
+    let cli = ParsedArguments::parse();
     exit_on_panic();
     leave(commands::execute(&cli))
 }

@@ -38,7 +38,7 @@ pub use query::QueryError;
 pub use tokio_postgres::{Client, Error as SqlError};
 
 use address::{ChannelBinding, ConnectionConfig, PasswordSource};
-use dial::{Login, LoginContext};
+use dial::{LoginContext, SessionHandshake};
 use socket::Socket;
 
 /// The settings of every session. They fix the text formats of values, as Postgres' own logical replication does. They
@@ -142,7 +142,7 @@ impl Connector {
     /// Opens an SQL session.
     pub async fn sql(&self, application_name: &str) -> Result<SqlSession, ConnectError> {
         let address = self.address()?;
-        dial::connect(&address, &SqlLogin { application_name }).await
+        dial::connect(&address, &SqlSessionHandshake { application_name }).await
     }
 }
 
@@ -199,11 +199,11 @@ impl std::fmt::Debug for SqlSession {
 }
 
 /// The login of an SQL session, which `tokio_postgres` performs.
-struct SqlLogin<'a> {
+struct SqlSessionHandshake<'a> {
     application_name: &'a str,
 }
 
-impl Login for SqlLogin<'_> {
+impl SessionHandshake for SqlSessionHandshake<'_> {
     type Session = SqlSession;
 
     async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<SqlSession, ConnectionFailure> {

@@ -16,7 +16,7 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Config;
-use crate::diagnosis::{Diagnosis, ErrorText};
+use crate::diagnosis::{Diagnosis, ErrorChainText};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;

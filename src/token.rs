@@ -1,6 +1,6 @@
 //! Obtains and renews short-lived access tokens for Postgres and Kafka.
 //!
-//! All connections of the process share one [`TokenSource`] for each server, so shards and probes cause no additional
+//! All connections of the process share one [`TokenProvider`] for each server, so shards and probes cause no additional
 //! requests. No error and no log line contains a token.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -48,14 +48,14 @@ pub enum Audience {
 }
 
 /// Provides the token for one server, and caches it until it is due for renewal.
-pub struct TokenSource {
+pub struct TokenProvider {
     method: TokenMethod,
     audience: Audience,
     /// The lock is held during a request, so that concurrent callers share its result.
     state: Mutex<TokenCache>,
 }
 
-/// The cached token of a [`TokenSource`], and the result of its last request.
+/// The cached token of a [`TokenProvider`], and the result of its last request.
 #[derive(Default)]
 struct TokenCache {
     token: Option<Token>,
@@ -66,15 +66,15 @@ struct TokenCache {
     requested: Option<(Instant, Duration)>,
 }
 
-impl TokenSource {
+impl TokenProvider {
     /// Returns the source that the process uses for this server. It does not yet request a token.
-    pub fn shared(method: TokenMethod, audience: Audience) -> Arc<TokenSource> {
-        static SOURCES: Mutex<Vec<Arc<TokenSource>>> = Mutex::new(Vec::new());
+    pub fn shared(method: TokenMethod, audience: Audience) -> Arc<TokenProvider> {
+        static SOURCES: Mutex<Vec<Arc<TokenProvider>>> = Mutex::new(Vec::new());
         let mut sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(source) = sources.iter().find(|source| source.method == method && source.audience == audience) {
             return source.clone();
         }
-        let source = Arc::new(TokenSource { method, audience, state: Mutex::default() });
+        let source = Arc::new(TokenProvider { method, audience, state: Mutex::default() });
         sources.push(source.clone());
         source
     }
@@ -91,7 +91,7 @@ impl TokenSource {
         self.token_after(Duration::MAX)
     }
 
-    /// Like [`TokenSource::token`], but renews the token early because the server has rejected it.
+    /// Like [`TokenProvider::token`], but renews the token early because the server has rejected it.
     pub fn token_after_refusal(&self) -> Result<Token, Diagnosis> {
         self.token_after(REFUSED_RENEWAL_MIN)
     }
@@ -170,7 +170,7 @@ mod tests {
     fn a_token_is_cached_and_outlives_a_failed_renewal_until_it_expires() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let source =
-            TokenSource::shared(TokenMethod::File(file.path().into()), Audience::Kafka { brokers: String::new() });
+            TokenProvider::shared(TokenMethod::File(file.path().into()), Audience::Kafka { brokers: String::new() });
         let after = |contents: &str, age_max| {
             std::fs::write(file.path(), contents).unwrap();
             source.token_after(age_max).map(|token| token.value.expose().to_owned()).map_err(|it| it.reason)

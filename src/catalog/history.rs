@@ -9,7 +9,7 @@
 //!    ahead of the confirmed LSN.
 
 use super::DatabaseIdentity;
-use super::checkpoint::{Checkpoint, CheckpointState};
+use super::checkpoint::{Checkpoint, RecordedRelayState};
 use super::fingerprint::{ObjectNewerThanSlot, PublicationChange, difference, younger};
 use super::slot::{SlotFacts, invalidation_advice};
 use crate::diagnosis::Diagnosis;
@@ -20,7 +20,7 @@ pub const MOCK_CLUSTER_ID: &str = "stand-in";
 
 /// Everything that is known about a slot and its past when a relay connects.
 #[derive(Clone, Copy, Debug)]
-pub struct SlotHistory<'a> {
+pub struct ResumeFacts<'a> {
     /// The setting `name` of this relay.
     pub relay: &'a str,
     pub slot_name: &'a str,
@@ -104,12 +104,12 @@ const RECOVERING: &str = "if no `walpost recover`, `walpost backfill` or `walpos
                           already published; `walpost setup --accept-gap` abandons the recovery";
 
 /// Applies the rules in the module's documentation.
-pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
+pub fn judge(seen: &ResumeFacts<'_>) -> ResumeVerdict {
     let name = seen.slot_name;
     if let Some(diagnosis) = foreign_slot(seen).or_else(|| foreign_checkpoint(seen)) {
         return ResumeVerdict::Refused(diagnosis);
     }
-    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == CheckpointState::Recovering) {
+    if let Some(checkpoint) = seen.record.filter(|checkpoint| checkpoint.state == RecordedRelayState::Recovering) {
         let by = checkpoint.holder.as_ref().map_or(String::new(), |holder| format!(" by {holder}"));
         let at_risk = at_risk(Some(checkpoint.confirmed_lsn));
         let reason = format!("slot {name} is being recovered{by}, or its recovery was interrupted; {at_risk}");
@@ -137,7 +137,7 @@ pub fn judge(seen: &SlotHistory<'_>) -> ResumeVerdict {
     positions(seen, slot_at)
 }
 
-impl SlotHistory<'_> {
+impl ResumeFacts<'_> {
     /// Returns the furthest confirmed position in the checkpoint or in `memory`.
     fn confirmed(&self, memory: Option<&StreamProgress>) -> Option<Lsn> {
         self.record.map(|checkpoint| checkpoint.confirmed_lsn).max(memory.map(|memory| memory.confirmed))
@@ -149,7 +149,7 @@ impl SlotHistory<'_> {
 }
 
 /// Applies rule 1 to the slot.
-fn foreign_slot(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
+fn foreign_slot(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
     let slot = seen.slot?;
     let name = seen.slot_name;
     let database = &seen.identity.database;
@@ -174,7 +174,7 @@ fn foreign_slot(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
 }
 
 /// Applies rule 1 to the checkpoint.
-fn foreign_checkpoint(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
+fn foreign_checkpoint(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
     let Checkpoint { relay_name, kafka_cluster_id, .. } = seen.record?;
     let refused = |what: String, remedy| Some(Diagnosis::new(format!("slot {} {what}", seen.slot_name), remedy));
     let adopt = "if the previous relay or cluster is retired, run `walpost setup --adopt`; otherwise use a separate \
@@ -194,7 +194,7 @@ fn foreign_checkpoint(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
 }
 
 /// Applies rules 2 and 3 to a usable slot.
-fn positions(seen: &SlotHistory<'_>, slot_at: Lsn) -> ResumeVerdict {
+fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
     let now = seen.identity;
     let name = seen.slot_name;
     let gap = |recorded, diagnosis| ResumeVerdict::Gap { recorded, slot_at, diagnosis };
@@ -272,7 +272,7 @@ fn other_database(checkpoint: &Checkpoint, now: &DatabaseIdentity) -> Option<Str
     (oid != recorded).then(|| format!("database {} was recreated (oid {oid}, recorded {recorded})", now.database))
 }
 
-fn publication_change(seen: &SlotHistory<'_>) -> Option<Diagnosis> {
+fn publication_change(seen: &ResumeFacts<'_>) -> Option<Diagnosis> {
     let Checkpoint { fingerprint: recorded, confirmed_lsn, .. } = seen.record?;
     let what = difference(recorded, seen.fingerprint.filter(|now| now != recorded)?);
     let name = seen.slot_name;

@@ -1,7 +1,7 @@
 //! The state of one outbox in its database, and the checks that all commands share.
 
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
-use super::history::{self, ResumeVerdict, SlotHistory};
+use super::history::{self, ResumeFacts, ResumeVerdict};
 use super::setup_plan::{self, CurrentState, DesiredState};
 use super::slot::{self, SlotFacts};
 use super::{
@@ -128,8 +128,8 @@ impl Inspection {
     }
 
     /// Returns the inputs of [`Inspection::verdict`].
-    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> SlotHistory<'a> {
-        SlotHistory {
+    pub fn slot_history<'a>(&'a self, config: &'a Config, kafka_cluster_id: Option<&'a str>) -> ResumeFacts<'a> {
+        ResumeFacts {
             relay: &config.name,
             slot_name: &config.postgres.slot,
             slot: self.slot.as_ref(),

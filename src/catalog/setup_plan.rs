@@ -82,7 +82,7 @@ pub struct CurrentState<'a> {
 
 /// The kind of object that a step creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StepKind {
+pub enum SetupObjectKind {
     Table,
     Schema,
     Publication,
@@ -95,7 +95,7 @@ pub enum StepKind {
 /// One step of a plan, which creates an object unless it exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetupStep {
-    pub kind: StepKind,
+    pub kind: SetupObjectKind,
     /// A description of the object, such as "publication walpost for table public.outbox_messages".
     pub title: String,
     /// The statements that create the object. They are empty if it exists.
@@ -106,11 +106,11 @@ pub struct SetupStep {
 }
 
 impl SetupStep {
-    fn done(kind: StepKind, title: String) -> SetupStep {
+    fn done(kind: SetupObjectKind, title: String) -> SetupStep {
         SetupStep { kind, title, sql: String::new(), transaction: false, done: true }
     }
 
-    pub(crate) fn todo(kind: StepKind, title: String, sql: String) -> SetupStep {
+    pub(crate) fn todo(kind: SetupObjectKind, title: String, sql: String) -> SetupStep {
         SetupStep { kind, title, sql, transaction: false, done: false }
     }
 
@@ -148,7 +148,7 @@ pub struct SetupPlan {
 impl SetupPlan {
     /// Returns the SQL that fixes the publication. It is empty if nothing is missing.
     pub fn publication_script(&self) -> String {
-        let missing = self.steps.iter().filter(|step| step.kind == StepKind::Publication && !step.done);
+        let missing = self.steps.iter().filter(|step| step.kind == SetupObjectKind::Publication && !step.done);
         missing.map(SetupStep::script).collect::<Vec<_>>().join("\n")
     }
 }
@@ -166,25 +166,25 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let title = format!("table {table}");
         let create = |file| fill(file, &[("outbox_messages", &table)]);
         steps.push(match present.table {
-            Some(_) => SetupStep::done(StepKind::Table, title),
+            Some(_) => SetupStep::done(SetupObjectKind::Table, title),
             // Before Postgres 17, a partitioned table cannot have an identity column.
             None if wanted.by_day => {
-                SetupStep::todo(StepKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
+                SetupStep::todo(SetupObjectKind::Table, title, create(BY_DAY) + "\n" + &sequence_rights(&table))
             }
-            None => SetupStep::todo(StepKind::Table, title, create(table_file(preset))),
+            None => SetupStep::todo(SetupObjectKind::Table, title, create(table_file(preset))),
         });
     }
     let title = format!("schema walpost, version {SCHEMA_VERSION}");
     steps.push(match present.schema_version {
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
-            SetupStep::done(StepKind::Schema, title)
+            SetupStep::done(SetupObjectKind::Schema, title)
         }
         // The statements only add objects, so those of an older version remain unchanged.
         _ => {
             notes.push(SCHEMA_TOOLS.to_owned());
             let schema = without_comments(include_str!("../../sql/002_schema.sql"));
             let added = if present.schema_version.is_some() { schema_completion() } else { added_tables() };
-            SetupStep::todo(StepKind::Schema, title, format!("{schema}\n{added}"))
+            SetupStep::todo(SetupObjectKind::Schema, title, format!("{schema}\n{added}"))
         }
     });
     publication_steps(wanted, present, &table, &mut steps, &mut notes);
@@ -202,13 +202,13 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         for right in update.as_deref().into_iter().chain(wanted.grant_delete.then_some("DELETE")) {
             sql += &format!("\nGRANT {right} ON TABLE {table} TO {role};");
         }
-        steps.push(SetupStep::todo(StepKind::Grants, format!("relay privileges for role {role}"), sql));
+        steps.push(SetupStep::todo(SetupObjectKind::Grants, format!("relay privileges for role {role}"), sql));
         notes.push(replication_note(&role));
     }
     let title = format!("slot {}", wanted.slot);
     steps.push(match present.slot {
-        Some(_) => SetupStep::done(StepKind::Slot, title),
-        None => SetupStep::todo(StepKind::Slot, title, slot::creation(present.version, wanted.slot)),
+        Some(_) => SetupStep::done(SetupObjectKind::Slot, title),
+        None => SetupStep::todo(SetupObjectKind::Slot, title, slot::creation(present.version, wanted.slot)),
     });
     SetupPlan { steps, notes }
 }
@@ -239,8 +239,9 @@ fn publication_steps(
     let wanted_filter = wanted.row_filter.map(filter_clause).unwrap_or_default();
     let filtered = format!("{entry}{wanted_filter}");
     let lock = format!("SET LOCAL lock_timeout = '{LOCK_TIMEOUT_S}s';\nLOCK TABLE {table} IN SHARE MODE;\n");
-    let locked =
-        |title, sql: String| SetupStep::todo(StepKind::Publication, title, format!("{lock}{sql}")).in_transaction();
+    let locked = |title, sql: String| {
+        SetupStep::todo(SetupObjectKind::Publication, title, format!("{lock}{sql}")).in_transaction()
+    };
     let replace = |entry: &str| {
         format!("ALTER PUBLICATION {name} DROP TABLE {table};\nALTER PUBLICATION {name} ADD TABLE {entry};")
     };
@@ -248,7 +249,7 @@ fn publication_steps(
         let words = [("walpost", name.as_str()), ("outbox_messages", &filtered)];
         let create = fill(include_str!("../../sql/010_publication.sql"), &words);
         steps.push(match present.slot {
-            None => SetupStep::todo(StepKind::Publication, title, create),
+            None => SetupStep::todo(SetupObjectKind::Publication, title, create),
             // A slot already exists, so without the lock the rows of open transactions would never be decoded.
             Some(_) => locked(title, create),
         });
@@ -266,7 +267,7 @@ fn publication_steps(
         let filter = publication.row_filter().map(filter_clause).unwrap_or_default();
         steps.push(locked(title, replace(&(entry + &filter))));
     } else {
-        steps.push(SetupStep::done(StepKind::Publication, title));
+        steps.push(SetupStep::done(SetupObjectKind::Publication, title));
     }
     if !publication.inserts {
         let mut operations = publication.surplus_operations();

@@ -38,7 +38,7 @@ pub struct SlotFacts {
     #[serde(flatten)]
     pub flags: SlotFlags,
     #[serde(flatten)]
-    pub health: SlotHealth,
+    pub health: SlotWarningSigns,
     /// The end of the server's WAL when this was read.
     pub current_lsn: Option<Lsn>,
     pub holder: Option<SlotHolder>,
@@ -60,7 +60,7 @@ pub struct SlotFlags {
 
 /// Signs that a slot is invalidated or neglected.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-pub struct SlotHealth {
+pub struct SlotWarningSigns {
     /// Whether it conflicted with a standby server's recovery (Postgres 16 and later).
     pub conflicting: Option<bool>,
     /// `wal_removed`, `rows_removed` or `wal_level_insufficient` from Postgres 17 on, and `idle_timeout` from 18 on.

@@ -259,7 +259,7 @@ pub async fn row_activity(client: &Client, table_oid: u32) -> Result<(i64, i64),
 
 /// The kind of statement whose access to rows is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StatementKind {
+pub enum RowAccessKind {
     Select,
     Update,
     Delete,
@@ -269,12 +269,12 @@ pub enum StatementKind {
 pub async fn hidden_rows(
     client: &Client,
     table: &TableFacts,
-    access: StatementKind,
+    access: RowAccessKind,
 ) -> Result<Option<Diagnosis>, QueryError> {
     let (code, commands) = match access {
-        StatementKind::Select => ("r", "SELECT"),
-        StatementKind::Update => ("w", "SELECT and UPDATE"),
-        StatementKind::Delete => ("d", "SELECT and DELETE"),
+        RowAccessKind::Select => ("r", "SELECT"),
+        RowAccessKind::Update => ("w", "SELECT and UPDATE"),
+        RowAccessKind::Delete => ("d", "SELECT and DELETE"),
     };
     let policies = query::read(client, "the table's policies");
     let hides: bool = policies.one(statement!(catalog, hides_rows), &[&table.oid, &code]).await?;

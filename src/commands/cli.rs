@@ -21,12 +21,12 @@ pub use flags::{PropertyFlag, SettingFlags};
 
 /// A parsed command line.
 #[derive(Clone, Debug)]
-pub struct Cli {
+pub struct ParsedArguments {
     pub settings: SettingFlags,
     pub command: Command,
 }
 
-/// The command line without the global settings, which [`Cli::command`] adds at every level.
+/// The command line without the global settings, which [`ParsedArguments::command`] adds at every level.
 // The root of the command line for clap, which would use a doc comment as help text.
 #[derive(Parser)]
 #[command(
@@ -38,7 +38,7 @@ pub struct Cli {
     subcommand_required = true,
     arg_required_else_help = true
 )]
-struct CommandLine {
+struct TopLevelCommand {
     #[command(subcommand)]
     command: Command,
 }
@@ -170,26 +170,26 @@ pub enum Command {
     Version(version::VersionArgs),
 }
 
-impl Cli {
+impl ParsedArguments {
     /// Parses the arguments of this process. It exits with code 0 after printing help, and with code 2 after a usage
     /// error.
-    pub fn parse() -> Cli {
-        Cli::try_parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit())
+    pub fn parse() -> ParsedArguments {
+        ParsedArguments::try_parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit())
     }
 
     /// Parses the given arguments, which begin with the name of the program.
-    pub fn try_parse_from<I, T>(arguments: I) -> Result<Cli, clap::Error>
+    pub fn try_parse_from<I, T>(arguments: I) -> Result<ParsedArguments, clap::Error>
     where
         I: IntoIterator<Item = T>,
         T: Into<OsString> + Clone,
     {
-        let mut command = Cli::parser();
+        let mut command = ParsedArguments::parser();
         let arguments = spelling::corrected(arguments.into_iter().map(Into::into).collect(), &command);
         let matches = command.try_get_matches_from_mut(arguments);
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
-        let CommandLine { command } =
-            CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-        Ok(Cli { settings: SettingFlags::read(&matches), command })
+        let TopLevelCommand { command } =
+            TopLevelCommand::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        Ok(ParsedArguments { settings: SettingFlags::read(&matches), command })
     }
 
     /// Returns clap's description of the command line, with the global settings visible at every level.
@@ -200,17 +200,18 @@ impl Cli {
         fn at_every_level(command: clap::Command) -> clap::Command {
             SettingFlags::add_to(command).mut_subcommands(at_every_level)
         }
-        at_every_level(CommandLine::command())
+        at_every_level(TopLevelCommand::command())
     }
 
-    /// Returns the description for parsing and for `--help`. It accepts the same arguments as [`Cli::command`], but
-    /// lists the global settings only on the main page.
+    /// Returns the description for parsing and for `--help`. It accepts the same arguments as
+    /// [`ParsedArguments::command`], but lists the global settings only on the main page.
     fn parser() -> clap::Command {
         fn with_hidden_settings(command: clap::Command) -> clap::Command {
             let command = command.args(SettingFlags::arguments().map(|argument| argument.hide(true)));
             command.after_help(help::SEE_MAIN_HELP).mut_subcommands(with_hidden_settings)
         }
-        help::with_grouped_commands(SettingFlags::add_to(CommandLine::command())).mut_subcommands(with_hidden_settings)
+        help::with_grouped_commands(SettingFlags::add_to(TopLevelCommand::command()))
+            .mut_subcommands(with_hidden_settings)
     }
 
     /// Returns the description for the manual pages, in which only the main page lists the global settings.
@@ -218,7 +219,7 @@ impl Cli {
         fn refer_to_main_page(command: clap::Command) -> clap::Command {
             command.after_long_help(help::SEE_MAIN_PAGE).mut_subcommands(refer_to_main_page)
         }
-        SettingFlags::add_to(CommandLine::command()).mut_subcommands(refer_to_main_page)
+        SettingFlags::add_to(TopLevelCommand::command()).mut_subcommands(refer_to_main_page)
     }
 
     /// Returns the servers that the command requires.
@@ -253,7 +254,7 @@ impl Cli {
 }
 
 /// Loads the configuration from the flags, the environment and the configuration file.
-pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
+pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let mut given = CommandLineSettings { file: cli.settings.config.clone(), ..CommandLineSettings::default() };
     for (key, value) in cli.settings.values.clone() {
         if let Some(flag) = settings::find(key).and_then(|setting| setting.flag) {

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use crate::commands::cli::Cli;
+use crate::commands::cli::ParsedArguments;
 
 /// The arguments of `walpost completions`.
 #[derive(Clone, Debug, clap::Args)]
@@ -16,6 +16,6 @@ pub struct CompletionsArgs {
 pub fn run(args: &CompletionsArgs, out: &mut dyn Write) -> io::Result<()> {
     // The generator panics if a write fails, for example on a closed pipe, so it writes to a buffer.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), env!("CARGO_PKG_NAME"), &mut script);
+    clap_complete::generate(args.shell, &mut ParsedArguments::command(), env!("CARGO_PKG_NAME"), &mut script);
     out.write_all(&script)
 }

@@ -2,12 +2,12 @@
 
 use std::io::Write;
 
-use crate::commands::cli::{self, Cli};
+use crate::commands::cli::{self, ParsedArguments};
 use crate::commands::import::ImportArgs;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
 use crate::config::{ConfigErrors, Environment, LoadedConfig, Problem, reference, schema, show, template};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::kafka::properties::{self, InvalidKafkaSettings};
 use crate::message::router::Router;
 use crate::postgres::Connector;
@@ -50,7 +50,7 @@ pub enum ConfigCommand {
 
 /// Runs one subcommand. `check` writes problems to `out`, because they are its result, and `show` writes them to `err`.
 pub fn run(
-    cli: &Cli,
+    cli: &ParsedArguments,
     command: &ConfigCommand,
     environment: &Environment,
     out: &mut dyn Write,
@@ -80,7 +80,7 @@ pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> CommandError
     CommandError::reported(exit::CONFIGURATION)
 }
 
-fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) -> CommandResult {
+fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut dyn Write) -> CommandResult {
     let (warnings, errors) = match load(cli, environment) {
         Ok(loaded) => {
             let problems = component_problems(&loaded);
@@ -103,7 +103,7 @@ fn check(cli: &Cli, json: bool, environment: &Environment, out: &mut dyn Write) 
 }
 
 /// Loads the configuration, and rejects invalid librdkafka properties before any client is created.
-pub fn load(cli: &Cli, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
+pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
     let loaded = cli::load(cli, environment)?;
     match properties::parse(&loaded.config) {
         Ok(()) => Ok(loaded),
@@ -152,7 +152,7 @@ mod tests {
     use crate::commands::cli::Command;
 
     fn run_line(line: &str, environment: &Environment) -> (u8, String, String) {
-        let cli = Cli::try_parse_from(line.split_ascii_whitespace()).unwrap();
+        let cli = ParsedArguments::try_parse_from(line.split_ascii_whitespace()).unwrap();
         let Command::Config(command) = &cli.command else { panic!("{line}") };
         let mut out = Vec::new();
         let mut err = Vec::new();

@@ -118,7 +118,7 @@ async fn relay_orders(screen: &Screen, launch: &RelayLauncher<'_>, broker: &Brok
     ))?;
 
     let reader = TopicReader::start(&broker.brokers(), &[TOPIC])?;
-    let mut scenario = Scenario { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
+    let mut scenario = DemoRunner { screen, reader, launch, relay, ledger: DeliveryLedger::default(), outage: None };
     let mut orders = OrderWriter::new();
     scenario.first(&mut orders, &session).await?;
     scenario.write_orders(&mut orders, &session).await?;
@@ -140,35 +140,35 @@ async fn connect(postgres: &Postgres) -> CommandResult<SqlSession> {
 }
 
 /// Writes orders, shows their messages, and kills the relay once.
-struct Scenario<'a> {
+struct DemoRunner<'a> {
     screen: &'a Screen,
     reader: TopicReader,
     launch: &'a RelayLauncher<'a>,
     relay: child::Child,
     ledger: DeliveryLedger,
-    outage: Option<Outage>,
+    outage: Option<RelayOutageProgress>,
 }
 
 /// The state of the demo after the relay was killed.
-struct Outage {
+struct RelayOutageProgress {
     killed: Instant,
     /// The time at which the first message arrived after the kill.
     resumed: Option<Instant>,
     /// The messages that the outage delayed.
-    waited: BurstCounter,
+    waited: BurstOutputLimiter,
     /// The messages that arrived a second time.
-    again: BurstCounter,
+    again: BurstOutputLimiter,
     meanwhile_at: Instant,
 }
 
 /// Limits the output for a burst of messages, by showing the first few and counting the rest.
 #[derive(Default)]
-struct BurstCounter {
+struct BurstOutputLimiter {
     shown: usize,
     hidden: usize,
 }
 
-impl BurstCounter {
+impl BurstOutputLimiter {
     /// Counts a message, and returns whether it should be shown.
     fn shows(&mut self) -> bool {
         let shows = self.shown < BURST_SHOWN;
@@ -177,7 +177,7 @@ impl BurstCounter {
     }
 }
 
-impl Outage {
+impl RelayOutageProgress {
     fn pace(&self, committed: Instant, arrived: Instant) -> LatencyClass {
         let before = arrived < self.killed;
         let after = self.resumed.is_some_and(|resumed| committed > resumed);
@@ -185,7 +185,7 @@ impl Outage {
     }
 }
 
-impl Scenario<'_> {
+impl DemoRunner<'_> {
     /// Runs the first transaction, and shows both its SQL and its message.
     async fn first(&mut self, orders: &mut OrderWriter, session: &SqlSession) -> CommandResult {
         self.screen.title(
@@ -268,11 +268,11 @@ impl Scenario<'_> {
         self.screen.important_note(&format!(
             "-- restarted the relay (pid {pid}); it waits 5 s for any requests that the killed relay left in flight --"
         ))?;
-        self.outage = Some(Outage {
+        self.outage = Some(RelayOutageProgress {
             killed: now,
             resumed: None,
-            waited: BurstCounter::default(),
-            again: BurstCounter::default(),
+            waited: BurstOutputLimiter::default(),
+            again: BurstOutputLimiter::default(),
             meanwhile_at: now + MEANWHILE_EVERY,
         });
         Ok(())
@@ -312,7 +312,7 @@ impl Scenario<'_> {
             (ArrivalKind::Duplicate, Some(outage)) => Some(&mut outage.again),
             _ => None,
         };
-        match burst.map(BurstCounter::shows) {
+        match burst.map(BurstOutputLimiter::shows) {
             Some(true) => {}
             Some(false) => return Ok(()),
             None => self.report_hidden()?,

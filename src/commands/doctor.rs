@@ -2,7 +2,7 @@
 //! that fixes it. It changes nothing. Where possible, it tries an operation instead of inspecting attributes, because
 //! managed providers grant privileges in their own ways.
 //!
-//! This module gathers the facts, and each submodule turns the facts about one subject into [`Check`]s. The Kafka
+//! This module gathers the facts, and each submodule turns the facts about one subject into [`CheckResult`]s. The Kafka
 //! checks are passed in as a future ([`kafka::look`]), so that the other checks can be tested without a broker.
 
 use std::io::Write;
@@ -12,7 +12,7 @@ use crate::catalog::{self, Inspection, columns};
 use crate::commands::shards;
 use crate::commands::{CommandError, CommandResult, Console};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::store::{self, backlog, definition, parked};
@@ -31,7 +31,7 @@ pub mod standby;
 pub mod table;
 mod report;
 
-pub use report::{Check, CheckGroup, DoctorReport, Outcome};
+pub use report::{CheckGroup, CheckResult, CheckSeverity, DoctorReport};
 
 /// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
@@ -69,8 +69,9 @@ async fn all_shards_and_tables(config: &Config) -> CheckGroup {
         let mut found = postgres(one, is_shard).await;
         let all = all.get_or_insert_with(|| found.clone());
         found.checks.retain(|check| !all.checks.contains(check));
-        all.checks
-            .extend(found.checks.into_iter().map(|check| Check { saw: format!("{name}: {}", check.saw), ..check }));
+        all.checks.extend(
+            found.checks.into_iter().map(|check| CheckResult { saw: format!("{name}: {}", check.saw), ..check }),
+        );
     }
     all.unwrap_or_default()
 }
@@ -82,7 +83,8 @@ pub async fn postgres(config: &Config, is_shard: bool) -> CheckGroup {
         Ok(connector) => connector,
         Err(error) => {
             let remedy = error.remedy();
-            let check = Check::fail("connection.address", error.text(), "walpost cannot connect to Postgres", remedy);
+            let check =
+                CheckResult::fail("connection.address", error.text(), "walpost cannot connect to Postgres", remedy);
             return vec![check].into();
         }
     };
@@ -91,13 +93,13 @@ pub async fn postgres(config: &Config, is_shard: bool) -> CheckGroup {
         Ok(session) => session,
         Err(error) => {
             let mut checks = connection::failed(&connector.describe(), &error, &replication);
-            checks.push(Check::skip("postgres", "the other Postgres checks need a SQL connection"));
+            checks.push(CheckResult::skip("postgres", "the other Postgres checks need a SQL connection"));
             return checks.into();
         }
     };
     inspect(&session, &connector, config, is_shard, &replication).await.unwrap_or_else(|error| {
         let remedy = "fix the error above; doctor needs only a role that can log in and read the catalog";
-        vec![Check::fail("postgres", error.text(), "the remaining Postgres checks cannot run", remedy)].into()
+        vec![CheckResult::fail("postgres", error.text(), "the remaining Postgres checks cannot run", remedy)].into()
     })
 }
 
@@ -112,7 +114,7 @@ async fn inspect(
     if config.postgres.dropped_oid.is_some() {
         let why = "the other tables continue without it";
         let remedy = "remove its section from the settings";
-        return Ok(vec![Check::warn("table.exists", "the table was dropped", why, remedy)].into());
+        return Ok(vec![CheckResult::warn("table.exists", "the table was dropped", why, remedy)].into());
     }
     let slot = &config.postgres.slot;
     let name = match table::name(&config.postgres.table) {
@@ -147,7 +149,12 @@ async fn inspect(
     checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
     checks.extend(table::checks(&name, &inspection.lookup, mapped.as_ref(), &role, server.version));
     for warning in table.iter().flat_map(|table| Mapping::warnings(&table.relation(), config)) {
-        checks.push(Check::of(Outcome::Warn, "table.mapping", "walpost may publish the wrong column", warning));
+        checks.push(CheckResult::of(
+            CheckSeverity::Warn,
+            "table.mapping",
+            "walpost may publish the wrong column",
+            warning,
+        ));
     }
     if let Some(table) = table {
         checks.extend(table::updates(config, table, catalog::row_activity(session, table.oid).await?));
@@ -168,8 +175,8 @@ async fn inspect(
     });
     match misnamed.clone() {
         Some(problem) => {
-            checks.push(Check::of(
-                Outcome::Fail,
+            checks.push(CheckResult::of(
+                CheckSeverity::Fail,
                 "publication.exists",
                 "Postgres sends only the rows that a publication includes",
                 problem,
@@ -178,11 +185,11 @@ async fn inspect(
         None => checks.extend(publication_checks),
     }
     // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
-    if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != Outcome::Fail) {
+    if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
         let conflict = store::shards::conflict(config).filter(|_| is_shard);
         let problem = conflict.or(inspection.all_tables(session, config).await?.err());
         let why = "`walpost run` will not start streaming";
-        checks.extend(problem.map(|problem| Check::of(Outcome::Fail, "publication.table", why, problem)));
+        checks.extend(problem.map(|problem| CheckResult::of(CheckSeverity::Fail, "publication.table", why, problem)));
     }
     let mut history = inspection.slot_history(config, None);
     // As in `run`, a missing table is a configuration error and not a change of the publication.
@@ -202,11 +209,11 @@ async fn inspect(
 
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the
 /// reason.
-async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<Check> {
+async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
     let mut checks = Vec::new();
     let slot = &config.postgres.slot;
     if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
-        checks.push(Check::warn(
+        checks.push(CheckResult::warn(
             "slot.parked",
             format!("parked messages: {messages}"),
             "these messages are not in Kafka, and later messages with the same keys are queued behind them",
@@ -216,7 +223,7 @@ async fn unpublished(session: &SqlSession, config: &Config, table: Option<&catal
     if let Some(table) = table
         && let Ok(Some(rows)) = backlog::of_slot(session, config, table).await
     {
-        checks.push(Check::warn(
+        checks.push(CheckResult::warn(
             "table.backlog",
             rows,
             "a slot sends only the rows that commit after its creation",

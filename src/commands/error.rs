@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use crate::catalog::TableProblem;
 use crate::catalog::columns::ColumnsError;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::kafka::InvalidKafkaSettings;
 use crate::message::outbox::MappingError;
 use crate::message::router::TemplateError;

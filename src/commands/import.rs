@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use super::cli::Cli;
+use super::cli::ParsedArguments;
 use super::{CommandError, CommandResult, config, connect, exit};
 use crate::catalog;
-use crate::config::import::{CatalogTable, ConnectorFiles, ImportError, TableSource};
+use crate::config::import::{CatalogTable, ConnectorAndWorkerOptions, ImportError, TableSource};
 use crate::config::{Environment, environment};
 use crate::names::TableName;
 
@@ -28,8 +28,8 @@ pub struct ImportArgs {
 }
 
 impl ImportArgs {
-    pub async fn run(&self, cli: &Cli, environment: &Environment, out: &mut dyn Write) -> CommandResult {
-        let files = ConnectorFiles::read(&self.connector, self.worker.as_deref())
+    pub async fn run(&self, cli: &ParsedArguments, environment: &Environment, out: &mut dyn Write) -> CommandResult {
+        let files = ConnectorAndWorkerOptions::read(&self.connector, self.worker.as_deref())
             .map_err(|error| CommandError::caused_by(exit::CONFIGURATION, error))?;
         let table =
             cli.settings.values.get("postgres.table").map(|table| TableName::parse(table.expose())).transpose()?;
@@ -54,7 +54,7 @@ impl ImportArgs {
 
 /// Returns the tables of the database, or `None` unless walpost's own settings name a database. The connection settings
 /// in the connector's file are never used.
-async fn read_catalog(cli: &Cli, environment: &Environment) -> CommandResult<Option<Vec<CatalogTable>>> {
+async fn read_catalog(cli: &ParsedArguments, environment: &Environment) -> CommandResult<Option<Vec<CatalogTable>>> {
     let loaded = config::load(cli, environment).map_err(|errors| config::report(&errors, &mut std::io::stderr()))?;
     if loaded.config.postgres.url.is_none() && !environment::names_a_database(environment) {
         return Ok(None);

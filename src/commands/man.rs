@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap_mangen::Man;
 
-use crate::commands::cli::Cli;
+use crate::commands::cli::ParsedArguments;
 use crate::commands::{CommandError, CommandResult, exit};
 
 /// The arguments of `walpost man`.
@@ -21,7 +21,7 @@ pub struct ManArgs {
 
 /// Prints the requested page, or writes all pages to a directory.
 pub fn run(args: &ManArgs, out: &mut dyn Write) -> CommandResult {
-    let mut manual = Cli::manual().disable_help_subcommand(true);
+    let mut manual = ParsedArguments::manual().disable_help_subcommand(true);
     // Building the definition gives each command its full name.
     manual.build();
     if let Some(folder) = &args.folder {

@@ -1,7 +1,7 @@
 //! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
 use super::{CommandError, CommandResult, exit};
-use crate::catalog::{self, PublicationFacts, StatementKind, TableFacts, columns};
+use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
 use crate::config::{Config, OnPoison};
 use crate::names::TableName;
 use crate::postgres::SqlSession;
@@ -56,7 +56,7 @@ pub(super) fn require_id_header(config: &Config) -> CommandResult {
     Ok(())
 }
 
-pub(super) async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: StatementKind) -> CommandResult {
+pub(super) async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccessKind) -> CommandResult {
     let hidden = catalog::hidden_rows(session, table, access).await?;
     hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use crate::catalog;
-use crate::catalog::StatementKind;
+use crate::catalog::RowAccessKind;
 use crate::commands::error::exit_code_for_sqlstate;
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
@@ -28,7 +28,7 @@ use crate::store::definition;
 use crate::table::evidence::InspectedOutbox;
 use crate::table::reader::TableReader;
 use crate::table::recovery;
-use crate::table::replay::{self, ReplayFilter, ReplayFilterError, ReplayedRows, SkippedRowCounts};
+use crate::table::replay::{self, ReplayFilter, ReplayFilterError, RowsToReplay, SkippedRowCounts};
 use crate::units::counted;
 
 mod slot_lock;
@@ -128,7 +128,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     outbox::require_id_header(config)?;
     let outbox = outbox::find(&session, config).await?;
     let table = &outbox.table;
-    outbox::require_all_rows(&session, table, StatementKind::Select).await?;
+    outbox::require_all_rows(&session, table, RowAccessKind::Select).await?;
     let to_own_topics = args.to.is_none();
     let mut rows = choose(args, &session, &outbox).await?;
     if args.dry_run || !args.yes {
@@ -244,7 +244,7 @@ fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'
     Ok(())
 }
 
-async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &InspectedOutbox) -> CommandResult<ReplayedRows> {
+async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &InspectedOutbox) -> CommandResult<RowsToReplay> {
     let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
     let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));

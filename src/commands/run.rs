@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::commands::certificates;
-use crate::commands::setup::{self, SetupArgs, TableUnknownToRelay};
+use crate::commands::setup::{self, RelayLacksTableError, SetupArgs};
 use crate::commands::slot_admin::SlotInUseError;
 use crate::commands::{CommandError, CommandResult, Console, background, exit};
 use crate::config::{Config, Http};
@@ -173,10 +173,10 @@ impl SetupHook for StartupSetup {
             let mut setup = setup::Setup {
                 client: session,
                 args: &SetupArgs { at_start: true, ..SetupArgs::default() },
-                out: &mut LogWriter::default(),
+                out: &mut WriteToLogAdapter::default(),
             };
             let Err(error) = setup.run(&self.config).await else { return Ok(()) };
-            if let Some(TableUnknownToRelay { holder, .. }) = error.cause() {
+            if let Some(RelayLacksTableError { holder, .. }) = error.cause() {
                 return Err(held(&self.config.postgres.slot, holder));
             }
             match error.exit_code() {
@@ -200,11 +200,11 @@ impl SetupHook for StartupSetup {
 
 /// A writer that logs each line as soon as it is complete, so that a step is visible while it waits.
 #[derive(Default)]
-struct LogWriter {
+struct WriteToLogAdapter {
     partial_line: Vec<u8>,
 }
 
-impl Write for LogWriter {
+impl Write for WriteToLogAdapter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.partial_line.extend_from_slice(bytes);
         while let Some(end) = self.partial_line.iter().position(|&byte| byte == b'\n') {

@@ -6,14 +6,14 @@ use std::io::Write;
 use super::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use super::{CommandError, CommandResult, Console, connect};
 use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, DesiredState, SetupPlan, SetupStep, StepKind};
+use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns};
 use crate::config::{Config, Preset};
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
-use crate::store::backlog::PreSlotRows;
-use crate::store::checkpoint::{self, Checkpoint, CheckpointState, NewCheckpoint, ReplaceableCheckpoint};
+use crate::store::backlog::SlotCreationSnapshot;
+use crate::store::checkpoint::{self, Checkpoint, NewCheckpoint, RecordedRelayState, ReplaceableCheckpoint};
 use crate::store::definition;
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::table::cleanup::CleanupMode;
@@ -29,7 +29,7 @@ mod tables;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
-pub use tables::TableUnknownToRelay;
+pub use tables::RelayLacksTableError;
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost setup";
@@ -217,7 +217,7 @@ impl Setup<'_> {
         self.add_tables(config, &database).await?;
         let mut backlog = self.ensure_slot(config, &server, &database, gap == GapDecision::RecreateSlot).await?;
         if database.slot.is_some() && database.checkpoint.is_none() {
-            backlog = PreSlotRows::of_existing_slot(self.client, &config.postgres.slot).await?;
+            backlog = SlotCreationSnapshot::of_existing_slot(self.client, &config.postgres.slot).await?;
         }
         let current = inspect(self.client, config).await?;
         if let Err(problem) = current.all_tables(self.client, config).await? {
@@ -314,10 +314,12 @@ impl Setup<'_> {
         let follow =
             checkpoint.map(|checkpoint| following(checkpoint, &config.postgres.publication, &table, database.version));
         let mut has_schema = !database.is_forbidden();
-        for step in plan.steps.iter().filter(|step| !matches!(step.kind, StepKind::Table | StepKind::Slot)) {
-            match self.run_step(step, follow.filter(|_| step.kind == StepKind::Publication)).await {
+        for step in
+            plan.steps.iter().filter(|step| !matches!(step.kind, SetupObjectKind::Table | SetupObjectKind::Slot))
+        {
+            match self.run_step(step, follow.filter(|_| step.kind == SetupObjectKind::Publication)).await {
                 // insufficient_privilege
-                Err(error) if step.kind == StepKind::Schema && step_failed_with(&error, "42501") => {
+                Err(error) if step.kind == SetupObjectKind::Schema && step_failed_with(&error, "42501") => {
                     has_schema = database.lacks_added_tables;
                     if has_schema {
                         let remedy = "run `walpost setup` as the owner of the schema walpost";
@@ -350,7 +352,7 @@ impl Setup<'_> {
             table_oid: database.usable_table()?.oid,
             kafka_cluster_id: None,
             fingerprint: &database.fingerprint,
-            state: CheckpointState::SignedOff,
+            state: RecordedRelayState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         };
         let checkpoint::EpochStart { epoch, confirmed_lsn: lsn, .. } = checkpoint::begin(self.client, new).await?;

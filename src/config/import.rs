@@ -32,7 +32,7 @@ pub use file::FileError;
 pub use tables::{CatalogTable, TableSource};
 
 /// The configuration of a connector, and that of its worker if it is known.
-pub struct ConnectorFiles {
+pub struct ConnectorAndWorkerOptions {
     connector: ConnectorOptions,
     worker: Option<ConnectorOptions>,
 }
@@ -46,11 +46,11 @@ pub enum ImportError {
     Refused(Vec<String>),
 }
 
-impl ConnectorFiles {
+impl ConnectorAndWorkerOptions {
     /// Reads the files, and detects their formats from their contents.
-    pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorFiles, FileError> {
+    pub fn read(connector: &Path, worker: Option<&Path>) -> Result<ConnectorAndWorkerOptions, FileError> {
         let worker = worker.map(|path| file::read(path, file::worker).map(ConnectorOptions::of_worker)).transpose()?;
-        Ok(ConnectorFiles {
+        Ok(ConnectorAndWorkerOptions {
             connector: ConnectorOptions::of_connector(file::read(connector, file::connector)?),
             worker,
         })
@@ -60,7 +60,7 @@ impl ConnectorFiles {
     pub fn translate(&self, tables: TableSource<'_>, environment: &Environment) -> Result<String, ImportError> {
         let options = self.connector.clone();
         let worker = self.worker.clone();
-        let mut import = ConnectorTranslation { options, worker, environment, out: ImportOutput::default() };
+        let mut import = ConnectorTranslator { options, worker, environment, out: ImportOutput::default() };
         import.check_class();
         import.connect_to_postgres();
         let routing = import.outbox_tables(tables)?;
@@ -76,14 +76,14 @@ impl ConnectorFiles {
 }
 
 /// A translation in progress. The submodules implement its steps as methods.
-struct ConnectorTranslation<'a> {
+struct ConnectorTranslator<'a> {
     options: ConnectorOptions,
     worker: Option<ConnectorOptions>,
     environment: &'a Environment,
     out: ImportOutput,
 }
 
-impl ConnectorTranslation<'_> {
+impl ConnectorTranslator<'_> {
     /// Returns an option that affects the records. Variables in it are replaced with their current values, because the
     /// translation depends on them.
     fn value(&mut self, key: &str) -> Option<String> {

@@ -70,8 +70,7 @@ const FIXED: &[(&str, &[&str], &str)] = &[
     (
         "message.timeout.ms",
         &["0"],
-        "a record that times out in the client can still be written after later records, and the relay detects stalls \
-         itself",
+        "a record that times out in the client can still be written after later records, which would reorder them",
     ),
     (
         "retries",
@@ -101,7 +100,7 @@ pub(super) const OWNED: &[(&str, &str)] = &[
         "walpost does not use Kafka transactions, and avoids duplicates by reading topics back after a crash",
     ),
     ("transaction.timeout.ms", "walpost does not use Kafka transactions"),
-    ("enabled_events", "walpost selects the events that it handles itself"),
+    ("enabled_events", "walpost decides which events librdkafka reports"),
     ("builtin.features", "this property only reports how librdkafka was built"),
 ];
 

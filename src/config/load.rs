@@ -15,7 +15,7 @@ use super::environment::{self, Environment};
 use super::problem::{ConfigErrors, Problem, SettingSource};
 use super::settings::{self, FEEDBACK_INTERVAL_WARN, Kind, SETTINGS, Setting};
 use super::{Config, Secret, SecretSource, amounts, file, kafka, login, normalize, redact, tables, values};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// The settings from the command line.

@@ -13,7 +13,7 @@ use crate::kafka::metadata_worker;
 use crate::kafka::producer::Producer;
 use crate::kafka::properties::ProducerKind;
 use crate::kafka::read_back::{TailReader, TailRequest};
-use crate::kafka::worker::Worker;
+use crate::kafka::worker::WorkerHandle;
 use crate::message::router::Record;
 
 /// Creates producers, and requests metadata and the ends of partitions.
@@ -55,7 +55,7 @@ pub struct Librdkafka {
     config: Arc<Config>,
     has_producer: Cell<bool>,
     mailbox: Arc<Mailbox>,
-    metadata: Worker<MetadataRequest>,
+    metadata: WorkerHandle<MetadataRequest>,
     tails: TailReader,
 }
 

@@ -14,7 +14,7 @@ use rdkafka::error::KafkaResult;
 
 use crate::config::{self, Config};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::ffi::NativeClient;
+use crate::kafka::ffi::AsNativeClient;
 
 mod bearer;
 mod files;
@@ -87,7 +87,7 @@ impl Credentials {
     }
 
     /// Calls `create` with the settings and the current credentials. This does not wait for a token.
-    pub(super) fn open<T: NativeClient>(
+    pub(super) fn open<T: AsNativeClient>(
         self: &Arc<Self>,
         settings: ClientConfig,
         create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
@@ -98,7 +98,7 @@ impl Credentials {
     }
 
     /// Like [`Credentials::open`], but with files that are not in use yet.
-    pub(super) fn open_with<T: NativeClient>(
+    pub(super) fn open_with<T: AsNativeClient>(
         self: &Arc<Self>,
         files: &CredentialFiles,
         mut settings: ClientConfig,

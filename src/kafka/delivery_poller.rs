@@ -11,7 +11,7 @@ use rdkafka::bindings as native;
 use rdkafka::error::KafkaResult;
 use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfig};
 
-use crate::kafka::ffi::{NativeClient, OwnedPointer};
+use crate::kafka::ffi::{AsNativeClient, OwnedPointer};
 use crate::kafka::worker;
 
 /// The longest time that the thread sleeps, which bounds the delay if a wake-up is ever lost.
@@ -24,20 +24,20 @@ const BACKLOG_PAUSE: Duration = Duration::from_millis(2);
 const PURGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A producer, and the thread that serves its callbacks.
-pub struct DeliveryPoller<C: ProducerContext + 'static> {
+pub struct PolledProducer<C: ProducerContext + 'static> {
     producer: Arc<BaseProducer<C>>,
     stop_by: Arc<OnceLock<Instant>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl<C: ProducerContext + 'static> DeliveryPoller<C> {
-    pub fn start(producer: BaseProducer<C>) -> KafkaResult<DeliveryPoller<C>> {
+impl<C: ProducerContext + 'static> PolledProducer<C> {
+    pub fn start(producer: BaseProducer<C>) -> KafkaResult<PolledProducer<C>> {
         let producer = Arc::new(producer);
         let stop_by = Arc::new(OnceLock::new());
         let polled = producer.clone();
         let deadline = stop_by.clone();
         let thread = worker::spawn("kafka-reports", move || poll(&polled, &deadline))?;
-        Ok(DeliveryPoller { producer, stop_by, thread: Some(thread) })
+        Ok(PolledProducer { producer, stop_by, thread: Some(thread) })
     }
 
     pub fn producer(&self) -> &BaseProducer<C> {
@@ -45,13 +45,13 @@ impl<C: ProducerContext + 'static> DeliveryPoller<C> {
     }
 }
 
-impl<C: ProducerContext + 'static> NativeClient for DeliveryPoller<C> {
+impl<C: ProducerContext + 'static> AsNativeClient for PolledProducer<C> {
     fn native(&self) -> *mut native::rd_kafka_t {
         self.producer.client().native_ptr()
     }
 }
 
-impl<C: ProducerContext + 'static> Drop for DeliveryPoller<C> {
+impl<C: ProducerContext + 'static> Drop for PolledProducer<C> {
     /// Purges and reports all remaining records. If any are left, the crate reports them when the producer is dropped,
     /// in steps of 100 ms.
     fn drop(&mut self) {
@@ -113,11 +113,11 @@ mod tests {
     use crate::kafka::mock_broker::MockBroker;
 
     /// Reports for each record whether it was delivered.
-    struct Reports(Sender<(usize, bool)>);
+    struct ReportForwardingContext(Sender<(usize, bool)>);
 
-    impl ClientContext for Reports {}
+    impl ClientContext for ReportForwardingContext {}
 
-    impl ProducerContext for Reports {
+    impl ProducerContext for ReportForwardingContext {
         type DeliveryOpaque = usize;
 
         fn delivery(&self, result: &DeliveryResult<'_>, ticket: usize) {
@@ -125,14 +125,17 @@ mod tests {
         }
     }
 
-    fn poller(brokers: &str) -> (DeliveryPoller<Reports>, Receiver<(usize, bool)>) {
+    fn poller(brokers: &str) -> (PolledProducer<ReportForwardingContext>, Receiver<(usize, bool)>) {
         let (reports, reported) = channel();
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", brokers).set("linger.ms", "0");
-        (DeliveryPoller::start(config.create_with_context(Reports(reports)).unwrap()).unwrap(), reported)
+        (
+            PolledProducer::start(config.create_with_context(ReportForwardingContext(reports)).unwrap()).unwrap(),
+            reported,
+        )
     }
 
-    fn send(poller: &DeliveryPoller<Reports>, ticket: usize) {
+    fn send(poller: &PolledProducer<ReportForwardingContext>, ticket: usize) {
         let record = BaseRecord::<str, str, usize>::with_opaque_to("topic", ticket).partition(0).key("k").payload("v");
         assert!(poller.producer().send(record).is_ok());
     }

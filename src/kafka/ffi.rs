@@ -11,24 +11,24 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::producer::{Producer as _, ProducerContext, ThreadedProducer};
 
 /// A type that owns a librdkafka client.
-pub trait NativeClient {
+pub trait AsNativeClient {
     /// Returns a pointer that is valid until `self` is dropped, even if it is moved.
     fn native(&self) -> *mut native::rd_kafka_t;
 }
 
-impl<C: ClientContext> NativeClient for AdminClient<C> {
+impl<C: ClientContext> AsNativeClient for AdminClient<C> {
     fn native(&self) -> *mut native::rd_kafka_t {
         self.inner().native_ptr()
     }
 }
 
-impl<C: ConsumerContext> NativeClient for BaseConsumer<C> {
+impl<C: ConsumerContext> AsNativeClient for BaseConsumer<C> {
     fn native(&self) -> *mut native::rd_kafka_t {
         self.client().native_ptr()
     }
 }
 
-impl<C: ProducerContext + 'static> NativeClient for ThreadedProducer<C> {
+impl<C: ProducerContext + 'static> AsNativeClient for ThreadedProducer<C> {
     fn native(&self) -> *mut native::rd_kafka_t {
         self.client().native_ptr()
     }

@@ -11,7 +11,7 @@ use crate::kafka::admin_client::AdminClient;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataResponse as Response, TopicInfo};
 use crate::kafka::refusal::{TopicProblem, is_unreachable};
-use crate::kafka::worker::{RequestReceiver, Worker};
+use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
 /// The number of topics that are created together. It is small enough that a busy broker creates all of them before the
@@ -28,10 +28,10 @@ struct MetadataWorker {
     creates_topics: bool,
 }
 
-pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<Worker<Request>> {
+pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<WorkerHandle<Request>> {
     let creates_topics = config.topics.create != TopicsCreate::Never;
     let worker = MetadataWorker { admin: AdminClient::open(config)?, mailbox, known: BTreeMap::new(), creates_topics };
-    Worker::spawn("kafka-metadata", move |requests| worker.serve(requests))
+    WorkerHandle::spawn("kafka-metadata", move |requests| worker.serve(requests))
 }
 
 impl MetadataWorker {

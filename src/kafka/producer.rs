@@ -14,7 +14,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::delivery_poller::DeliveryPoller;
+use crate::kafka::delivery_poller::PolledProducer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties::{self, ProducerKind};
 use crate::kafka::topic_handles::TopicHandles;
@@ -34,7 +34,7 @@ pub struct Producer {
 struct RunningProducer {
     /// The handles are declared first, so that they are dropped before their client.
     topics: RefCell<TopicHandles>,
-    poller: AuthenticatedClient<DeliveryPoller<ReportingContext>>,
+    poller: AuthenticatedClient<PolledProducer<ReportingContext>>,
 }
 
 impl Producer {
@@ -53,7 +53,7 @@ impl Producer {
             let poller = credentials.open(settings, |settings| {
                 let producer = settings.create_with_context(context)?;
                 ReportingContext::report_throttling(&producer);
-                DeliveryPoller::start(producer)
+                PolledProducer::start(producer)
             })?;
             // SAFETY: `RunningProducer` drops the handles first.
             let topics = RefCell::new(unsafe { TopicHandles::of(poller.producer().client().native_ptr()) });

@@ -2,8 +2,8 @@
 //!
 //! Each partition is read backwards in growing chunks, until walpost's oldest record in a chunk is below the confirmed
 //! LSN. LSNs in a partition need not ascend: a failover or a restore starts another history, and a frozen process may
-//! append old records late. Reading then stops too early, and the [`PartitionTail`] lacks a record, or too late, which
-//! only costs time. **The worst case is a duplicate, never a lost row**: a tail contains only what was read.
+//! append old records late. Reading then stops too early, and the [`PartitionTailHashes`] lacks a record, or too late,
+//! which only costs time. **The worst case is a duplicate, never a lost row**: a tail contains only what was read.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
 use crate::kafka::reader::Consumer;
-use crate::kafka::worker::{self, RequestReceiver, Worker};
+use crate::kafka::worker::{self, RequestReceiver, WorkerHandle};
 use crate::units::Lsn;
 
 mod backwards;
@@ -46,7 +46,7 @@ const BYTES_MIN: u64 = 64 << 20;
 /// It keeps 16 bytes per record: half of the SHA-256 of commit LSN and message id. The chance of a false match between
 /// a million rows and a million records is below 10^-26, and collisions cannot be constructed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PartitionTail {
+pub struct PartitionTailHashes {
     /// The digests, sorted and without duplicates.
     known: Box<[u128]>,
     truncation: Option<TailTruncation>,
@@ -65,11 +65,11 @@ pub enum TailTruncation {
     Replaced,
 }
 
-impl PartitionTail {
-    fn new(mut known: Vec<u128>, truncation: Option<TailTruncation>) -> PartitionTail {
+impl PartitionTailHashes {
+    fn new(mut known: Vec<u128>, truncation: Option<TailTruncation>) -> PartitionTailHashes {
         known.sort_unstable();
         known.dedup();
-        PartitionTail { known: known.into_boxed_slice(), truncation }
+        PartitionTailHashes { known: known.into_boxed_slice(), truncation }
     }
 
     /// Creates a tail from message ids and commit LSNs.
@@ -77,8 +77,11 @@ impl PartitionTail {
     pub fn of<'a>(
         records: impl IntoIterator<Item = (&'a [u8], Lsn)>,
         truncation: Option<TailTruncation>,
-    ) -> PartitionTail {
-        PartitionTail::new(records.into_iter().map(|(message_id, lsn)| digest(message_id, lsn)).collect(), truncation)
+    ) -> PartitionTailHashes {
+        PartitionTailHashes::new(
+            records.into_iter().map(|(message_id, lsn)| digest(message_id, lsn)).collect(),
+            truncation,
+        )
     }
 
     /// `message_id` is the value of the record's header.
@@ -124,7 +127,7 @@ pub enum TailError {
 }
 
 /// A tail for each requested partition; an empty one if the partition does not exist.
-pub type TailResult = Result<Vec<(u32, PartitionTail)>, TailError>;
+pub type TailResult = Result<Vec<(u32, PartitionTailHashes)>, TailError>;
 
 /// A request to read the ends of some partitions of a topic, back to the confirmed position.
 pub struct TailRequest {
@@ -155,7 +158,7 @@ struct TailLimits {
 }
 
 /// The worker that responds to [`TailRequest`]s through the mailbox.
-pub type TailReader = Worker<TailRequest>;
+pub type TailReader = WorkerHandle<TailRequest>;
 
 impl TailReader {
     pub fn start(config: &Config, mailbox: Arc<Mailbox>) -> KafkaResult<TailReader> {
@@ -170,7 +173,7 @@ impl TailReader {
         let headers = IdentityHeaders::of(&config.headers);
         settings.create_native_config()?;
         let credentials = Credentials::of(config)?;
-        Worker::spawn("kafka-tails", move |requests| {
+        WorkerHandle::spawn("kafka-tails", move |requests| {
             TailWorker { requests, settings, credentials, headers, limits, mailbox, consumer: None }.serve();
         })
     }
@@ -204,7 +207,7 @@ impl TailWorker {
         let started = Instant::now();
         let results = self.read(&batch).unwrap_or_else(|error| vec![Some(Err(error)); batch.len()]);
         // A consumer can hang forever, silently, once a broker has frozen. It also caches a denial.
-        let in_time = |(_, tail): &(u32, PartitionTail)| tail.truncation != Some(TailTruncation::Time);
+        let in_time = |(_, tail): &(u32, PartitionTailHashes)| tail.truncation != Some(TailTruncation::Time);
         if !results.iter().all(|result| matches!(result, Some(Ok(tails)) if tails.iter().all(in_time))) {
             self.close_consumer();
         }
@@ -258,11 +261,11 @@ mod tests {
     #[test]
     fn a_row_is_identified_by_its_id_and_commit_lsn() {
         let known = vec![digest(b"a", Lsn(10)), digest(b"b", Lsn(20)), digest(b"a", Lsn(10))];
-        let tail = PartitionTail::new(known, None);
+        let tail = PartitionTailHashes::new(known, None);
         assert_eq!((tail.len(), tail.is_empty()), (2, false));
         assert!(tail.contains(b"a", Lsn(10)) && tail.contains(b"b", Lsn(20)));
         assert!(!tail.contains(b"a", Lsn(20)) && !tail.contains(b"b", Lsn(10)) && !tail.contains(b"", Lsn(10)));
-        assert!(PartitionTail::default().is_empty() && !PartitionTail::default().contains(b"a", Lsn(10)));
+        assert!(PartitionTailHashes::default().is_empty() && !PartitionTailHashes::default().contains(b"a", Lsn(10)));
     }
 
     #[test]
@@ -288,7 +291,7 @@ mod tests {
             seen in proptest::collection::hash_set(row(), 0..200),
             others in proptest::collection::vec(row(), 0..50),
         ) {
-            let tail = PartitionTail::new(seen.iter().map(|(id, lsn)| digest(id, Lsn(*lsn))).collect(), None);
+            let tail = PartitionTailHashes::new(seen.iter().map(|(id, lsn)| digest(id, Lsn(*lsn))).collect(), None);
             prop_assert_eq!(tail.len(), seen.len());
             prop_assert!(seen.iter().all(|(id, lsn)| tail.contains(id, Lsn(*lsn))));
             prop_assert!(others.iter().all(|other| tail.contains(&other.0, Lsn(other.1)) == seen.contains(other)));

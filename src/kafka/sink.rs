@@ -22,7 +22,7 @@ use crate::kafka::client::{Client, Librdkafka};
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Inbox, Mailbox};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, UnderMinIsr};
-use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, Ticket, TopicId, WaitReason};
+use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
@@ -49,7 +49,7 @@ mod scripted_tests;
 use batching::BacklogBatching;
 use broker_watch::BrokerWatch;
 use deduplication::Deduplication;
-use held::Queue;
+use held::HoldQueueId;
 use pending::PendingRecords;
 use producers::Producers;
 use topics::Topics;
@@ -60,7 +60,7 @@ pub struct KafkaSink {
     mailbox: Arc<Mailbox>,
     /// The previous inbox, which is kept so that its allocations can be reused.
     inbox: Inbox,
-    mode: SinkMode,
+    mode: SinkPhase,
     pending: PendingRecords,
     producers: Producers,
     topics: Topics,
@@ -75,7 +75,7 @@ pub struct KafkaSink {
     throttled: Duration,
 }
 
-enum SinkMode {
+enum SinkPhase {
     /// `not_before` is the end of a back-off.
     Producing { not_before: Option<Instant> },
     /// The sink waits until every record in flight has been reported.
@@ -113,7 +113,7 @@ impl KafkaSink {
             client,
             mailbox,
             inbox: Inbox::default(),
-            mode: SinkMode::Producing { not_before: None },
+            mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
             producers,
             topics,
@@ -142,7 +142,7 @@ impl KafkaSink {
         self.client.request(MetadataRequest::Cluster);
     }
 
-    pub fn topic_name(&self, topic: TopicId) -> Arc<str> {
+    pub fn topic_name(&self, topic: TopicIndex) -> Arc<str> {
         self.topics.name(topic)
     }
 
@@ -168,10 +168,12 @@ impl KafkaSink {
     }
 
     /// Returns why the sink is waiting, unless it only waits for the brokers.
-    pub fn waiting(&self) -> Option<WaitReason> {
+    pub fn waiting(&self) -> Option<SinkWaitReason> {
         match &self.mode {
-            SinkMode::Draining { text, since, .. } => Some(WaitReason::Rebuild { reason: text.clone(), since: *since }),
-            _ => self.topics.blocked().map(WaitReason::Topic),
+            SinkPhase::Draining { text, since, .. } => {
+                Some(SinkWaitReason::Rebuild { reason: text.clone(), since: *since })
+            }
+            _ => self.topics.blocked().map(SinkWaitReason::Topic),
         }
     }
 
@@ -179,7 +181,7 @@ impl KafkaSink {
     /// everything after it again.
     pub fn fault(&self) -> Option<&str> {
         match &self.mode {
-            SinkMode::Broken(reason) => Some(reason),
+            SinkPhase::Broken(reason) => Some(reason),
             _ => None,
         }
     }
@@ -274,14 +276,14 @@ impl KafkaSink {
                 MetadataResponse::Topic { name, info } => {
                     let topic = self.topics.id(&name);
                     self.topics.on_response(topic, info, self.pending.is_idle(), now);
-                    self.pending.held.wake(Queue::Topic(topic));
+                    self.pending.held.wake(HoldQueueId::Topic(topic));
                 }
             }
         }
         for response in inbox.tails.drain(..) {
             let topic = self.topics.id(&response.topic);
             self.deduplication.on_response(topic, response);
-            self.pending.held.wake(Queue::Topic(topic));
+            self.pending.held.wake(HoldQueueId::Topic(topic));
         }
         self.replace_outdated_producer(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
@@ -290,7 +292,7 @@ impl KafkaSink {
         if self.pending.is_idle() && self.pending.held.is_empty() && self.brokers.start_heartbeat(now) {
             self.client.request(MetadataRequest::Cluster);
         }
-        if matches!(self.mode, SinkMode::Producing { .. }) {
+        if matches!(self.mode, SinkPhase::Producing { .. }) {
             self.producers.resize_pool(self.brokers.is_throttled(now), &*self.client, now);
         }
         self.produce_held(now);
@@ -299,7 +301,7 @@ impl KafkaSink {
 
     /// Whether a timer is running, so that [`KafkaSink::run_iteration`] must be called without a wake-up.
     pub fn needs_iterations(&self) -> bool {
-        !matches!(self.mode, SinkMode::Producing { not_before: None })
+        !matches!(self.mode, SinkPhase::Producing { not_before: None })
             || !self.pending.held.is_empty()
             || !self.pending.duplicates.is_empty()
             || self.topics.has_unresolved()
@@ -313,7 +315,7 @@ impl KafkaSink {
             self.topics.warn_of_lost_records(entry.topic, entry.partition, before, report.offset);
         }
         for (topic, partition) in acknowledged.next_turn.into_iter().chain([(entry.topic, entry.partition)]) {
-            self.pending.held.wake(Queue::Partition(topic, partition));
+            self.pending.held.wake(HoldQueueId::Partition(topic, partition));
         }
         deliveries.push(entry.delivery(report.ticket, report.at));
         self.attempts = 0;

@@ -12,7 +12,7 @@ use rdkafka::error::{KafkaError, KafkaResult};
 const BATCH_MAX: usize = 1_000;
 
 /// A handle that sends requests to a worker thread. Dropping it stops the thread.
-pub struct Worker<R> {
+pub struct WorkerHandle<R> {
     sender: mpsc::Sender<R>,
     _alive: Arc<()>,
 }
@@ -25,13 +25,16 @@ pub struct RequestReceiver<R> {
     worker: Weak<()>,
 }
 
-impl<R: Send + 'static> Worker<R> {
-    pub(super) fn spawn(name: &str, serve: impl FnOnce(RequestReceiver<R>) + Send + 'static) -> KafkaResult<Worker<R>> {
+impl<R: Send + 'static> WorkerHandle<R> {
+    pub(super) fn spawn(
+        name: &str,
+        serve: impl FnOnce(RequestReceiver<R>) + Send + 'static,
+    ) -> KafkaResult<WorkerHandle<R>> {
         let (sender, receiver) = mpsc::channel();
         let alive = Arc::new(());
         let requests = RequestReceiver { receiver, next: None, worker: Arc::downgrade(&alive) };
         spawn(name, move || serve(requests))?;
-        Ok(Worker { sender, _alive: alive })
+        Ok(WorkerHandle { sender, _alive: alive })
     }
 
     pub fn send(&self, request: R) {
@@ -84,7 +87,7 @@ mod tests {
     #[test]
     fn batches_keep_the_order_and_end_with_the_worker() {
         let (sender, receiver) = mpsc::channel();
-        let worker = Worker::<u8>::spawn("test", move |requests| sender.send(requests).unwrap()).unwrap();
+        let worker = WorkerHandle::<u8>::spawn("test", move |requests| sender.send(requests).unwrap()).unwrap();
         let mut requests = receiver.recv().unwrap();
         let mut next = || requests.next_batch(Duration::ZERO, |batch, request| batch[0] == *request);
         [1, 1, 2, 1].into_iter().for_each(|request| worker.send(request));

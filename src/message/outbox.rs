@@ -1,6 +1,6 @@
 //! Reads an [`OutboxMessage`] from a row of the outbox table. A [`Mapping`] assigns columns to each [`Field`] once per
 //! Relation message, and a [`FieldReader`] evaluates a field's column expression for each row. A row that cannot be
-//! sent results in a [`Poison`]. This module does no I/O, and no input makes it panic.
+//! sent results in a [`PoisonError`]. This module does no I/O, and no input makes it panic.
 
 use bytes::Bytes;
 
@@ -27,9 +27,9 @@ pub use due::is_ahead;
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::Mapping;
-pub use mapping_error::{MappingError, MissingColumn};
+pub use mapping_error::{MappingError, UnresolvedField};
 pub use mark::{MARK, PublishedMark};
-pub use poison::{Poison, PoisonReason};
+pub use poison::{PoisonError, PoisonReason};
 pub use reader::FieldReader;
 
 pub(crate) use filters::base64;

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{Config, ConnectFormat, OnNullKey, OnNullPayload, Partitioner, TableConfig};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW,
     column_names, nearest_name, table_name,
 };
 use crate::names::TableName;
@@ -33,7 +33,7 @@ mod tests;
 mod token;
 mod topic;
 
-use binding::{RelationRouting, TopicPart, bound, topic_name};
+use binding::{RelationRouting, ResolvedTemplatePart, bound, topic_name};
 use connect::ConnectBinding;
 use intern::InternedNames;
 use own_headers::OwnHeaders;
@@ -42,7 +42,7 @@ use template::{Template, TemplatePart};
 pub use connect::plain_key;
 pub use record::{Header, Record};
 pub use template::TemplateError;
-pub use token::{ParseTokenError, Token};
+pub use token::{ParsePositionTokenError, PositionToken};
 pub use topic::{BadTopicName, check as check_topic_name};
 
 /// The command that publishes a row from the table. It is the value of the header `headers.origin`.
@@ -69,7 +69,7 @@ impl PublishingCommand {
 /// Where a row was read. A row from the WAL has a token, and a row from the table has an origin instead.
 #[derive(Clone, Copy, Debug)]
 enum RecordProvenance {
-    Wal(Token),
+    Wal(PositionToken),
     Table(PublishingCommand),
 }
 
@@ -174,10 +174,10 @@ impl Router {
             mapping.place(relation, text).map_err(expression)
         };
         let source = |part: &TemplatePart| match part {
-            TemplatePart::Literal(text) => Ok(TopicPart::Literal(text.clone())),
+            TemplatePart::Literal(text) => Ok(ResolvedTemplatePart::Literal(text.clone())),
             TemplatePart::Column(name) => match place("route.topic", name)? {
-                Some(reader) => Ok(TopicPart::Field(reader)),
-                None if may_lack(name) => Ok(TopicPart::Absent(name.clone())),
+                Some(reader) => Ok(ResolvedTemplatePart::Field(reader)),
+                None if may_lack(name) => Ok(ResolvedTemplatePart::Absent(name.clone())),
                 None => Err(MappingError::Template {
                     template: self.template.to_string(),
                     table: table_name(relation),
@@ -190,7 +190,7 @@ impl Router {
         let infers_topic = self.template_is_default && mapping.found(Field::AggregateType).is_none();
         let by_name = mapping.topic_column().filter(|_| infers_topic).cloned();
         let topic = match by_name {
-            Some(column) => vec![TopicPart::Field(column)],
+            Some(column) => vec![ResolvedTemplatePart::Field(column)],
             None => self.template.parts().iter().map(source).collect::<Result<_, _>>()?,
         };
         let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
@@ -242,7 +242,7 @@ impl Router {
             binding.columns.iter().flatten().for_each(&mut note);
             binding.connect.iter().flat_map(|connect| connect.readers()).for_each(&mut note);
             for source in &binding.topic {
-                if let TopicPart::Field(reader) = source {
+                if let ResolvedTemplatePart::Field(reader) = source {
                     note(reader);
                 }
             }
@@ -256,7 +256,12 @@ impl Router {
     ///
     /// Panics if the row's relation was never bound. That is a bug in the caller, and continuing would park a valid
     /// row.
-    pub fn route(&mut self, message: &OutboxMessage, row: &Row, token: Token) -> Result<RouteResult, Poison> {
+    pub fn route(
+        &mut self,
+        message: &OutboxMessage,
+        row: &Row,
+        token: PositionToken,
+    ) -> Result<RouteResult, PoisonError> {
         self.of(&row.relation).record(message, row, RecordProvenance::Wal(token))
     }
 
@@ -271,11 +276,16 @@ impl Router {
         message: &OutboxMessage,
         row: &Row,
         origin: PublishingCommand,
-    ) -> Result<RouteResult, Poison> {
+    ) -> Result<RouteResult, PoisonError> {
         self.of(&row.relation).record(message, row, RecordProvenance::Table(origin))
     }
 
-    fn record(&mut self, message: &OutboxMessage, row: &Row, read: RecordProvenance) -> Result<RouteResult, Poison> {
+    fn record(
+        &mut self,
+        message: &OutboxMessage,
+        row: &Row,
+        read: RecordProvenance,
+    ) -> Result<RouteResult, PoisonError> {
         if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
             return Ok(RouteResult::Skip(SkipReason::NullPayload));
         }
@@ -317,7 +327,7 @@ impl Router {
         mut record: Record,
         message: &OutboxMessage,
         row: &Row,
-    ) -> Result<Record, Poison> {
+    ) -> Result<Record, PoisonError> {
         connect.convert(&mut record, message, row)?;
         record.partition_hash = match (&message.partition, &record.key) {
             (Some(number), _) => partition_number(number)?,
@@ -355,7 +365,7 @@ impl Router {
 
     /// Builds the basis of a dead letter for a row that could not be routed. The topic is empty if it cannot be
     /// determined. The value is the payload, or else the whole row.
-    pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: Token) -> Record {
+    pub fn fallback_record(&mut self, row: &Row, message: Option<&OutboxMessage>, token: PositionToken) -> Record {
         self.of(&row.relation).bare(row, message, RecordProvenance::Wal(token))
     }
 
@@ -401,7 +411,7 @@ impl Router {
     /// # Panics
     ///
     /// Panics if the row's relation was never bound.
-    pub fn topic(&mut self, message: &OutboxMessage, row: &Row) -> Result<Arc<str>, Poison> {
+    pub fn topic(&mut self, message: &OutboxMessage, row: &Row) -> Result<Arc<str>, PoisonError> {
         let router = self.of(&row.relation);
         let binding = bound(&router.bindings, row);
         topic_name(binding, &router.template, &mut router.topics, &mut router.scratch, message, row)
@@ -411,11 +421,11 @@ impl Router {
 /// Returns the payload, in Confluent's wire format if the row names a schema. That format prepends a zero byte and the
 /// schema id as four big-endian bytes.
 #[inline]
-fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<Bytes>, Poison> {
+fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<Bytes>, PoisonError> {
     let (Some(payload), Some(schema_id)) = (payload, schema_id) else { return Ok(payload.cloned()) };
     let number = std::str::from_utf8(schema_id).ok().and_then(|text| text.parse::<u32>().ok());
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
-        return Err(Poison::new(
+        return Err(PoisonError::new(
             PoisonReason::BadPayload,
             format!("the schema id is {}, but must be an integer from 0 to {}", QuotedBytes(schema_id), i32::MAX),
         ));
@@ -428,20 +438,20 @@ fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<B
 }
 
 /// Parses the partition that a row specifies.
-fn partition_number(text: &[u8]) -> Result<u32, Poison> {
+fn partition_number(text: &[u8]) -> Result<u32, PoisonError> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<u32>().ok());
     number.ok_or_else(|| {
         let sentence = format!(
             "the row's partition (columns.partition) is {}, but must be a non-negative integer",
             QuotedBytes(text)
         );
-        Poison::new(PoisonReason::BadKey, sentence)
+        PoisonError::new(PoisonReason::BadKey, sentence)
     })
 }
 
-fn null_key(column: &str, empty: bool) -> Poison {
+fn null_key(column: &str, empty: bool) -> PoisonError {
     let what = if empty { "empty" } else { "NULL" };
-    Poison::new(
+    PoisonError::new(
         PoisonReason::NullKey,
         format!(
             "column \"{column}\" is {what}, and a record without a key is not ordered; {REPLACE_ROW}, or allow it with \
@@ -450,8 +460,8 @@ fn null_key(column: &str, empty: bool) -> Poison {
     )
 }
 
-fn null_payload(column: &str) -> Poison {
-    Poison::new(
+fn null_payload(column: &str) -> PoisonError {
+    PoisonError::new(
         PoisonReason::NullPayload,
         format!(
             "column \"{column}\" is NULL; to allow that, set on_null_payload = \"tombstone\" (a record without a \

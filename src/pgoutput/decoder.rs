@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::logical::LogicalMessages;
 use super::parser::{self, Message, PgoutputError};
 use super::relations::Relations;
-use super::streamed::{HeldTransactions, TransactionBufferError};
+use super::streamed::{HeldTransactions, StreamingFallbackReason};
 use super::{IgnoredChange, Relation, Row, SourceEvent};
 use crate::units::Lsn;
 
@@ -33,7 +33,7 @@ pub enum DecodeError {
     #[error(transparent)]
     Message(#[from] PgoutputError),
     #[error(transparent)]
-    Hold(#[from] TransactionBufferError),
+    Hold(#[from] StreamingFallbackReason),
     #[error("pgoutput message {message} arrived, but walpost did not ask for streaming")]
     NotStreaming { message: &'static str },
     #[error("pgoutput message {message} arrived inside another transaction or streamed block")]
@@ -191,7 +191,7 @@ impl Decoder {
                     Some(messages) if transactional => match self.block {
                         // A message always names the top-level transaction, even if a subtransaction wrote it.
                         Some(xid) if !injected_bug!(HoldsLogicalMessages) => {
-                            Err(TransactionBufferError::LogicalMessage { xid })?
+                            Err(StreamingFallbackReason::LogicalMessage { xid })?
                         }
                         _ => return self.on_row(xid, messages.row(&content)),
                     },
@@ -221,7 +221,7 @@ impl Decoder {
     fn on_row(&mut self, written_by: Option<u32>, row: Row) -> Result<Option<SourceEvent>, DecodeError> {
         let (Some(xid), Some(held)) = (self.block, &mut self.held) else { return Ok(Some(SourceEvent::Row(row))) };
         if written_by != Some(xid) && !injected_bug!(HoldsRowsOfSubtransactions) {
-            return Err(TransactionBufferError::Subtransaction { xid }.into());
+            return Err(StreamingFallbackReason::Subtransaction { xid }.into());
         }
         held.hold(xid, row)?;
         Ok(None)
@@ -256,7 +256,7 @@ impl Decoder {
         commit_time: SystemTime,
     ) -> Result<SourceEvent, DecodeError> {
         let held = self.held_between_transactions("Stream Commit")?;
-        let transaction = held.remove(xid).ok_or(TransactionBufferError::Incomplete { xid })?;
+        let transaction = held.remove(xid).ok_or(StreamingFallbackReason::Incomplete { xid })?;
         // The publication may have changed at any time before the commit, so it is checked now.
         self.announced |= !transaction.relations.is_empty();
         if !injected_bug!(ForgetsCommittedRelations) {

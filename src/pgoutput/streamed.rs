@@ -16,7 +16,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// The reason why a streamed transaction has to be read with protocol version 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransactionBufferError {
+pub enum StreamingFallbackReason {
     #[error("the uncommitted rows of transaction {xid} do not fit into the {budget} bytes that walpost holds")]
     OverBudget { xid: u32, budget: usize },
     #[error("transaction {xid} has written an outbox row in a subtransaction, which may still be rolled back")]
@@ -50,7 +50,7 @@ impl HeldTransactions {
     }
 
     /// Begins a block of the transaction `xid`.
-    pub(super) fn start_block(&mut self, xid: u32, is_first: bool) -> Result<(), TransactionBufferError> {
+    pub(super) fn start_block(&mut self, xid: u32, is_first: bool) -> Result<(), StreamingFallbackReason> {
         if is_first {
             self.remove(xid);
             self.by_xid.insert(xid, HeldTransaction::default());
@@ -67,14 +67,14 @@ impl HeldTransactions {
         &mut self,
         xid: u32,
         relation: &Relation,
-    ) -> Result<&mut Relations, TransactionBufferError> {
+    ) -> Result<&mut Relations, StreamingFallbackReason> {
         let columns = relation.columns.iter().map(|column| size_of::<Column>() + column.name.len());
         let bytes = ENTRY_BYTES + relation.schema.len() + relation.name.len() + columns.sum::<usize>();
         Ok(&mut self.charge(xid, bytes)?.relations)
     }
 
     /// Holds a copy of the row. Its frame is a slice of the socket's buffer, all of which it would keep in memory.
-    pub(super) fn hold(&mut self, xid: u32, row: Row) -> Result<(), TransactionBufferError> {
+    pub(super) fn hold(&mut self, xid: u32, row: Row) -> Result<(), StreamingFallbackReason> {
         let bytes = ENTRY_BYTES + size_of::<Row>() + row.frame.len() + row.values.len() * size_of::<Value>();
         let xid =
             if injected_bug!(MixesStreamedTransactions) { *self.by_xid.keys().min().unwrap_or(&xid) } else { xid };
@@ -89,10 +89,10 @@ impl HeldTransactions {
         Some(transaction)
     }
 
-    fn charge(&mut self, xid: u32, bytes: usize) -> Result<&mut HeldTransaction, TransactionBufferError> {
-        let transaction = self.by_xid.get_mut(&xid).ok_or(TransactionBufferError::Incomplete { xid })?;
+    fn charge(&mut self, xid: u32, bytes: usize) -> Result<&mut HeldTransaction, StreamingFallbackReason> {
+        let transaction = self.by_xid.get_mut(&xid).ok_or(StreamingFallbackReason::Incomplete { xid })?;
         if self.bytes + bytes > self.budget && !injected_bug!(HoldsWithoutBound) {
-            return Err(TransactionBufferError::OverBudget { xid, budget: self.budget });
+            return Err(StreamingFallbackReason::OverBudget { xid, budget: self.budget });
         }
         self.bytes += bytes;
         transaction.bytes += bytes;

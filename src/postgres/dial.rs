@@ -1,6 +1,6 @@
 //! Opens the socket for a session. It tries each host in order and each of its IP addresses, negotiates TLS according
 //! to `sslmode`, and applies `connect_timeout`. The replication connection and the SQL sessions differ only in the
-//! `Login` that they run on the socket.
+//! `SessionHandshake` that they run on the socket.
 
 use std::future::Future;
 use std::io;
@@ -24,7 +24,7 @@ use crate::postgres::{passfile, token};
 const SOCKET_FOLDERS: &[&str] = &["/var/run/postgresql", "/tmp"];
 
 /// The startup and authentication that a kind of session performs on a new socket.
-pub(crate) trait Login: Sync {
+pub(crate) trait SessionHandshake: Sync {
     type Session: Send;
     fn begin(
         &self,
@@ -64,7 +64,10 @@ impl LoginContext<'_> {
 }
 
 /// Tries the servers until one accepts the login. The error lists every attempt.
-pub(crate) async fn connect<L: Login>(address: &ConnectionConfig, login: &L) -> Result<L::Session, ConnectError> {
+pub(crate) async fn connect<L: SessionHandshake>(
+    address: &ConnectionConfig,
+    login: &L,
+) -> Result<L::Session, ConnectError> {
     match search(address, login, false).await {
         // The cached token may have been revoked, or may have expired without saying when it would.
         Err(error) if matches!(address.password_from, PasswordSource::Token(_)) && error.is_refused_login() => {
@@ -74,7 +77,7 @@ pub(crate) async fn connect<L: Login>(address: &ConnectionConfig, login: &L) -> 
     }
 }
 
-async fn search<L: Login>(
+async fn search<L: SessionHandshake>(
     address: &ConnectionConfig,
     login: &L,
     token_refused: bool,

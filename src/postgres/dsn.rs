@@ -46,7 +46,7 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
     if text.starts_with('{') {
         return json_pairs(text);
     }
-    if let Some(url) = Url::find(text) {
+    if let Some(url) = SchemeAndRest::find(text) {
         return match url.is_postgres() {
             true => url_pairs(url.rest),
             false => Err(AddressError::Scheme(url.of_others())),
@@ -123,26 +123,26 @@ fn is_quote(c: char) -> bool {
 }
 
 /// A URL that was split at its `://`.
-struct Url<'a> {
+struct SchemeAndRest<'a> {
     scheme: &'a str,
     rest: &'a str,
 }
 
-impl<'a> Url<'a> {
+impl<'a> SchemeAndRest<'a> {
     /// Finds the URL in `text`. It may follow a label, as in `DATABASE_URL=...` or `psql '...'`.
-    fn find(text: &'a str) -> Option<Url<'a>> {
+    fn find(text: &'a str) -> Option<SchemeAndRest<'a>> {
         let (before, rest) = text.split_once("://")?;
         let of_scheme = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '.' | '_' | '-' | ':');
         let scheme = before.get(before.trim_end_matches(of_scheme).len()..)?;
         let label = before.strip_suffix(scheme)?;
-        let url = Url { scheme, rest };
+        let url = SchemeAndRest { scheme, rest };
         if label.is_empty() {
             return Some(url);
         }
         let name = label.trim_matches(|c: char| is_quote(c) || matches!(c, ' ' | '=' | ':'));
         let is_label = name.is_empty() || (is_name(name) && keys::known(name).is_none());
         let rest = if label.ends_with(is_quote) { rest.trim_end_matches(is_quote) } else { rest };
-        (is_label && url.is_postgres()).then_some(Url { scheme, rest })
+        (is_label && url.is_postgres()).then_some(SchemeAndRest { scheme, rest })
     }
 
     fn name(&self) -> String {

@@ -169,21 +169,21 @@ pub trait Param: ToSql + Sync {
     fn sql_type(&self) -> Type;
 }
 
-impl<T: SqlType + ToSql + Sync> Param for T {
+impl<T: SqlParameterType + ToSql + Sync> Param for T {
     fn sql_type(&self) -> Type {
         T::TYPE
     }
 }
 
 /// The SQL type that a Rust type is sent as.
-pub trait SqlType {
+pub trait SqlParameterType {
     const TYPE: Type;
     const ARRAY: Type = Type::ANYARRAY;
 }
 
 macro_rules! sql_types {
     ($($rust:ty => $sql:ident $array:ident),*) => {$(
-        impl SqlType for $rust {
+        impl SqlParameterType for $rust {
             const TYPE: Type = Type::$sql;
             const ARRAY: Type = Type::$array;
         }
@@ -193,21 +193,21 @@ sql_types!(str => TEXT TEXT_ARRAY, String => TEXT TEXT_ARRAY, Lsn => TEXT TEXT_A
 sql_types!(i32 => INT4 INT4_ARRAY, i64 => INT8 INT8_ARRAY, u32 => OID OID_ARRAY, f64 => FLOAT8 FLOAT8_ARRAY);
 sql_types!([u8] => BYTEA BYTEA_ARRAY, Vec<u8> => BYTEA BYTEA_ARRAY);
 
-impl<T: SqlType + ?Sized> SqlType for &T {
+impl<T: SqlParameterType + ?Sized> SqlParameterType for &T {
     const TYPE: Type = T::TYPE;
     const ARRAY: Type = T::ARRAY;
 }
 
-impl<T: SqlType> SqlType for Option<T> {
+impl<T: SqlParameterType> SqlParameterType for Option<T> {
     const TYPE: Type = T::TYPE;
     const ARRAY: Type = T::ARRAY;
 }
 
-impl<T: SqlType> SqlType for [T] {
+impl<T: SqlParameterType> SqlParameterType for [T] {
     const TYPE: Type = T::ARRAY;
 }
 
-impl<T: SqlType> SqlType for Vec<T> {
+impl<T: SqlParameterType> SqlParameterType for Vec<T> {
     const TYPE: Type = T::ARRAY;
 }
 

@@ -5,7 +5,7 @@ use crate::diagnosis::Diagnosis;
 use crate::postgres::address::{AddressError, ConnectionConfig, Host, Server};
 use crate::postgres::error::ConnectionFailure;
 use crate::postgres::tls::SslMode;
-use crate::token::{Audience, TokenSource};
+use crate::token::{Audience, TokenProvider};
 
 /// Upgrades the default, `sslmode=prefer`, to `require`, and rejects any connection string that would connect without
 /// TLS.
@@ -32,7 +32,7 @@ pub(super) async fn obtain(
         (_, ip) => ip.map(|ip| ip.to_string()).unwrap_or_default(),
     };
     let audience = Audience::Postgres { host, port: server.port, user: address.user.clone() };
-    let source = TokenSource::shared(method.clone(), audience);
+    let source = TokenProvider::shared(method.clone(), audience);
     let obtained =
         tokio::task::spawn_blocking(move || if refused { source.token_after_refusal() } else { source.token() });
     let obtained = obtained.await.unwrap_or_else(|error| Err(Diagnosis::new(error.to_string(), "")));

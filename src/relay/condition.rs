@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::diagnosis::Diagnosis;
 use crate::kafka::metadata::UnderMinIsr;
-use crate::kafka::{OldestPendingRecord, WaitReason};
+use crate::kafka::{OldestPendingRecord, SinkWaitReason};
 use crate::status::{State, utc};
 use crate::units::counted;
 
@@ -21,7 +21,7 @@ pub struct SessionFacts<'a> {
     /// The reason why the publisher has stopped, if user intervention is required.
     pub stopped: Option<&'a Diagnosis>,
     pub draining: bool,
-    pub waiting: Option<WaitReason>,
+    pub waiting: Option<SinkWaitReason>,
     /// Whether any row was read but not acknowledged.
     pub rows_wait: bool,
     pub since_delivery: Duration,
@@ -84,7 +84,7 @@ pub fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
     if facts.draining {
         return (State::Draining, Diagnosis::new("walpost is delivering the rows in flight before it stops", ""));
     }
-    if let Some(WaitReason::Topic(blocked)) = &facts.waiting
+    if let Some(SinkWaitReason::Topic(blocked)) = &facts.waiting
         && facts.rows_wait
         && blocked.since.elapsed() >= TOPIC_PATIENCE
     {
@@ -182,7 +182,7 @@ fn stalled(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
         ),
     };
     let rows = match (&facts.oldest, &facts.waiting) {
-        (_, Some(WaitReason::Rebuild { reason, .. })) => {
+        (_, Some(SinkWaitReason::Rebuild { reason, .. })) => {
             format!("rows are waiting while walpost restarts the Kafka producer: {reason}")
         }
         (Some(OldestRecord { record: OldestPendingRecord { topic, partition, .. }, since, .. }), _) => {
@@ -286,7 +286,7 @@ mod tests {
     fn a_missing_topic_is_reported_after_a_grace_period() {
         let waiting = |age: Duration| {
             Instant::now().checked_sub(age).map(|since| {
-                WaitReason::Topic(crate::kafka::BlockedTopic {
+                SinkWaitReason::Topic(crate::kafka::BlockedTopic {
                     topic: "orders".to_owned(),
                     problem: "unknown topic".to_owned(),
                     fix: "create it".to_owned(),

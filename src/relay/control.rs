@@ -104,7 +104,7 @@ pub enum ControlEvent {
 }
 
 /// Whether positions are saved in a checkpoint.
-pub enum CheckpointMode {
+pub enum OptionalCheckpointWriter {
     /// Positions are saved in `walpost.checkpoint`.
     Enabled(CheckpointWriter),
     /// The checkpoint table does not exist, so only the publication is checked.
@@ -118,7 +118,7 @@ pub struct ControlContext {
     pub server: DatabaseIdentity,
     /// The OID of `postgres.table`.
     pub table_oid: u32,
-    pub checkpointing: CheckpointMode,
+    pub checkpointing: OptionalCheckpointWriter,
     /// The table of parked messages, or None if parking is unavailable.
     pub parked: Option<ParkedStore>,
     /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.

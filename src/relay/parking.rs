@@ -18,7 +18,7 @@ const BATCH_BYTES: u64 = 8 << 20;
 
 /// The parked queues of a slot, and the messages that are waiting to be written to them.
 #[derive(Default)]
-pub(super) struct Parking {
+pub(super) struct ParkingBuffer {
     /// Whether the table for parked messages is available.
     pub(super) enabled: bool,
     pub(super) queues: ParkedQueues,
@@ -37,9 +37,9 @@ pub(super) struct Parking {
     pub(super) flushed: Lsn,
 }
 
-impl Parking {
-    pub(super) fn new(queues: Option<ParkedQueues>) -> Parking {
-        Parking { enabled: queues.is_some(), queues: queues.unwrap_or_default(), ..Parking::default() }
+impl ParkingBuffer {
+    pub(super) fn new(queues: Option<ParkedQueues>) -> ParkingBuffer {
+        ParkingBuffer { enabled: queues.is_some(), queues: queues.unwrap_or_default(), ..ParkingBuffer::default() }
     }
 
     pub(super) fn uncommitted(&self) -> usize {
@@ -125,7 +125,7 @@ impl Parking {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::parked_queues::{ParkedState, StreamPosition};
+    use crate::store::parked_queues::{ParkingCause, StreamPosition};
 
     const ONE: ParkedSize = ParkedSize { messages: 1, bytes: 5 };
 
@@ -138,12 +138,12 @@ mod tests {
             value: Some("12345".into()),
             headers: Vec::new(),
             row: None,
-            state: ParkedState::Waiting,
+            state: ParkingCause::Waiting,
         }
     }
 
-    fn with(tickets: &[usize]) -> Parking {
-        let mut parking = Parking::new(Some(ParkedQueues::default()));
+    fn with(tickets: &[usize]) -> ParkingBuffer {
+        let mut parking = ParkingBuffer::new(Some(ParkedQueues::default()));
         for ticket in tickets {
             parking.add(Ticket(*ticket), message(*ticket));
         }

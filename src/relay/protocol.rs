@@ -26,18 +26,18 @@ impl Protocol {
 
 /// A change of the protocol, which requires a new replication connection.
 #[derive(Clone, Debug)]
-pub enum ProtocolSwitch {
+pub enum ProtocolSwitchRequest {
     /// The relay changes to [`Protocol::Fallback`].
     FallBack { until: Lsn, cause: FallbackCause },
     /// The relay returns to [`Protocol::Streaming`].
     Resume,
 }
 
-impl ProtocolSwitch {
+impl ProtocolSwitchRequest {
     pub(super) fn fallback_until(&self) -> Option<Lsn> {
         match self {
-            ProtocolSwitch::FallBack { until, .. } => Some(*until),
-            ProtocolSwitch::Resume => None,
+            ProtocolSwitchRequest::FallBack { until, .. } => Some(*until),
+            ProtocolSwitchRequest::Resume => None,
         }
     }
 }

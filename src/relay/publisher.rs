@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
-use crate::kafka::{Delivery, KafkaSink, Ticket, TopicId};
+use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
 use crate::message::outbox::Mapping;
 use crate::message::router::{PublishingCommand, Record, RouteResult, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
-use crate::relay::parking::Parking;
+use crate::relay::parking::ParkingBuffer;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::store::parked_queues::reference::LargeRowReference;
-use crate::store::parked_queues::{ParkedState, StreamPosition};
+use crate::store::parked_queues::{ParkingCause, StreamPosition};
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
 
@@ -56,14 +56,14 @@ pub(super) trait PublishObserver {
     fn withdrawn(&mut self, _topic: &Arc<str>) {}
     fn failed(&mut self, _reason: &'static str) {}
     fn skipped(&mut self);
-    fn parked(&mut self, _: &ParkedState) {}
+    fn parked(&mut self, _: &ParkingCause) {}
     fn dead_lettered(&mut self) {}
 }
 
 /// A record that Kafka has acknowledged.
 pub(super) struct DeliveredRecord {
     pub ticket: Ticket,
-    pub topic: TopicId,
+    pub topic: TopicIndex,
     pub bytes: usize,
     pub publish_latency: Duration,
     /// The time since the broker acknowledged the record.
@@ -83,7 +83,7 @@ pub(super) struct Publisher<'a, O> {
     tracker: AckTracker,
     /// A record that the sink has not accepted yet. No other record is sent before it.
     pending: Option<(Ticket, Record)>,
-    parking: Parking,
+    parking: ParkingBuffer,
     retries: ParkedRetries,
     receipts: ReceiptIssuer,
     /// Checks the topics of a new relay before their first records.
@@ -106,7 +106,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         sink: &'a mut KafkaSink,
         source: RowSource,
         observer: O,
-        parking: Parking,
+        parking: ParkingBuffer,
         confirmed: Lsn,
     ) -> Self {
         Publisher {
@@ -180,7 +180,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     /// `on_late_delivery` receives the topic and size of each record that is acknowledged in the meantime.
     pub async fn release(
         mut self,
-        mut on_late_delivery: impl FnMut(&mut O, &KafkaSink, TopicId, usize),
+        mut on_late_delivery: impl FnMut(&mut O, &KafkaSink, TopicIndex, usize),
     ) -> DeliveredRows {
         let mut deliveries = Vec::new();
         self.sink.release(&mut deliveries).await;
@@ -193,7 +193,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.tracker.into_remembered()
     }
 
-    pub fn into_parking(self) -> Parking {
+    pub fn into_parking(self) -> ParkingBuffer {
         self.parking
     }
 

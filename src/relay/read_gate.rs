@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::relay::ack::DeliveredRows;
-use crate::relay::protocol::ProtocolSwitch;
+use crate::relay::protocol::ProtocolSwitchRequest;
 use crate::store::parked_queues::StreamPosition;
 use crate::units::Lsn;
 
@@ -15,7 +15,7 @@ pub(super) const PUBLICATION_CHECK_WITHIN: Duration = Duration::from_secs(5);
 
 /// The reasons to pause reading that come from the stream itself. The publisher has additional ones.
 #[derive(Default)]
-pub(super) struct ReadGate {
+pub(super) struct ReadPauseReasons {
     /// The position of the next row in the open transaction, or None between transactions.
     pub(super) next_row: Option<StreamPosition>,
     /// The last commit, or a later position that the server reported.
@@ -30,11 +30,11 @@ pub(super) struct ReadGate {
     /// The deadline of a graceful stop.
     pub(super) draining_until: Option<Instant>,
     /// The switch for which the session is ending, and its deadline. It is set only between transactions.
-    pub(super) switching: Option<(ProtocolSwitch, Instant)>,
+    pub(super) switching: Option<(ProtocolSwitchRequest, Instant)>,
 }
 
-impl ReadGate {
-    /// Returns whether reading may continue. [`ReadGate::may_stop`] explains `parked_passed`.
+impl ReadPauseReasons {
+    /// Returns whether reading may continue. [`ReadPauseReasons::may_stop`] explains `parked_passed`.
     pub(super) fn is_open(&self, parked_passed: bool) -> bool {
         let drained = self.is_draining() && self.may_stop(parked_passed);
         let at_end = self.next_row.is_none() && self.ends_before.is_some_and(|end| self.read_to >= end);
@@ -86,7 +86,8 @@ mod tests {
     fn reading_resumes_when_the_last_pause_ends() {
         let first = Instant::now();
         let last = Instant::now() + PUBLICATION_CHECK_WITHIN;
-        let mut gate = ReadGate { quiet_until: Some(first), checking_until: Some(last), ..ReadGate::default() };
+        let mut gate =
+            ReadPauseReasons { quiet_until: Some(first), checking_until: Some(last), ..ReadPauseReasons::default() };
         for deadline in [first, last] {
             assert_eq!((gate.is_open(true), gate.next_deadline()), (false, Some(deadline)));
             gate.expire(deadline);
@@ -97,7 +98,8 @@ mod tests {
     #[test]
     fn a_graceful_stop_keeps_reading_until_no_duplicates_would_result() {
         let remembered = AckTracker::new(Lsn(100)).into_remembered();
-        let mut gate = ReadGate { draining_until: Some(Instant::now()), remembered, ..ReadGate::default() };
+        let mut gate =
+            ReadPauseReasons { draining_until: Some(Instant::now()), remembered, ..ReadPauseReasons::default() };
         assert!(gate.is_open(true), "an earlier session delivered more");
         gate.advance(Lsn(100));
         assert!(!gate.is_open(true) && gate.is_open(false));
@@ -107,8 +109,11 @@ mod tests {
 
     #[test]
     fn a_keepalive_inside_a_transaction_does_not_reach_the_end() {
-        let mut gate =
-            ReadGate { ends_before: Some(Lsn(50)), next_row: Some(StreamPosition::default()), ..ReadGate::default() };
+        let mut gate = ReadPauseReasons {
+            ends_before: Some(Lsn(50)),
+            next_row: Some(StreamPosition::default()),
+            ..ReadPauseReasons::default()
+        };
         gate.advance(Lsn(60));
         gate.next_row = None;
         assert!(gate.is_open(true));

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::catalog::DatabaseIdentity;
-use crate::catalog::history::{self, ResumeVerdict, SlotHistory, StreamProgress};
+use crate::catalog::history::{self, ResumeFacts, ResumeVerdict, StreamProgress};
 use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::protocol::{self, Protocol};
 use crate::relay::session::SessionCarryover;
-use crate::store::checkpoint::{Checkpoint, CheckpointState as RecordState};
+use crate::store::checkpoint::{Checkpoint, RecordedRelayState as RecordState};
 use crate::units::Lsn;
 
 /// Requests of a previous leader that crashed may still reach the brokers for this long.
@@ -70,7 +70,7 @@ impl ResumeState {
     ///
     /// The memory applies only within its own epoch, because whoever began another epoch had newer facts. A loss of WAL
     /// is remembered, because the server looks intact again once its WAL has grown.
-    pub fn judge(&mut self, seen: SlotHistory<'_>) -> ResumeVerdict {
+    pub fn judge(&mut self, seen: ResumeFacts<'_>) -> ResumeVerdict {
         let epoch = seen.record.map_or(self.epoch, |record| Some(record.epoch));
         let older = epoch < self.epoch;
         if epoch != self.epoch {
@@ -78,7 +78,7 @@ impl ResumeState {
         }
         // An LSN from another history of the WAL has no meaning in this one.
         self.fallback_until.take_if(|until| epoch != self.epoch || protocol::is_past(seen.slot, *until));
-        let verdict = history::judge(&SlotHistory { memory: self.memory.as_ref(), ..seen });
+        let verdict = history::judge(&ResumeFacts { memory: self.memory.as_ref(), ..seen });
         match verdict {
             ResumeVerdict::NewEpoch { .. } => {
                 self.changed_in = epoch;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn judge(resume_state: &mut ResumeState, flush_lsn: u64, slot_at: u64, record: &Checkpoint) -> ResumeVerdict {
-        resume_state.judge(SlotHistory {
+        resume_state.judge(ResumeFacts {
             relay: "orders",
             slot_name: "walpost",
             slot: Some(&slot(slot_at)),

@@ -15,11 +15,11 @@ use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpointer::Checkpointer;
 use crate::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
-use crate::relay::parking::Parking;
-use crate::relay::protocol::{Protocol, ProtocolSwitch};
+use crate::relay::parking::ParkingBuffer;
+use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
 use crate::relay::publisher::{Publisher, RowSource};
 use crate::relay::read_coalescer::ReadCoalescer;
-use crate::relay::read_gate::ReadGate;
+use crate::relay::read_gate::ReadPauseReasons;
 use crate::relay::server_watch::ServerWatch;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry};
@@ -55,7 +55,7 @@ pub struct Session<'a, S = Socket> {
     stream: Stream<S>,
     protocol: Protocol,
     control: ControlConnection,
-    gate: ReadGate,
+    gate: ReadPauseReasons,
     coalescer: ReadCoalescer,
     decoder: Decoder,
     mapper: RowMapper,
@@ -78,7 +78,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let source = RowSource::Stream { epoch };
         let metrics = StreamObserver::new(config, telemetry, topics);
         let mut publisher =
-            Publisher::new(config, router, sink, source, metrics, Parking::new(start.queues), confirmed)
+            Publisher::new(config, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)
                 .with_topic_gate(start.topic_gate);
         if start.parked_first {
@@ -93,7 +93,13 @@ impl<'a, S: Transport> Session<'a, S> {
             stream: start.stream,
             protocol: start.protocol,
             control: start.control,
-            gate: ReadGate { read_to: confirmed, remembered, quiet_until, ends_before, ..ReadGate::default() },
+            gate: ReadPauseReasons {
+                read_to: confirmed,
+                remembered,
+                quiet_until,
+                ends_before,
+                ..ReadPauseReasons::default()
+            },
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
@@ -360,7 +366,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     fn report_parked(&self) {
-        if let Parking { enabled: true, queues, .. } = self.publisher.parking() {
+        if let ParkingBuffer { enabled: true, queues, .. } = self.publisher.parking() {
             self.telemetry.parked(queues.messages(), queues.scopes() as u64);
         }
     }
@@ -374,7 +380,7 @@ impl<'a, S: Transport> Session<'a, S> {
         );
         self.gate.draining_until = Some(now + timeout);
         // A graceful stop may have to read more, which only a fallback rules out.
-        self.gate.switching.take_if(|(switch, _)| matches!(switch, ProtocolSwitch::Resume));
+        self.gate.switching.take_if(|(switch, _)| matches!(switch, ProtocolSwitchRequest::Resume));
         self.report_state(now);
     }
 

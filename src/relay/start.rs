@@ -14,7 +14,7 @@ use crate::catalog::history::ResumeVerdict;
 use crate::catalog::slot::{self, SlotFacts};
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, publication_age};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::names::TableName;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
@@ -22,7 +22,9 @@ use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::TopicGate;
-use crate::relay::control::{self, CheckpointMode, ControlConnection, ControlContext, StatusWriter, TableWatch};
+use crate::relay::control::{
+    self, ControlConnection, ControlContext, OptionalCheckpointWriter, StatusWriter, TableWatch,
+};
 use crate::relay::protocol::Protocol;
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::resume_state::ResumeState;
@@ -376,9 +378,9 @@ impl SessionStarter {
             let system_identifier = identity.system_identifier.clone();
             let store = ParkedStore { slot: slot.clone(), system_identifier, epoch, holder: Some(holder) };
             let queues = self.parked_queues(&control, schema_version, &tables, &store).await?;
-            (CheckpointMode::Enabled(recorder), Some(store).zip(queues))
+            (OptionalCheckpointWriter::Enabled(recorder), Some(store).zip(queues))
         } else {
-            (CheckpointMode::Disabled { publication, schema, table, fingerprint, version }, None)
+            (OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version }, None)
         };
         let (parked, queues) = parking.unzip();
         let (receipts, policies) = match checkpoint_error {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 use crate::catalog::columns::ColumnsError;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
-use crate::kafka::{KafkaSink, WaitReason};
+use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::outbox::{Field, Mapping, is_ahead};
 use crate::message::router::{PublishingCommand, RouteResult, Router};
 use crate::names::TableName;
@@ -21,12 +21,12 @@ use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::relay::condition::STALLED_AFTER;
 use crate::relay::continuity::TopicGate;
-use crate::relay::parking::Parking;
+use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{DeliveredRecord, PoisonRow, PublishObserver, Publisher, RowSource};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::store::checkpoint;
-use crate::store::parked::{self, ParkedIds, ParkedStore};
-use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkedState, StreamPosition, reroute};
+use crate::store::parked::{self, ParkedDigestsById, ParkedStore};
+use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition, reroute};
 use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::{Lsn, counted};
@@ -100,10 +100,10 @@ impl PublishObserver for &mut RowCounts {
         self.skipped += 1;
     }
 
-    fn parked(&mut self, state: &ParkedState) {
+    fn parked(&mut self, state: &ParkingCause) {
         match state {
-            ParkedState::Waiting => self.waiting += 1,
-            ParkedState::Parked { .. } => self.set_aside += 1,
+            ParkingCause::Waiting => self.waiting += 1,
+            ParkingCause::Parked { .. } => self.set_aside += 1,
         }
     }
 
@@ -158,8 +158,8 @@ pub struct TablePublisher<'a> {
     pub topic_gate: Option<TopicGate>,
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
-    parking: Parking,
-    parked_ids: ParkedIds,
+    parking: ParkingBuffer,
+    parked_ids: ParkedDigestsById,
     next_row: StreamPosition,
     pub tally: RowCounts,
 }
@@ -172,8 +172,8 @@ impl<'a> TablePublisher<'a> {
             topic_gate: None,
             store: None,
             receipts: None,
-            parking: Parking::default(),
-            parked_ids: ParkedIds::default(),
+            parking: ParkingBuffer::default(),
+            parked_ids: ParkedDigestsById::default(),
             next_row: StreamPosition::default(),
             tally: RowCounts::default(),
         }
@@ -205,7 +205,7 @@ impl<'a> TablePublisher<'a> {
                 "the role may not use walpost.parked_messages (walpost setup --grants), so nothing can be parked"
             ),
             queues => {
-                self.parking = Parking::new(Some(queues?));
+                self.parking = ParkingBuffer::new(Some(queues?));
                 self.store = Some((client, store));
             }
         }
@@ -356,7 +356,7 @@ impl<'a> TablePublisher<'a> {
         match self.prepare(read, layout, router, queues, counts) {
             PreparedRow::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
             PreparedRow::WaitsWithTable { message_id } => {
-                publisher.park_with_table(&read.row, position, Some(&message_id), ParkedState::Waiting)
+                publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
             }
             PreparedRow::LeftOut => {}
         }
@@ -436,8 +436,8 @@ fn log_progress(publisher: &Publisher<&mut RowCounts>) {
         return tracing::info!(confirmed, in_flight, "published so far: {rows}");
     }
     let why = match (publisher.sink().waiting(), publisher.sink().connection().1) {
-        (Some(WaitReason::Topic(blocked)), _) => blocked.diagnosis().to_string(),
-        (Some(WaitReason::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
+        (Some(SinkWaitReason::Topic(blocked)), _) => blocked.diagnosis().to_string(),
+        (Some(SinkWaitReason::Rebuild { reason, .. }), _) => format!("a failed delivery is being retried: {reason}"),
         (None, Some(error)) => format!("last connection error: {error}"),
         (None, None) => "the brokers are not responding, although no connection error was reported".to_owned(),
     };

@@ -14,7 +14,7 @@ use tokio_openssl::SslStream;
 
 use super::Status;
 use crate::config::{Http, SecretFileError};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// A relay normally responds within a millisecond, so one that takes this long is considered hung.

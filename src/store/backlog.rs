@@ -37,7 +37,7 @@ pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Re
     let slot = &config.postgres.slot;
     let mut backlog = read(client, slot, table.oid).await?;
     if backlog.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
-        backlog = PreSlotRows::of_existing_slot(client, slot).await?;
+        backlog = SlotCreationSnapshot::of_existing_slot(client, slot).await?;
     }
     let Some((backlog, mark)) = backlog.zip(mark(config, table)) else { return Ok(None) };
     let rows = backlog.count(client, config, table).await.filter(|rows| *rows > 0);
@@ -46,33 +46,36 @@ pub async fn of_slot(client: &Client, config: &Config, table: &TableFacts) -> Re
 
 /// Identifies the rows that had been committed when the slot was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PreSlotRows {
+pub struct SlotCreationSnapshot {
     /// A `pg_snapshot` as text. If it comes from the transaction that created the slot, it also lists subtransactions.
     snapshot: String,
 }
 
-impl PreSlotRows {
+impl SlotCreationSnapshot {
     /// Wraps the result of `pg_current_snapshot()`.
-    pub fn of(snapshot: String) -> PreSlotRows {
+    pub fn of(snapshot: String) -> SlotCreationSnapshot {
         let ends: Vec<u64> = snapshot.split(':').take(2).filter_map(|id| id.parse().ok()).collect();
         match ends[..] {
             // This occurs if nothing was committed while the slot was created. Postgres prints such a snapshot, but
             // cannot parse it.
-            [from, to] if from > to => PreSlotRows { snapshot: format!("{from}:{from}:") },
-            _ => PreSlotRows { snapshot },
+            [from, to] if from > to => SlotCreationSnapshot { snapshot: format!("{from}:{from}:") },
+            _ => SlotCreationSnapshot { snapshot },
         }
     }
 
     /// Identifies the rows that exist now, for a table that is added to a slot.
-    pub async fn now(client: &Client) -> Result<PreSlotRows, QueryError> {
-        query::read(client, "the snapshot").one("SELECT pg_current_snapshot()::text", &[]).await.map(PreSlotRows::of)
+    pub async fn now(client: &Client) -> Result<SlotCreationSnapshot, QueryError> {
+        query::read(client, "the snapshot")
+            .one("SELECT pg_current_snapshot()::text", &[])
+            .await
+            .map(SlotCreationSnapshot::of)
     }
 
     /// Identifies the rows of transactions older than the slot's `catalog_xmin`, for a slot that walpost did not
     /// create.
-    pub async fn of_existing_slot(client: &Client, slot: &str) -> Result<Option<PreSlotRows>, QueryError> {
+    pub async fn of_existing_slot(client: &Client, slot: &str) -> Result<Option<SlotCreationSnapshot>, QueryError> {
         let xid: Option<i64> = query::read(client, "the slot").first(statement!(backlog, slot_xmin), &[&slot]).await?;
-        Ok(xid.map(|xid| PreSlotRows { snapshot: format!("{xid}:{xid}:") }))
+        Ok(xid.map(|xid| SlotCreationSnapshot { snapshot: format!("{xid}:{xid}:") }))
     }
 
     /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
@@ -93,11 +96,14 @@ impl PreSlotRows {
 }
 
 /// Reads the backlog that was recorded when the slot was created.
-async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<PreSlotRows>, QueryError> {
+async fn read(client: &Client, slot: &str, table_oid: u32) -> Result<Option<SlotCreationSnapshot>, QueryError> {
     if !catalog::has_own_table(client, BACKLOGS).await? {
         return Ok(None);
     }
-    Ok(query::read(client, WHAT).first(statement!(backlog, read), &[&slot, &table_oid]).await?.map(PreSlotRows::of))
+    Ok(query::read(client, WHAT)
+        .first(statement!(backlog, read), &[&slot, &table_oid])
+        .await?
+        .map(SlotCreationSnapshot::of))
 }
 
 /// Returns whether a backlog was recorded for one of the slot's tables, and no backfill has sent it yet.
@@ -107,7 +113,12 @@ pub async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError>
 }
 
 /// Records the backlog of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
-pub async fn note(client: &Client, slot: &str, table_oid: u32, backlog: &PreSlotRows) -> Result<(), QueryError> {
+pub async fn note(
+    client: &Client,
+    slot: &str,
+    table_oid: u32,
+    backlog: &SlotCreationSnapshot,
+) -> Result<(), QueryError> {
     let query = query::write(client, WHAT);
     query.execute(statement!(backlog, note), &[&slot, &table_oid, &backlog.snapshot]).await.map(drop)
 }

@@ -20,7 +20,7 @@ pub(super) const UNLISTED: i64 = i64::MAX;
 pub(super) const LISTED: i64 = i64::MAX - 1;
 
 /// The hash by which the list identifies a row.
-pub(super) struct KeyHash {
+pub(super) struct RowHashExpression {
     /// The SQL expression of the hash.
     expression: String,
     /// The names and types of the hashed columns. A list that was built from other columns is invalid.
@@ -28,9 +28,9 @@ pub(super) struct KeyHash {
     list_id: String,
 }
 
-impl KeyHash {
+impl RowHashExpression {
     /// Hashes the primary key, or else the message id. Columns that are expected to change are left out.
-    pub(super) fn new(outbox: &str, table: &TableFacts, mapping: &Mapping) -> KeyHash {
+    pub(super) fn new(outbox: &str, table: &TableFacts, mapping: &Mapping) -> RowHashExpression {
         let changes =
             |name| table.moving_columns.contains(name) || mapping.mark().is_some_and(|mark| mark.column == *name);
         let key = table.columns.iter().filter(|column| column.key && !changes(&column.name));
@@ -41,7 +41,7 @@ impl KeyHash {
         }
         let (values, types): (Vec<&str>, Vec<&str>) =
             key.iter().map(|(sql, column)| (&**sql, &*column.type_name)).unzip();
-        KeyHash {
+        RowHashExpression {
             expression: format!("hashtextextended(ROW({})::text, 0)", values.join(", ")),
             definition: quote_literal(&[values, types].concat().join(", ")),
             list_id: format!("{}, {}::oid", quote_literal(outbox), table.oid),

@@ -3,7 +3,7 @@
 
 use tokio_postgres::Client;
 
-use super::earlier_rows::{self, KeyHash};
+use super::earlier_rows::{self, RowHashExpression};
 use crate::catalog::{TableFacts, has_own_table};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -35,7 +35,7 @@ pub async fn earlier_rows(
 ) -> Result<Option<String>, QueryError> {
     Ok(match (read(client, outbox, table.oid).await?, integer_id(table, mapping)) {
         (None | Some(earlier_rows::UNLISTED), _) => None,
-        (Some(earlier_rows::LISTED), _) => KeyHash::new(outbox, table, mapping).is_earlier(client).await?,
+        (Some(earlier_rows::LISTED), _) => RowHashExpression::new(outbox, table, mapping).is_earlier(client).await?,
         (Some(first), Some(id)) => Some(format!("{id} < {first}")),
         // Only an earlier release records this for a table without an integer id, after it has published all rows.
         (Some(0), None) => Some("false".to_owned()),

@@ -9,7 +9,7 @@ use crate::message::router::Header;
 use crate::postgres::query::{self, FromRow, Params, QueryRunner};
 use crate::postgres::{QueryError, SqlError};
 use crate::store::parked_queues::{
-    OrderingScope, ParkedMessage, ParkedQueues, ParkedState, StreamPosition, headers_from_json, headers_to_json,
+    OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };
 use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
@@ -89,9 +89,9 @@ pub struct RetryBatchResults {
 
 /// The ids of the parked messages, each with the digests of their contents.
 #[derive(Clone, Debug, Default)]
-pub struct ParkedIds(HashMap<String, Vec<Option<Vec<u8>>>>);
+pub struct ParkedDigestsById(HashMap<String, Vec<Option<Vec<u8>>>>);
 
-impl ParkedIds {
+impl ParkedDigestsById {
     /// The length from which a message id is assumed to be unique. An id that is shorter than a UUID may have been
     /// reused, for example after `TRUNCATE ... RESTART IDENTITY`.
     const UNIQUE_ID_BYTES: usize = 32;
@@ -133,8 +133,8 @@ impl ParkedStore {
         Ok(ParkedQueues::new(heads, messages, bytes))
     }
 
-    pub async fn message_ids(&self, client: &Client) -> Result<ParkedIds, QueryError> {
-        let mut ids = ParkedIds::default();
+    pub async fn message_ids(&self, client: &Client) -> Result<ParkedDigestsById, QueryError> {
+        let mut ids = ParkedDigestsById::default();
         for (id, digest) in read(client).all(statement!(parked, ids), &[&self.slot]).await? {
             ids.0.entry(id).or_default().push(digest);
         }
@@ -145,8 +145,8 @@ impl ParkedStore {
     /// size of what was added, and a WAL flush position that includes this commit.
     pub async fn park(&self, client: &Client, messages: &[ParkedMessage]) -> Result<(ParkedSize, Lsn), QueryError> {
         let states = column(messages, |message| match &message.state {
-            ParkedState::Parked { reason, error } => ("parked", reason.as_str(), error.as_str()),
-            ParkedState::Waiting => ("waiting", "waiting", ""),
+            ParkingCause::Parked { reason, error } => ("parked", reason.as_str(), error.as_str()),
+            ParkingCause::Waiting => ("waiting", "waiting", ""),
         });
         let params: Params<'_> = &[
             &self.slot,

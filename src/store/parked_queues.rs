@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use crate::config::ParkedLimits;
-use crate::message::router::{Header, Record, Token};
-use crate::pgoutput::StoredText;
+use crate::message::router::{Header, PositionToken, Record};
+use crate::pgoutput::SerializedValue;
 use crate::units::Lsn;
 
 pub mod reroute;
@@ -67,23 +67,23 @@ impl StreamPosition {
     /// A position after that of every parked message.
     pub const LAST: StreamPosition = StreamPosition { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
 
-    pub fn token(self, epoch: u64) -> Token {
-        Token { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
+    pub fn token(self, epoch: u64) -> PositionToken {
+        PositionToken { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
     }
 }
 
 /// The reason why a message is parked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ParkedState {
+pub enum ParkingCause {
     /// The message itself failed, and waits to be retried or discarded.
     Parked { reason: String, error: String },
     /// The message waits behind another one with the same topic and key.
     Waiting,
 }
 
-impl ParkedState {
-    pub fn because(reason: &str, error: &str) -> ParkedState {
-        ParkedState::Parked { reason: reason.to_owned(), error: error.to_owned() }
+impl ParkingCause {
+    pub fn because(reason: &str, error: &str) -> ParkingCause {
+        ParkingCause::Parked { reason: reason.to_owned(), error: error.to_owned() }
     }
 }
 
@@ -101,7 +101,7 @@ pub struct ParkedMessage {
     /// JSON with the row's columns if no record could be built from them. For a record, it contains the
     /// [`mod@reference`] to its value, its partition and its timestamp, if they are needed.
     pub row: Option<String>,
-    pub state: ParkedState,
+    pub state: ParkingCause,
 }
 
 impl ParkedMessage {
@@ -157,15 +157,15 @@ pub fn kept_bytes(value: Option<&Bytes>) -> u64 {
 
 /// Serializes headers as `[[name, value], ...]`, because names may repeat and their order matters.
 pub fn headers_to_json(headers: &[Header]) -> String {
-    let pairs: Vec<(&str, StoredText)> =
-        headers.iter().map(|header| (&*header.name, StoredText::of(header.value.as_deref()))).collect();
+    let pairs: Vec<(&str, SerializedValue)> =
+        headers.iter().map(|header| (&*header.name, SerializedValue::of(header.value.as_deref()))).collect();
     serde_json::json!(pairs).to_string()
 }
 
 /// Parses the output of [`headers_to_json`]. Returns `None` for any other text.
 pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
-    let pairs: Vec<(String, StoredText)> = serde_json::from_str(json).ok()?;
-    let header = |(name, value): (String, StoredText)| Some(Header { name: name.into(), value: value.bytes()? });
+    let pairs: Vec<(String, SerializedValue)> = serde_json::from_str(json).ok()?;
+    let header = |(name, value): (String, SerializedValue)| Some(Header { name: name.into(), value: value.bytes()? });
     pairs.into_iter().map(header).collect()
 }
 
@@ -356,7 +356,7 @@ mod tests {
                 value: None,
                 headers: Vec::new(),
                 row: row.map(str::to_owned),
-                state: ParkedState::Waiting,
+                state: ParkingCause::Waiting,
             };
             message.with_placement(3, None).row.unwrap()
         };

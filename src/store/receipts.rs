@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 use super::first_rows;
 use super::parked::RetryBatchResults;
 use crate::catalog::setup_plan;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
 

@@ -65,7 +65,7 @@ pub struct ShardLayout {
 
 /// What the relay of a slot must do under the current layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ShardTask {
+pub enum RequiredShardAction {
     /// Stream as usual.
     Stream,
     /// Stream the remaining rows, then drop the slot.
@@ -96,17 +96,17 @@ impl ShardLayout {
     }
 
     /// Returns the task of the relay that reads `slot`.
-    pub fn duty(&self, slot: &str) -> ShardTask {
+    pub fn duty(&self, slot: &str) -> RequiredShardAction {
         if !self.is_divided() {
-            return ShardTask::Stream;
+            return RequiredShardAction::Stream;
         }
         match self.places.iter().find(|place| place.slot == slot).map(|place| place.state) {
-            Some(ShardState::Closing) => ShardTask::Close,
+            Some(ShardState::Closing) => RequiredShardAction::Close,
             Some(ShardState::Open) => {
                 let former: Vec<String> = self.in_state(ShardState::Closing).map(|place| place.slot.clone()).collect();
-                if former.is_empty() { ShardTask::Stream } else { ShardTask::Wait { former } }
+                if former.is_empty() { RequiredShardAction::Stream } else { RequiredShardAction::Wait { former } }
             }
-            Some(ShardState::Prepared | ShardState::Closed) | None => ShardTask::Gone,
+            Some(ShardState::Prepared | ShardState::Closed) | None => RequiredShardAction::Gone,
         }
     }
 
@@ -210,18 +210,21 @@ mod tests {
     #[test]
     fn the_shard_layout_determines_the_task_of_each_relay() {
         use ShardState::*;
-        assert_eq!(ShardLayout::default().duty("w"), ShardTask::Stream);
+        assert_eq!(ShardLayout::default().duty("w"), RequiredShardAction::Stream);
         let preparing = vec![place("w_1_0", 1, (0, 1), Prepared)];
-        assert_eq!(ShardLayout { places: preparing }.duty("w"), ShardTask::Stream);
+        assert_eq!(ShardLayout { places: preparing }.duty("w"), RequiredShardAction::Stream);
 
         let mut places = vec![place("w", 0, (0, 1), Closing)];
         places.extend((0..2).map(|index| place(&format!("w_1_{index}"), 1, (index, 2), Open)));
         let mut division = ShardLayout { places };
-        assert_eq!(division.duty("w"), ShardTask::Close);
-        assert_eq!(division.duty("w_1_1"), ShardTask::Wait { former: vec!["w".into()] });
+        assert_eq!(division.duty("w"), RequiredShardAction::Close);
+        assert_eq!(division.duty("w_1_1"), RequiredShardAction::Wait { former: vec!["w".into()] });
         division.places[0].state = Closed;
-        assert_eq!(division.duty("w_1_1"), ShardTask::Stream);
-        assert_eq!((division.duty("w"), division.duty("w_1_2")), (ShardTask::Gone, ShardTask::Gone));
+        assert_eq!(division.duty("w_1_1"), RequiredShardAction::Stream);
+        assert_eq!(
+            (division.duty("w"), division.duty("w_1_2")),
+            (RequiredShardAction::Gone, RequiredShardAction::Gone)
+        );
     }
 
     #[test]

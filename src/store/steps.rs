@@ -5,7 +5,7 @@ use tokio_postgres::Client;
 
 use crate::catalog::TableFacts;
 use crate::catalog::fingerprint;
-use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, SetupStep, StepKind, filter_clause, table_entry};
+use crate::catalog::setup_plan::{LOCK_TIMEOUT_S, SetupObjectKind, SetupStep, filter_clause, table_entry};
 use crate::names::quote_ident;
 use crate::postgres::query;
 use crate::sql::fill;
@@ -59,7 +59,7 @@ pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUp
 
 /// Creates `walpost.shards`, and grants access to the roles that write checkpoints. The schema `walpost` must exist.
 pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
-    let failed = |source| failed(StepKind::Schema, "table walpost.shards", source);
+    let failed = |source| failed(SetupObjectKind::Schema, "table walpost.shards", source);
     client.batch_execute(include_str!("../../sql/004_shards.sql")).await.map_err(failed)?;
     let grant = fill(statement!(setup, record_keepers), &[("kept_table", "shards")]);
     client.batch_execute(&grant).await.map_err(failed)
@@ -67,14 +67,14 @@ pub async fn make_shards_table(client: &Client) -> Result<(), StepError> {
 
 /// A transaction that changes the row filters of a table's publications while the table is locked against writes. After
 /// an error, the client is left in the failed transaction.
-pub struct PublicationSwitch<'a> {
+pub struct RowFilterSwitch<'a> {
     pub client: &'a Client,
     pub table: &'a TableFacts,
     /// The column list, if one should be used.
     pub columns: Option<&'a [String]>,
 }
 
-impl PublicationSwitch<'_> {
+impl RowFilterSwitch<'_> {
     const TITLE: &'static str = "the change of the publications";
 
     /// Waits for the table's current writers. Fails with SQLSTATE 55P03 after [`LOCK_TIMEOUT_S`] seconds.
@@ -90,7 +90,7 @@ impl PublicationSwitch<'_> {
         let filter = row_filter.map(filter_clause).unwrap_or_default();
         let name = quote_ident(follow.publication);
         self.run(&format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}")).await?;
-        follow.run(self.client).await.map_err(|source| failed(StepKind::Publication, Self::TITLE, source))
+        follow.run(self.client).await.map_err(|source| failed(SetupObjectKind::Publication, Self::TITLE, source))
     }
 
     pub async fn commit(&self) -> Result<(), StepError> {
@@ -98,7 +98,7 @@ impl PublicationSwitch<'_> {
     }
 
     async fn run(&self, sql: &str) -> Result<(), StepError> {
-        self.client.batch_execute(sql).await.map_err(|source| failed(StepKind::Publication, Self::TITLE, source))
+        self.client.batch_execute(sql).await.map_err(|source| failed(SetupObjectKind::Publication, Self::TITLE, source))
     }
 }
 
@@ -124,28 +124,28 @@ impl FingerprintUpdate<'_> {
     }
 }
 
-fn failed(kind: StepKind, title: &str, source: tokio_postgres::Error) -> StepError {
+fn failed(kind: SetupObjectKind, title: &str, source: tokio_postgres::Error) -> StepError {
     let remedy = remedy(kind, source.code().map(|code| code.code()));
     StepError { title: title.to_owned(), remedy, source }
 }
 
-fn remedy(kind: StepKind, sqlstate: Option<&str>) -> &'static str {
+fn remedy(kind: SetupObjectKind, sqlstate: Option<&str>) -> &'static str {
     match (kind, sqlstate) {
-        (StepKind::Publication, Some("42501")) => {
+        (SetupObjectKind::Publication, Some("42501")) => {
             ": the role must own the table and the publication, and have CREATE on the database; run setup as the \
              owner, or give the owner the output of `walpost setup --print`"
         }
-        (StepKind::Table | StepKind::Schema, Some("42501")) => {
+        (SetupObjectKind::Table | SetupObjectKind::Schema, Some("42501")) => {
             ": the role must have CREATE on the database or schema; run setup as the owner, or give the owner the \
              output of `walpost setup --print`"
         }
-        (StepKind::Grants, Some("42501")) => {
+        (SetupObjectKind::Grants, Some("42501")) => {
             ": only the owners of the table and of the schema walpost can grant privileges on them"
         }
-        (StepKind::Publication, Some("55006")) => {
+        (SetupObjectKind::Publication, Some("55006")) => {
             ": a relay that is unaware of this change has started reading the slot; stop it, and run this command again"
         }
-        (StepKind::Publication, Some("55P03")) => {
+        (SetupObjectKind::Publication, Some("55P03")) => {
             ": the table could not be locked in time, and setup does not wait longer because writers queue behind it; \
              end long transactions on the table, or try again"
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 use super::evidence::{HorizonEvidence, InspectedOutbox, WITHHELD, created_at};
-use crate::catalog::StatementKind;
+use crate::catalog::RowAccessKind;
 use crate::catalog::row_moves::new_rows_are_marked;
 use crate::config::{AfterPublish, Config};
 use crate::diagnosis::Diagnosis;
@@ -36,8 +36,8 @@ impl CleanupMode {
         matches!(self, CleanupMode::Mark | CleanupMode::DELETE_ALL)
     }
 
-    pub fn access(self) -> StatementKind {
-        if self == CleanupMode::Mark { StatementKind::Update } else { StatementKind::Delete }
+    pub fn access(self) -> RowAccessKind {
+        if self == CleanupMode::Mark { RowAccessKind::Update } else { RowAccessKind::Delete }
     }
 
     /// Returns the name of the operation for use in messages.

@@ -12,7 +12,7 @@ use tokio_postgres::{Client, Row};
 
 use super::cleanup::{Cleaner, CleanupMode};
 use super::evidence::InspectedOutbox;
-use crate::catalog::{self, StatementKind};
+use crate::catalog::{self, RowAccessKind};
 use crate::names::quote_ident;
 use crate::postgres::SqlError;
 use crate::postgres::query::{self, FromRow, Param, Params, QueryError};
@@ -132,7 +132,7 @@ async fn apply(
     // Row security may have been enabled since the table was inspected, and a hidden row would lose its receipt. With
     // `row_security = off`, the server reports that as an error.
     if changed < witnesses.len() as u64
-        && catalog::hidden_rows(client, &outbox.table, mode.map_or(StatementKind::Select, CleanupMode::access))
+        && catalog::hidden_rows(client, &outbox.table, mode.map_or(RowAccessKind::Select, CleanupMode::access))
             .await?
             .is_some()
     {

@@ -19,7 +19,7 @@ use crate::names::quote_ident;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::query::{self, Json, Params, ParsedText, QueryError};
 use crate::sql::fill;
-use crate::store::checkpoint::{Checkpoint, CheckpointState, EpochStart, execute};
+use crate::store::checkpoint::{Checkpoint, EpochStart, RecordedRelayState, execute};
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -271,7 +271,7 @@ impl RowSelection<'_> {
 
 /// Returns whether the checkpoint shows a recovery that is running or was interrupted.
 pub fn is_under_way(record: Option<&Checkpoint>) -> bool {
-    record.is_some_and(|record| record.state == CheckpointState::Recovering)
+    record.is_some_and(|record| record.state == RecordedRelayState::Recovering)
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ pub enum ReplayFilterError {
 
 /// The rows that a replay publishes.
 #[derive(Clone, Debug, Default)]
-pub struct ReplayedRows {
+pub struct RowsToReplay {
     /// Their ids, in the order in which they are published.
     pub ids: Vec<i64>,
     /// The ORDER BY list that produces that order.
@@ -101,7 +101,7 @@ pub async fn rows(
     outbox: &InspectedOutbox,
     choice: &ReplayFilter,
     followed: bool,
-) -> Result<ReplayedRows, ReplayFilterError> {
+) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
     let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
@@ -124,7 +124,7 @@ pub async fn rows(
         ("followed", if followed { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
-    let mut rows = ReplayedRows { order_by, row_id, ..ReplayedRows::default() };
+    let mut rows = RowsToReplay { order_by, row_id, ..RowsToReplay::default() };
     for (id, left_out) in query::read(client, &name).all::<(i64, Option<String>)>(&statement, &[]).await? {
         match left_out.as_deref() {
             None => rows.ids.push(id),
@@ -136,7 +136,7 @@ pub async fn rows(
     Ok(rows)
 }
 
-impl ReplayedRows {
+impl RowsToReplay {
     /// Skips the rows up to the one with this id, at which an earlier replay ended. Returns false if that row cannot be
     /// found.
     pub fn resume_after(&mut self, id: i64) -> bool {

@@ -155,10 +155,10 @@ fn each_shard_gets_its_own_pods_and_every_value_is_admitted() {
 }
 
 /// A walpost process with the variables and volumes of a pod. It is killed when this is dropped.
-struct RunningPod(Child);
+struct LocalPodProcess(Child);
 
-impl RunningPod {
-    fn start(namespace: &Namespace, pod: &Value, root: &Path) -> RunningPod {
+impl LocalPodProcess {
+    fn start(namespace: &Namespace, pod: &Value, root: &Path) -> LocalPodProcess {
         let list = |value: &Value| value.as_array().expect("a list").clone();
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
         let inside = |path: &str| root.join(path.trim_start_matches('/'));
@@ -182,11 +182,11 @@ impl RunningPod {
             let value = text(&variable["value"]);
             relay.env(text(&variable["name"]), if value.starts_with('/') { inside(&value) } else { value.into() });
         }
-        RunningPod(relay.spawn().expect("the built binary"))
+        LocalPodProcess(relay.spawn().expect("the built binary"))
     }
 }
 
-impl Drop for RunningPod {
+impl Drop for LocalPodProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -224,7 +224,7 @@ fn with_a_token_and_tls_the_probes_and_the_pod_monitor_reach_the_relay() {
     );
     said(&mut namespace.helm(&format!("install {values}")));
     let pod = namespace.get(&format!("pod {}", namespace.wait_pods(1)[0]))["spec"].take();
-    let mut running = RunningPod::start(&namespace, &pod, folder.path());
+    let mut running = LocalPodProcess::start(&namespace, &pod, folder.path());
 
     let code = |url: String, options: &[&str]| {
         let mut curl = Command::new("curl");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use walpost::config::Config;
 use walpost::message::router::Router;
 use walpost::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkedState, reroute};
+use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, reroute};
 use walpost::units::Lsn;
 
 use crate::log::{RowId, RowKind};
@@ -173,8 +173,8 @@ impl WorldState {
             }
             parked.made += 1;
             let resolution = match message.state {
-                ParkedState::Parked { .. } => ParkedEntryState::Parked,
-                ParkedState::Waiting => ParkedEntryState::Waiting,
+                ParkingCause::Parked { .. } => ParkedEntryState::Parked,
+                ParkingCause::Waiting => ParkedEntryState::Waiting,
             };
             parked.messages.push(ParkedEntry { id: parked.made, epoch, message: message.clone(), resolution });
         }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use walpost::catalog::DatabaseIdentity;
 use walpost::catalog::slot::{SlotFacts, WalStatus};
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, CheckpointState, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, RecordedRelayState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
@@ -165,7 +165,7 @@ impl WorldState {
             confirmed_lsn: self.postgres.confirmed,
             horizon: None,
             pending: None,
-            state: CheckpointState::Streaming,
+            state: RecordedRelayState::Streaming,
             age_seconds: 0.0,
             was_refused: false,
             holder: before.and_then(|before| before.holder.clone()),
@@ -192,8 +192,8 @@ impl WorldState {
             self.violated(format!("{holder} signs off while requests of the slot's last holder may still arrive"));
         }
         let (state, holder) = match on {
-            true => (CheckpointState::Streaming, Some(holder.to_owned())),
-            false => (CheckpointState::SignedOff, None),
+            true => (RecordedRelayState::Streaming, Some(holder.to_owned())),
+            false => (RecordedRelayState::SignedOff, None),
         };
         self.postgres.write(self.log.end, Checkpoint { state, holder, ..record });
         self.append_checkpoint_wal();

@@ -7,19 +7,19 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use walpost::catalog::history::{ResumeVerdict, SlotHistory};
+use walpost::catalog::history::{ResumeFacts, ResumeVerdict};
 use walpost::config::{Config, OnNullPayload, OnPoison, OnRouteError, Secret};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
-use walpost::relay::protocol::{Protocol, ProtocolSwitch};
+use walpost::relay::protocol::{Protocol, ProtocolSwitchRequest};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
 use walpost::relay::session::{
     DrainResult, KnownTables, Session, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart,
 };
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::{CheckpointState, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{RecordedRelayState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::control::{self, statement};
@@ -27,8 +27,8 @@ use crate::kafka::client::SimulatedKafkaClient;
 use crate::killable::KillSwitch;
 use crate::postgres::{SLOT, ServerInspection};
 use crate::streaming;
-use crate::walsender::{self, WalsenderHandle};
-use crate::window::ObservedWindow;
+use crate::walsender::{self, WalsenderFaultHandle};
+use crate::window::ObservedInFlightRows;
 use crate::world::{PostgresStatus, SharedWorld};
 
 const NAME: &str = "orders";
@@ -49,7 +49,7 @@ pub struct ObservedRelay {
     /// Whether the process has ever been frozen.
     pub was_frozen: bool,
     /// The walsender of its latest connection.
-    pub walsender: Option<Arc<WalsenderHandle>>,
+    pub walsender: Option<Arc<WalsenderFaultHandle>>,
     pub sent_copy_done: bool,
     /// It took the slot from a relay that did not sign off, and may neither send nor sign off before this time.
     pub must_wait_until: Option<Instant>,
@@ -62,7 +62,7 @@ pub struct ObservedRelay {
     pub fell_back_for: Vec<(u64, u32)>,
     /// The end of the first transaction on its newest connection that was too large for it to hold.
     pub cannot_confirm: Option<Lsn>,
-    pub window: ObservedWindow,
+    pub window: ObservedInFlightRows,
     pub delivered_at: Instant,
 }
 
@@ -91,7 +91,7 @@ pub fn new(world: &SharedWorld, kill_switch: &Arc<KillSwitch>) -> (u32, watch::R
         protocol: Protocol::Plain,
         fell_back_for: Vec::new(),
         cannot_confirm: None,
-        window: ObservedWindow::default(),
+        window: ObservedInFlightRows::default(),
         delivered_at: Instant::now(),
     });
     (state.relays.len() as u32 - 1, stopped)
@@ -251,7 +251,7 @@ impl RelayProcess {
                 SessionEnd::Failed(SessionError::Decode(error)) => {
                     state.violated(format!("relay {number} cannot decode the stream: {error}"))
                 }
-                SessionEnd::SwitchesProtocol(ProtocolSwitch::FallBack { cause, .. }) => {
+                SessionEnd::SwitchesProtocol(ProtocolSwitchRequest::FallBack { cause, .. }) => {
                     state.check_fallback(number, epoch, cause)
                 }
                 SessionEnd::PublicationChanged { .. } => {
@@ -361,9 +361,9 @@ impl RelayProcess {
         let now = Instant::now();
         self.resume_state.begin(&AcquiredSlot { identity, record, kept: true, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
-        if record
-            .is_some_and(|record| record.state == CheckpointState::Streaming && record.holder.as_ref() != Some(&holder))
-        {
+        if record.is_some_and(|record| {
+            record.state == RecordedRelayState::Streaming && record.holder.as_ref() != Some(&holder)
+        }) {
             self.world.lock().relays[self.number as usize].must_wait_until = Some(now + TAKE_OVER_WAIT);
         }
         self.maybe_fail()?;
@@ -378,7 +378,7 @@ impl RelayProcess {
         let relay = &mut state.relays[self.number as usize];
         relay.session = session;
         relay.streams = true;
-        relay.window = ObservedWindow::default();
+        relay.window = ObservedInFlightRows::default();
         relay.protocol = protocol;
         relay.delivered_at = Instant::now();
         state.postgres.asked_at = None;
@@ -422,7 +422,7 @@ impl RelayProcess {
     }
 
     fn judge(&mut self, inspection: &ServerInspection) -> ResumeVerdict {
-        self.resume_state.judge(SlotHistory {
+        self.resume_state.judge(ResumeFacts {
             relay: NAME,
             slot_name: SLOT,
             slot: Some(&inspection.slot),

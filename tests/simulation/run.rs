@@ -17,7 +17,7 @@ use crate::kafka;
 use crate::killable::{KillSwitch, Killable};
 use crate::parked;
 use crate::relay;
-use crate::world::{PostgresStatus, SharedWorld, SimulatedWorld, TraceMode, WorldState};
+use crate::world::{PostgresStatus, SharedWorld, SimulatedEnvironment, TraceMode, WorldState};
 
 /// The time within which the relays must catch up after the last fault.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(900);
@@ -45,7 +45,7 @@ pub fn run(seed: u64, bug: Option<Bug>, trace: TraceMode) -> SeedOutcome {
     inject(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async move {
-        let world = SimulatedWorld::new(seed, trace);
+        let world = SimulatedEnvironment::new(seed, trace);
         let began = Instant::now();
         {
             let mut state = world.lock();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use walpost::pgoutput::decoder::DecodeError;
 use walpost::pgoutput::parser::encode::{self, Cell, in_block};
-use walpost::pgoutput::streamed::TransactionBufferError;
+use walpost::pgoutput::streamed::StreamingFallbackReason;
 use walpost::relay::protocol::FallbackCause;
 use walpost::units::Lsn;
 
@@ -250,7 +250,7 @@ impl WorldState {
 
     /// A relay may fall back only for a transaction that it cannot hold, and only once for each.
     pub fn check_fallback(&mut self, relay: u32, epoch: u64, cause: &FallbackCause) {
-        use TransactionBufferError::{LogicalMessage, OverBudget, Subtransaction};
+        use StreamingFallbackReason::{LogicalMessage, OverBudget, Subtransaction};
         let xid = match cause {
             FallbackCause::Decode(DecodeError::Hold(
                 OverBudget { xid, .. } | Subtransaction { xid } | LogicalMessage { xid },

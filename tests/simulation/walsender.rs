@@ -33,7 +33,7 @@ const NOTICED_AFTER: Duration = Duration::from_secs(20);
 
 /// A handle with which the fault injector closes a replication connection or makes it hang.
 #[derive(Default)]
-pub struct WalsenderHandle {
+pub struct WalsenderFaultHandle {
     pub cut: Notify,
     pub hang: Notify,
 }
@@ -49,7 +49,7 @@ pub fn start(world: &SharedWorld, relay: u32, from: Lsn, streams: bool) -> Duple
     let connection = state.postgres.connections;
     state.postgres.connections += 1;
     state.postgres.holder = Some(connection);
-    let handle = Arc::new(WalsenderHandle::default());
+    let handle = Arc::new(WalsenderFaultHandle::default());
     let held = &mut state.relays[relay as usize];
     held.walsender = Some(handle.clone());
     held.sent_copy_done = false;
@@ -96,7 +96,7 @@ enum WalsenderExit {
 }
 
 impl Walsender {
-    async fn run(mut self, socket: DuplexStream, begin: Lsn, handle: Arc<WalsenderHandle>) {
+    async fn run(mut self, socket: DuplexStream, begin: Lsn, handle: Arc<WalsenderFaultHandle>) {
         let (mut reading, mut writing) = split(socket);
         let world = self.world.clone();
         let relay = self.relay;

@@ -20,7 +20,7 @@ use crate::streaming::StreamingPlan;
 
 /// The environment of the relays in one simulation run: the state of the simulated Postgres and Kafka, and the signals
 /// that wake their tasks.
-pub struct SimulatedWorld {
+pub struct SimulatedEnvironment {
     state: Mutex<WorldState>,
     /// Wakes the walsenders when the WAL has grown or they have other work.
     pub log_grown: Notify,
@@ -30,8 +30,8 @@ pub struct SimulatedWorld {
     pub server: watch::Sender<PostgresStatus>,
 }
 
-/// A reference-counted handle to the [`SimulatedWorld`]. Every task of a run holds one.
-pub type SharedWorld = Arc<SimulatedWorld>;
+/// A reference-counted handle to the [`SimulatedEnvironment`]. Every task of a run holds one.
+pub type SharedWorld = Arc<SimulatedEnvironment>;
 
 /// Whether the simulated Postgres server is running, shutting down or down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub struct WorldState {
     pub began: Instant,
 }
 
-impl SimulatedWorld {
+impl SimulatedEnvironment {
     pub fn new(seed: u64, trace: TraceMode) -> SharedWorld {
         let mut rng = Rng::of(seed);
         let mut topic_rng = Rng::of(!seed);
@@ -101,7 +101,7 @@ impl SimulatedWorld {
             rng,
         };
         let (server, _) = watch::channel(PostgresStatus::Up);
-        Arc::new(SimulatedWorld {
+        Arc::new(SimulatedEnvironment {
             state: Mutex::new(state),
             log_grown: Notify::new(),
             kafka_work: Notify::new(),

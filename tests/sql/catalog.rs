@@ -1,6 +1,6 @@
 //! Tests the catalog queries with different roles, and the setup plan that is derived from their results.
 
-use walpost::catalog::setup_plan::{self, CurrentState, DesiredState, StepKind};
+use walpost::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind};
 use walpost::catalog::{self, TableLookup};
 use walpost::catalog::{server, slot};
 use walpost::config::Preset;
@@ -57,7 +57,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
             },
         );
         for step in &plan.steps {
-            assert_eq!(step.done, round == 1 && step.kind != StepKind::Grants, "round {round}: {step:?}");
+            assert_eq!(step.done, round == 1 && step.kind != SetupObjectKind::Grants, "round {round}: {step:?}");
             database.sql(&step.script()).await;
         }
         // Only the round that creates the schema has the note about tools that compare schemas.

@@ -6,7 +6,7 @@ use walpost::postgres::QueryError;
 
 use walpost::catalog;
 use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointState, NewCheckpoint, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{self, CheckpointOutcome, NewCheckpoint, RecordedRelayState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -58,7 +58,10 @@ async fn the_checkpoint_only_moves_forward() {
     let start = database.record().await;
     let facts = slot::facts(&database.client, &database.slot).await.unwrap().unwrap();
     assert_eq!(Some(start.confirmed_lsn), facts.confirmed_flush_lsn);
-    assert_eq!((start.state, start.pending, start.relay_name.as_str()), (CheckpointState::SignedOff, None, "orders"));
+    assert_eq!(
+        (start.state, start.pending, start.relay_name.as_str()),
+        (RecordedRelayState::SignedOff, None, "orders")
+    );
     assert_eq!(start.epoch, recorder.epoch());
 
     assert!(recorder.sign_on(&database.client, None).await.unwrap());
@@ -68,14 +71,14 @@ async fn the_checkpoint_only_moves_forward() {
     let behind = recorder.record(&database.client, start.confirmed_lsn).await.unwrap();
     assert_eq!(behind, CheckpointOutcome::Behind { recorded: further });
     let record = database.record().await;
-    assert_eq!((record.confirmed_lsn, record.state), (further, CheckpointState::Streaming));
+    assert_eq!((record.confirmed_lsn, record.state), (further, RecordedRelayState::Streaming));
 
     let other = database.recorder(recorder.epoch(), "relay-2");
     assert!(other.sign_on(&database.client, None).await.unwrap());
     assert!(!recorder.sign_off(&database.client).await.unwrap(), "another relay holds the checkpoint now");
-    assert_eq!(database.record().await.state, CheckpointState::Streaming);
+    assert_eq!(database.record().await.state, RecordedRelayState::Streaming);
     assert!(other.sign_off(&database.client).await.unwrap());
-    assert_eq!(database.record().await.state, CheckpointState::SignedOff);
+    assert_eq!(database.record().await.state, RecordedRelayState::SignedOff);
     assert!(checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-a").await.unwrap());
     assert!(!checkpoint::set_kafka_cluster(&database.client, &database.slot, "kafka-b").await.unwrap());
     assert_eq!(database.record().await.kafka_cluster_id.as_deref(), Some("kafka-a"));

@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio_postgres::{Client, Config, NoTls};
 use walpost::catalog::slot;
 use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
-use walpost::commands::doctor::{self, Check, Outcome};
+use walpost::commands::doctor::{self, CheckResult, CheckSeverity};
 use walpost::commands::setup::{Setup, SetupArgs};
 use walpost::commands::teardown::TeardownArgs;
 use walpost::commands::{CommandError, Console};
 use walpost::config::{Config as Settings, Secret, SecretSource};
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, CheckpointState, CheckpointWriter, NewCheckpoint, ReplaceableCheckpoint};
+use walpost::store::checkpoint::{self, CheckpointWriter, NewCheckpoint, RecordedRelayState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -116,7 +116,7 @@ impl TestDatabase {
             table_oid: 1,
             kafka_cluster_id: None,
             fingerprint,
-            state: CheckpointState::SignedOff,
+            state: RecordedRelayState::SignedOff,
             replaces: ReplaceableCheckpoint::Any,
         }
     }
@@ -167,10 +167,12 @@ impl TestDatabase {
 
     /// Returns the Postgres checks of `doctor` that did not pass, except the one that depends on the test server's WAL
     /// limit.
-    pub async fn doctor(&self, settings: &Settings) -> Vec<Check> {
+    pub async fn doctor(&self, settings: &Settings) -> Vec<CheckResult> {
         let found = doctor::postgres(settings, false).await;
-        let odd =
-            found.checks.into_iter().filter(|check| check.outcome != Outcome::Ok && check.name != "server.wal_cap");
+        let odd = found
+            .checks
+            .into_iter()
+            .filter(|check| check.outcome != CheckSeverity::Ok && check.name != "server.wal_cap");
         odd.collect()
     }
 

@@ -1,6 +1,6 @@
 //! Tests `doctor` on correctly and incorrectly configured databases.
 
-use walpost::commands::doctor::{self, Check, CheckGroup, DoctorArgs, Outcome};
+use walpost::commands::doctor::{self, CheckGroup, CheckResult, CheckSeverity, DoctorArgs};
 use walpost::commands::setup::SetupArgs;
 use walpost::config::{Secret, SecretSource};
 use walpost::postgres::Connector;
@@ -12,22 +12,22 @@ use super::database::*;
 async fn doctor_passes_after_setup_and_reports_later_problems() {
     let database = TestDatabase::new("doctor").await;
     let settings = database.settings();
-    let names = |checks: &[Check]| checks.iter().map(|check| (check.name, check.outcome)).collect::<Vec<_>>();
+    let names = |checks: &[CheckResult]| checks.iter().map(|check| (check.name, check.outcome)).collect::<Vec<_>>();
     let before = database.doctor(&settings).await;
     assert_eq!(
         names(&before),
         [
-            ("rights.checkpoint", Outcome::Warn),
-            ("table.exists", Outcome::Fail),
-            ("publication.exists", Outcome::Fail),
-            ("slot.position", Outcome::Fail)
+            ("rights.checkpoint", CheckSeverity::Warn),
+            ("table.exists", CheckSeverity::Fail),
+            ("publication.exists", CheckSeverity::Fail),
+            ("slot.position", CheckSeverity::Fail)
         ],
         "{before:#?}"
     );
     database.setup(create_table()).await;
     assert_eq!(database.doctor(&settings).await, []);
     let mut out = Vec::new();
-    let kafka = async { vec![Check::ok("kafka.brokers", "three")].into() };
+    let kafka = async { vec![CheckResult::ok("kafka.brokers", "three")].into() };
     assert!(doctor::run(&settings, &DoctorArgs { json: true }, kafka, &mut out).await.unwrap());
     let json: serde_json::Value = serde_json::from_slice(&out).unwrap();
     assert_eq!(
@@ -37,11 +37,11 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
 
     database.sql("ALTER PUBLICATION walpost DROP TABLE outbox_messages").await;
     let checks = database.doctor(&settings).await;
-    assert_eq!(names(&checks), [("publication.table", Outcome::Fail), ("slot.position", Outcome::Fail)]);
+    assert_eq!(names(&checks), [("publication.table", CheckSeverity::Fail), ("slot.position", CheckSeverity::Fail)]);
     // The script in the remedy corrects the problem.
     let script = checks[0].remedy.split_once("\n").unwrap().1;
     database.sql(script).await;
-    assert_eq!(names(&database.doctor(&settings).await), [("slot.position", Outcome::Fail)]);
+    assert_eq!(names(&database.doctor(&settings).await), [("slot.position", CheckSeverity::Fail)]);
     database.setup(accept_gap()).await;
     assert_eq!(database.doctor(&settings).await, []);
 
@@ -49,7 +49,7 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     wrong.columns.payload = vec!["body".into()];
     assert_eq!(
         names(&database.doctor(&wrong).await),
-        [("table.mapping", Outcome::Fail), ("publication.columns", Outcome::Skip)]
+        [("table.mapping", CheckSeverity::Fail), ("publication.columns", CheckSeverity::Skip)]
     );
     wrong.postgres.url = Some(SecretSource::Value(Secret::new("postgres://postgres@127.0.0.1:1/nowhere")));
     let mut out = Vec::new();
@@ -72,10 +72,10 @@ async fn doctor_tells_a_role_without_privileges_what_to_grant() {
     let checks = database.doctor(&settings).await;
     let of =
         |name: &str| checks.iter().find(|check| check.name == name).unwrap_or_else(|| panic!("{name}: {checks:#?}"));
-    assert_eq!(of("connection.replication").outcome, Outcome::Fail);
+    assert_eq!(of("connection.replication").outcome, CheckSeverity::Fail);
     assert!(of("rights.replication").remedy.contains("ALTER ROLE walpost_sql_patient REPLICATION"));
-    assert_eq!(of("rights.table").outcome, Outcome::Warn);
-    assert_eq!(of("rights.checkpoint").outcome, Outcome::Warn);
+    assert_eq!(of("rights.table").outcome, CheckSeverity::Warn);
+    assert_eq!(of("rights.checkpoint").outcome, CheckSeverity::Warn);
     database.sql("ALTER ROLE walpost_sql_patient REPLICATION").await;
     database.setup(SetupArgs { grants: Some("walpost_sql_patient".into()), ..SetupArgs::default() }).await;
     // Another role's logical client, which has no slot yet, is not a standby.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use walpost::message::router::Header;
 use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryBatchResults};
 use walpost::store::parked_queues::reference::{self, ValueReference};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedState, StreamPosition};
+use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -20,8 +20,8 @@ fn parked_message(commit_lsn: u64, ordinal: u32, key: &'static str, parked: bool
         headers: vec![Header { name: "h".into(), value: Some("\"ü\"".into()) }],
         row: None,
         state: match parked {
-            true => ParkedState::Parked { reason: "too_large".into(), error: "a\0b".into() },
-            false => ParkedState::Waiting,
+            true => ParkingCause::Parked { reason: "too_large".into(), error: "a\0b".into() },
+            false => ParkingCause::Waiting,
         },
     }
 }

@@ -94,7 +94,7 @@ fn check(command: &[String], targets: &BTreeSet<String>) -> Result<(), String> {
 /// parses from left to right, and rejects an unknown argument before it reaches `--help`.
 fn parses(arguments: &[String]) -> Result<(), String> {
     let line = ["walpost"].into_iter().chain(arguments.iter().map(String::as_str)).chain(["--help"]);
-    match walpost::commands::cli::Cli::command().try_get_matches_from(line) {
+    match walpost::commands::cli::ParsedArguments::command().try_get_matches_from(line) {
         Err(error) if error.exit_code() != 0 => Err(error.to_string().lines().next().unwrap_or_default().to_owned()),
         _ => Ok(()),
     }

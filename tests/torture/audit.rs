@@ -16,14 +16,14 @@ const BURST_MILLIS: i64 = 1_000;
 const KEYS_MAX: usize = 12;
 
 /// The result of comparing the committed rows with the records in Kafka: lost, reordered and duplicated rows.
-pub struct DeliveryAudit {
+pub struct DeliveryAuditReport {
     pub report: VerificationReport,
     /// The bursts of duplicates in chronological order, each with its start in Unix milliseconds and its number of
     /// rows.
     pub bursts: Vec<(i64, usize)>,
 }
 
-pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> DeliveryAudit {
+pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> DeliveryAuditReport {
     let mut verifier = Verifier::new(expected, |topic: &str| kafka.partition_count(topic));
     let mut duplicates = Vec::new();
     kafka.scan(topics, |seen| {
@@ -33,10 +33,10 @@ pub fn audit(kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) -> Del
     });
     duplicates.sort_unstable();
     let bursts = duplicates.chunk_by(|before, after| after - before <= BURST_MILLIS);
-    DeliveryAudit { report: verifier.finish(), bursts: bursts.map(|burst| (burst[0], burst.len())).collect() }
+    DeliveryAuditReport { report: verifier.finish(), bursts: bursts.map(|burst| (burst[0], burst.len())).collect() }
 }
 
-impl DeliveryAudit {
+impl DeliveryAuditReport {
     /// Returns the rows that violate a guarantee, by kind of violation. No injected fault justifies any of them.
     pub fn violations(&self) -> [(&'static str, &[String]); 4] {
         let VerificationReport { lost, swapped, invented, wrong, .. } = &self.report;
@@ -49,7 +49,13 @@ impl DeliveryAudit {
 }
 
 /// Writes every violation, and the committed rows and received records of some affected keys.
-pub fn write_evidence(path: &Path, audit: &DeliveryAudit, kafka: &Kafka, topics: &[&str], expected: &[ExpectedRecord]) {
+pub fn write_evidence(
+    path: &Path,
+    audit: &DeliveryAuditReport,
+    kafka: &Kafka,
+    topics: &[&str],
+    expected: &[ExpectedRecord],
+) {
     let by_id: HashMap<&str, &ExpectedRecord> = expected.iter().map(|row| (row.id.as_str(), row)).collect();
     let mut text = String::new();
     let mut keys = BTreeSet::new();

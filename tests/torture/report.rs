@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::audit::DeliveryAudit;
+use crate::audit::DeliveryAuditReport;
 use crate::cluster::STREAM_OUTCOMES;
 use crate::kit::{MAJOR, repository};
 use crate::plan::{Fault, FaultMix};
@@ -22,7 +22,7 @@ pub struct RunSummary<'a> {
     /// The time from the end of the load and the faults until every row was confirmed, or `None` after a timeout.
     pub caught_up_in: Option<Duration>,
     pub injected: &'a [Fault],
-    pub audit: &'a DeliveryAudit,
+    pub audit: &'a DeliveryAuditReport,
     /// Converts Unix milliseconds to seconds since the run began.
     pub seconds_at: &'a dyn Fn(i64) -> f64,
     /// The longest time without a delivery, and the second of the run at which it ended.

@@ -2,7 +2,7 @@
 
 use walpost::pgoutput::SourceEvent;
 use walpost::pgoutput::decoder::{DecodeError, Decoder, StreamedTransactionEnd};
-use walpost::pgoutput::streamed::TransactionBufferError;
+use walpost::pgoutput::streamed::StreamingFallbackReason;
 use walpost::postgres::SqlSession;
 use walpost::postgres::replication::protocol::Frame;
 use walpost::postgres::replication::stream::Stream;
@@ -123,7 +123,7 @@ async fn a_row_of_a_spilled_subtransaction_is_refused() {
     );
     writer.batch_execute(&sql).await.unwrap();
     let error = reader.catch_up(&session, 100).await.unwrap_err();
-    assert!(matches!(error, DecodeError::Hold(TransactionBufferError::Subtransaction { .. })), "{error}");
+    assert!(matches!(error, DecodeError::Hold(StreamingFallbackReason::Subtransaction { .. })), "{error}");
 }
 
 #[tokio::test]
@@ -134,5 +134,5 @@ async fn a_streamed_logical_message_is_refused() {
     let sql = format!("BEGIN; SAVEPOINT s; SELECT pg_logical_emit_message(true, 'outbox', '{{}}'); {BULK}");
     writer.batch_execute(&sql).await.unwrap();
     let error = reader.catch_up(&session, 100).await.unwrap_err();
-    assert!(matches!(error, DecodeError::Hold(TransactionBufferError::LogicalMessage { .. })), "{error}");
+    assert!(matches!(error, DecodeError::Hold(StreamingFallbackReason::LogicalMessage { .. })), "{error}");
 }

@@ -47,14 +47,14 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(700),
         pending: None,
-        state: CheckpointState::Streaming,
+        state: RecordedRelayState::Streaming,
         holder: None,
         age_seconds: 1.0,
     }
 }
 
 /// The inputs of the decision. They describe a healthy slot until a test changes them.
-struct Case {
+struct ResumeFixture {
     slot: Option<SlotFacts>,
     record: Option<Checkpoint>,
     identity: DatabaseIdentity,
@@ -63,8 +63,8 @@ struct Case {
     kafka: Option<&'static str>,
 }
 
-fn case(change: impl FnOnce(&mut Case)) -> ResumeVerdict {
-    let mut case = Case {
+fn case(change: impl FnOnce(&mut ResumeFixture)) -> ResumeVerdict {
+    let mut case = ResumeFixture {
         slot: Some(slot()),
         record: Some(record()),
         identity: identity(),
@@ -73,7 +73,7 @@ fn case(change: impl FnOnce(&mut Case)) -> ResumeVerdict {
         kafka: Some("kafka-a"),
     };
     change(&mut case);
-    judge(&SlotHistory {
+    judge(&ResumeFacts {
         relay: "orders",
         slot_name: "walpost",
         slot: case.slot.as_ref(),
@@ -120,7 +120,7 @@ fn kind(verdict: &ResumeVerdict) -> &'static str {
 fn an_unchanged_history_resumes_at_the_confirmed_position() {
     let resume = |lsn| ResumeVerdict::Resume { start_lsn: Lsn(lsn) };
     assert_eq!(case(|_| ()), resume(0x1000));
-    assert_eq!(with_record(|r| r.state = CheckpointState::SignedOff), resume(0x1000));
+    assert_eq!(with_record(|r| r.state = RecordedRelayState::SignedOff), resume(0x1000));
     // Up to Postgres 16, the slot can move back in a clean restart, so the relay requests its own position.
     assert_eq!(with_record(|r| r.confirmed_lsn = Lsn(0x1800)), resume(0x1800));
     // Within a process, a position that was confirmed but not checkpointed also applies.
@@ -242,7 +242,7 @@ fn a_checkpoint_that_moved_back_indicates_an_older_copy_of_the_disk() {
 /// In a history that has replaced another one, only the checkpoint applies.
 #[test]
 fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
-    let gap = |change: fn(&mut Case)| {
+    let gap = |change: fn(&mut ResumeFixture)| {
         kind(&case(|c| {
             c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
             c.memory = remembered(0x1800);
@@ -254,7 +254,7 @@ fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
     assert_eq!(gap(|c| c.identity.flush_lsn = Lsn(0x17ff)), "gap");
     assert_eq!(gap(|c| c.memory.as_mut().unwrap().recorded = Lsn(0x1000)), "gap");
     // A synchronized slot is at the position that was confirmed to the old primary.
-    let copied = |c: &mut Case| {
+    let copied = |c: &mut ResumeFixture| {
         c.identity.timeline = Some(4);
         c.slot.as_mut().unwrap().flags.synced = true;
     };
@@ -317,15 +317,15 @@ fn a_changed_publication_stops_the_relay_unless_a_worse_problem_exists() {
 
 #[test]
 fn streaming_is_refused_during_a_recovery() {
-    assert_eq!(kind(&with_record(|r| r.state = CheckpointState::Recovering)), "recovering");
+    assert_eq!(kind(&with_record(|r| r.state = RecordedRelayState::Recovering)), "recovering");
     let slot_gone = case(|c| {
         c.slot = None;
-        c.record.as_mut().unwrap().state = CheckpointState::Recovering;
+        c.record.as_mut().unwrap().state = RecordedRelayState::Recovering;
     });
     assert_eq!(kind(&slot_gone), "recovering");
     let invalidated = case(|c| {
         c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost);
-        c.record.as_mut().unwrap().state = CheckpointState::Recovering;
+        c.record.as_mut().unwrap().state = RecordedRelayState::Recovering;
     });
     assert_eq!(kind(&invalidated), "recovering");
 }
@@ -351,16 +351,16 @@ fn a_foreign_slot_is_refused_and_its_owner_is_named() {
 
 #[test]
 fn ownership_is_checked_first() {
-    let foreign = |change: fn(&mut Case)| {
+    let foreign = |change: fn(&mut ResumeFixture)| {
         case(|c| {
             change(c);
             c.record.as_mut().unwrap().relay_name = "staging".into();
         })
     };
     for change in [
-        (|c| c.slot = None) as fn(&mut Case),
+        (|c| c.slot = None) as fn(&mut ResumeFixture),
         |c| c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost),
-        |c| c.record.as_mut().unwrap().state = CheckpointState::Recovering,
+        |c| c.record.as_mut().unwrap().state = RecordedRelayState::Recovering,
         |c| c.fingerprint = Some("another"),
         |c| c.identity.timeline = Some(9),
     ] {

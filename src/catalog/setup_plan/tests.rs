@@ -118,7 +118,7 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     )
 }
 
-fn sql_of(plan: &SetupPlan, kind: StepKind) -> String {
+fn sql_of(plan: &SetupPlan, kind: SetupObjectKind) -> String {
     plan.steps.iter().filter(|step| step.kind == kind).map(SetupStep::script).collect::<Vec<_>>().join("\n")
 }
 
@@ -150,16 +150,25 @@ fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
         current_schema: "App",
     };
     let plan = plan(&wanted, &present);
-    let kinds: Vec<StepKind> = plan.steps.iter().map(|step| step.kind).collect();
-    assert_eq!(kinds, [StepKind::Table, StepKind::Schema, StepKind::Publication, StepKind::Grants, StepKind::Slot]);
-    assert!(plan.steps.iter().all(|step| !step.done && !step.sql.is_empty()));
-    assert!(sql_of(&plan, StepKind::Table).starts_with("CREATE TABLE IF NOT EXISTS \"App\".outbox_messages ("));
+    let kinds: Vec<SetupObjectKind> = plan.steps.iter().map(|step| step.kind).collect();
     assert_eq!(
-        sql_of(&plan, StepKind::Publication),
+        kinds,
+        [
+            SetupObjectKind::Table,
+            SetupObjectKind::Schema,
+            SetupObjectKind::Publication,
+            SetupObjectKind::Grants,
+            SetupObjectKind::Slot
+        ]
+    );
+    assert!(plan.steps.iter().all(|step| !step.done && !step.sql.is_empty()));
+    assert!(sql_of(&plan, SetupObjectKind::Table).starts_with("CREATE TABLE IF NOT EXISTS \"App\".outbox_messages ("));
+    assert_eq!(
+        sql_of(&plan, SetupObjectKind::Publication),
         "CREATE PUBLICATION walpost FOR TABLE \"App\".outbox_messages WITH (publish = 'insert', \
         publish_via_partition_root = true);"
     );
-    let grants = sql_of(&plan, StepKind::Grants);
+    let grants = sql_of(&plan, SetupObjectKind::Grants);
     assert!(grants.contains("GRANT USAGE ON SCHEMA \"App\" TO \"Relay Role\";"), "{grants}");
     assert!(grants.contains("GRANT SELECT ON TABLE \"App\".outbox_messages TO \"Relay Role\";"), "{grants}");
     assert!(!grants.contains("relay;") && !grants.contains("public"), "{grants}");
@@ -174,7 +183,7 @@ fn existing_objects_are_not_recreated() {
 
 #[test]
 fn only_mapped_columns_are_published_if_the_version_has_column_lists() {
-    let of = |version| sql_of(&planned(version, None, None), StepKind::Publication);
+    let of = |version| sql_of(&planned(version, None, None), SetupObjectKind::Publication);
     assert!(of(150_000).contains("public.outbox_messages (aggregate_id, payload) WITH"), "{}", of(150_000));
     assert!(of(140_011).contains("public.outbox_messages WITH"), "{}", of(140_011));
 }
@@ -185,18 +194,19 @@ fn a_table_is_added_to_a_publication_under_a_lock_with_a_timeout() {
     other.in_itself = false;
     other.published.clear();
     let locked = "BEGIN;\nSET LOCAL lock_timeout = '5s';\nLOCK TABLE public.outbox_messages IN SHARE MODE;\n";
-    let added = sql_of(&planned(170_000, Some(&other), Some(&slot())), StepKind::Publication);
+    let added = sql_of(&planned(170_000, Some(&other), Some(&slot())), SetupObjectKind::Publication);
     assert_eq!(
         added,
         format!("{locked}ALTER PUBLICATION walpost ADD TABLE public.outbox_messages (aggregate_id, payload);\nCOMMIT;")
     );
     // A new publication also needs the lock if a slot already exists.
-    assert!(sql_of(&planned(170_000, None, Some(&slot())), StepKind::Publication).starts_with(locked));
+    assert!(sql_of(&planned(170_000, None, Some(&slot())), SetupObjectKind::Publication).starts_with(locked));
 }
 
 #[test]
 fn a_mapped_column_that_is_not_published_is_added_and_other_tables_stay() {
-    let changed = sql_of(&planned(170_000, Some(&publication(&["payload"])), Some(&slot())), StepKind::Publication);
+    let changed =
+        sql_of(&planned(170_000, Some(&publication(&["payload"])), Some(&slot())), SetupObjectKind::Publication);
     assert!(changed.contains(
         "ALTER PUBLICATION walpost DROP TABLE public.outbox_messages;\n\
          ALTER PUBLICATION walpost ADD TABLE public.outbox_messages (aggregate_id, payload);"
@@ -208,7 +218,7 @@ fn a_mapped_column_that_is_not_published_is_added_and_other_tables_stay() {
 fn a_row_filter_is_preserved_when_the_columns_change() {
     let mut shard = publication(&["payload"]);
     shard.published[0].row_filter = Some("(((COALESCE(hashtext(aggregate_id), 0) & 2147483647) % 2) = 1)".into());
-    let changed = sql_of(&planned(170_000, Some(&shard), Some(&slot())), StepKind::Publication);
+    let changed = sql_of(&planned(170_000, Some(&shard), Some(&slot())), SetupObjectKind::Publication);
     let added = "ADD TABLE public.outbox_messages (aggregate_id, payload) WHERE \
                  ((((COALESCE(hashtext(aggregate_id), 0) & 2147483647) % 2) = 1));";
     assert!(changed.contains(added), "{changed}");
@@ -238,7 +248,7 @@ fn inserts_are_added_to_the_existing_operations_of_a_publication() {
     let mut updates = publication(&["aggregate_id", "payload"]);
     updates.inserts = false;
     updates.other_operations.updates = true;
-    let sql = sql_of(&planned(170_000, Some(&updates), None), StepKind::Publication);
+    let sql = sql_of(&planned(170_000, Some(&updates), None), SetupObjectKind::Publication);
     assert!(sql.contains("SET (publish = 'insert, update');"), "{sql}");
 }
 
@@ -271,14 +281,14 @@ fn odd_names_are_quoted_everywhere() {
     };
     let plan = plan(&wanted, &present);
     let table = "\"My \"\"App\"\"\".\"Order Out; box\"";
-    assert!(sql_of(&plan, StepKind::Table).contains(&format!("CREATE TABLE IF NOT EXISTS {table} (")));
-    let publication = sql_of(&plan, StepKind::Publication);
+    assert!(sql_of(&plan, SetupObjectKind::Table).contains(&format!("CREATE TABLE IF NOT EXISTS {table} (")));
+    let publication = sql_of(&plan, SetupObjectKind::Publication);
     assert!(
         publication.starts_with(&format!("CREATE PUBLICATION \"Odd, Pub\" FOR TABLE {table} WITH ")),
         "{publication}"
     );
     assert_eq!(table_entry("t", wanted.columns.as_deref(), 180_000), "t (\"Payload\", \"order\")");
-    assert!(sql_of(&plan, StepKind::Grants).contains("TO \"o'neil\";"));
+    assert!(sql_of(&plan, SetupObjectKind::Grants).contains("TO \"o'neil\";"));
 }
 
 #[test]

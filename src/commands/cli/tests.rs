@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use super::*;
 use crate::config::settings::SETTINGS;
 
-fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from(std::iter::once("walpost").chain(line.split_ascii_whitespace()))
+fn parse(line: &str) -> Result<ParsedArguments, clap::Error> {
+    ParsedArguments::try_parse_from(std::iter::once("walpost").chain(line.split_ascii_whitespace()))
 }
 
 fn help_of(line: &str) -> String {
@@ -17,8 +17,8 @@ fn help_of(line: &str) -> String {
 
 #[test]
 fn clap_finds_the_command_line_consistent() {
-    Cli::command().debug_assert();
-    Cli::parser().debug_assert();
+    ParsedArguments::command().debug_assert();
+    ParsedArguments::parser().debug_assert();
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn alternative_spellings_of_flags_are_accepted() {
     ] {
         assert_eq!(shown(line), "kafka.properties.batch.size=\"7\" kafka.properties.linger.ms=\"5\"", "{line}");
     }
-    let one_item = Cli::try_parse_from(["walpost", "run", "--database-url postgres://h/d"]).unwrap();
+    let one_item = ParsedArguments::try_parse_from(["walpost", "run", "--database-url postgres://h/d"]).unwrap();
     assert_eq!(one_item.settings.values["postgres.url"].expose(), "postgres://h/d");
 }
 
 #[test]
 fn the_table_and_the_command_line_have_the_same_flags() {
-    let command = Cli::command();
+    let command = ParsedArguments::command();
     let mut flags: Vec<String> = command.get_arguments().filter_map(|arg| arg.get_long()).map(str::to_owned).collect();
     flags.retain(|flag| flag != "kafka" && flag != "config");
     let mut table: Vec<String> = SETTINGS.iter().filter_map(|setting| setting.flag).map(str::to_owned).collect();
@@ -98,7 +98,7 @@ fn every_flag_of_a_setting_reaches_the_configuration() {
             _ => "other",
         };
         let flag = format!("--{flag}");
-        let cli = Cli::try_parse_from(["walpost", "config", "show", &flag, value]).unwrap();
+        let cli = ParsedArguments::try_parse_from(["walpost", "config", "show", &flag, value]).unwrap();
         let loaded = load(&cli, &Environment::default()).unwrap();
         let effective = loaded.sources.iter().find(|effective| effective.key == setting.key).unwrap();
         assert_eq!(effective.source, config::SettingSource::Flag(flag));
@@ -180,7 +180,7 @@ fn command_paths(command: &clap::Command) -> Vec<String> {
 fn the_main_help_lists_every_command_once_under_its_task() {
     for help in [help_of("-h"), help_of("--help")] {
         let (commands, _) = help.split_once("Global settings").unwrap();
-        for command in Cli::command().get_subcommands() {
+        for command in ParsedArguments::command().get_subcommands() {
             let name = command.get_name();
             let lines = Vec::from_iter(commands.lines().filter(|line| line.starts_with(&format!("  {name} "))));
             assert_eq!(lines.len(), 1, "{name}: {commands}");
@@ -202,7 +202,7 @@ fn global_settings_are_listed_once_and_accepted_by_every_command() {
         assert_eq!(main_help.matches(&format!("{flag} <")).count(), 1, "{flag}: {main_help}");
     }
     let all_flags = Vec::from_iter(flags.iter().map(|flag| format!("{flag} a=b"))).join(" ");
-    for path in command_paths(&Cli::command()) {
+    for path in command_paths(&ParsedArguments::command()) {
         // clap rejects an unknown flag before it reaches `--help`.
         let help = help_of(&format!("{path} {all_flags} --help"));
         assert!(flags.iter().all(|flag| !help.contains(&format!("{flag} <"))), "{help}");

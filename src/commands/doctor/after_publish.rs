@@ -1,9 +1,9 @@
 //! Checks that published rows can be marked or deleted, if cleanup is configured.
 
-use super::Check;
+use super::CheckResult;
 use crate::commands::outbox;
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::SqlSession;
 use crate::status::client::{TIMEOUT, request_status};
 use crate::table::cleanup::CleanupMode;
@@ -11,14 +11,14 @@ use crate::table::cleanup::CleanupMode;
 const NAME: &str = "after_publish";
 
 /// Returns the check, or `None` if no cleanup is configured.
-pub(super) async fn check(session: &SqlSession, config: &Config) -> Option<Check> {
+pub(super) async fn check(session: &SqlSession, config: &Config) -> Option<CheckResult> {
     let modes = CleanupMode::asked_for(config);
     if modes.is_empty() {
         return None;
     }
     Some(match check_modes(session, config, &modes).await {
-        Ok(table) => Check::ok(NAME, format!("published rows of {table} can be marked or deleted as configured")),
-        Err(saw) => Check::fail(
+        Ok(table) => CheckResult::ok(NAME, format!("published rows of {table} can be marked or deleted as configured")),
+        Err(saw) => CheckResult::fail(
             NAME,
             saw,
             "published rows are not marked or deleted, so they accumulate",

@@ -1,6 +1,6 @@
 //! Checks for certificates that have expired or will expire soon.
 
-use super::Check;
+use super::CheckResult;
 use crate::commands::certificates::shown;
 use crate::config::Config;
 use crate::postgres::Connector;
@@ -9,22 +9,22 @@ use crate::units::human_estimate;
 
 /// Returns one check for each certificate that expires soon. If there is none, it returns one passing check, or no
 /// check if no certificate is configured.
-pub(super) fn checks(config: &Config) -> Vec<Check> {
+pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
     // Another check reports an invalid connection string.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
     let name = "certificates";
     let shown = shown(config, &connector);
     let known: Vec<_> =
         shown.iter().filter_map(|certificate| Some((certificate, certificate.validity()?.ends_soon()))).collect();
-    let late: Vec<Check> =
+    let late: Vec<CheckResult> =
         known.iter().filter_map(|(certificate, left)| Some(late(name, certificate, (*left)?))).collect();
     if late.is_empty() && !known.is_empty() {
-        return vec![Check::ok(name, format!("{} configured, and none expires soon", known.len()))];
+        return vec![CheckResult::ok(name, format!("{} configured, and none expires soon", known.len()))];
     }
     late
 }
 
-fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
+fn late(name: &'static str, certificate: &Certificate, left: f64) -> CheckResult {
     let place = match &certificate.pem {
         PemSource::File(path) => path.display().to_string(),
         PemSource::Text(_) | PemSource::InUse(_) => "ssl.certificate.pem".to_owned(),
@@ -51,14 +51,14 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> Check {
         ),
     };
     if left <= 0.0 {
-        return Check::fail(
+        return CheckResult::fail(
             name,
             format!("{place}, which walpost presents to {whom}, expired {} ago", human_estimate(-left)),
             why,
             remedy,
         );
     }
-    Check::warn(
+    CheckResult::warn(
         name,
         format!("{place}, which walpost presents to {whom}, expires in {}", human_estimate(left)),
         why,

@@ -1,10 +1,10 @@
 //! Checks that the SQL connection and the replication connection reach the same Postgres server, directly and with
 //! encryption.
 
-use super::Check;
+use super::CheckResult;
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::server::SessionEncryption;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};
 
@@ -26,15 +26,15 @@ pub(super) async fn try_replication(connector: &Connector) -> ReplicationResult 
 }
 
 /// Returns the checks for the case that the SQL connection failed.
-pub fn failed(address: &str, error: &ConnectError, replication: &ReplicationResult) -> Vec<Check> {
-    let mut checks = vec![Check::fail(
+pub fn failed(address: &str, error: &ConnectError, replication: &ReplicationResult) -> Vec<CheckResult> {
+    let mut checks = vec![CheckResult::fail(
         "connection.sql",
         format!("{address}: {}", error.text()),
         "walpost needs a SQL connection to read the catalog and to store its checkpoint",
         error.remedy(),
     )];
     checks.push(match replication {
-        Ok(walsender) => Check::ok("connection.replication", format!("connected to {}", walsender.target)),
+        Ok(walsender) => CheckResult::ok("connection.replication", format!("connected to {}", walsender.target)),
         Err(error) => no_replication(error),
     });
     checks
@@ -47,8 +47,8 @@ pub fn checks(
     link: &SessionEncryption,
     identity: &DatabaseIdentity,
     replication: &ReplicationResult,
-) -> Vec<Check> {
-    let mut checks = vec![Check::ok("connection.sql", format!("{address}, connected to {target}"))];
+) -> Vec<CheckResult> {
+    let mut checks = vec![CheckResult::ok("connection.sql", format!("{address}, connected to {target}"))];
     let walsender = match replication {
         Ok(walsender) => walsender,
         Err(error) => {
@@ -64,7 +64,7 @@ pub fn checks(
     };
     let theirs = &walsender.identity;
     checks.push(if theirs.system_identifier != identity.system_identifier || theirs.dbname != identity.database {
-        Check::fail(
+        CheckResult::fail(
             "connection.replication",
             format!(
                 "the replication connection reaches cluster {} (database {}), but the SQL connection reaches cluster \
@@ -75,16 +75,16 @@ pub fn checks(
             "use a connection string that always leads to the same primary",
         )
     } else {
-        Check::ok("connection.replication", format!("connected to a WAL sender at {}", walsender.target))
+        CheckResult::ok("connection.replication", format!("connected to a WAL sender at {}", walsender.target))
     });
     checks.push(encryption(link, Some(walsender.tls)));
     checks
 }
 
-fn no_replication(error: &ConnectError) -> Check {
+fn no_replication(error: &ConnectError) -> CheckResult {
     let name = "connection.replication";
     match error.kind() {
-        ErrorKind::Pooler => Check::fail(
+        ErrorKind::Pooler => CheckResult::fail(
             name,
             error.text(),
             "the connection goes through a pooler, which forwards SQL but not replication",
@@ -92,25 +92,30 @@ fn no_replication(error: &ConnectError) -> Check {
         ),
         // This is only a warning, because the connection is permitted and a WAL sender may become available.
         ErrorKind::TooManyConnections => {
-            Check::warn(name, error.text(), "no WAL sender was available for this check", error.remedy())
+            CheckResult::warn(name, error.text(), "no WAL sender was available for this check", error.remedy())
         }
-        _ => Check::fail(name, error.text(), "walpost needs a replication connection to receive rows", error.remedy()),
+        _ => CheckResult::fail(
+            name,
+            error.text(),
+            "walpost needs a replication connection to receive rows",
+            error.remedy(),
+        ),
     }
 }
 
-fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> Check {
+fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> CheckResult {
     let name = "connection.tls";
     match (&link.tls, walsender) {
-        (Some(version), Some(true) | None) => Check::ok(name, version.clone()),
-        (Some(version), Some(false)) => Check::fail(
+        (Some(version), Some(true) | None) => CheckResult::ok(name, version.clone()),
+        (Some(version), Some(false)) => CheckResult::fail(
             name,
             format!("the SQL connection uses {version}, but the replication connection is not encrypted"),
             "the rows of the outbox cross the network in plain text",
             "set sslmode=verify-full in the connection string, and report this as a bug, because both connections \
              should use the same settings",
         ),
-        (None, _) if link.local => Check::ok(name, "not encrypted, but local to this machine"),
-        (None, _) => Check::warn(
+        (None, _) if link.local => CheckResult::ok(name, "not encrypted, but local to this machine"),
+        (None, _) => CheckResult::warn(
             name,
             "not encrypted",
             "the rows of the outbox cross the network in plain text, and the server's identity is not verified",
@@ -121,7 +126,7 @@ fn encryption(link: &SessionEncryption, walsender: Option<bool>) -> Check {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
+    use super::super::CheckSeverity;
     use super::*;
     use crate::postgres::replication::connection::SystemIdentity;
     use crate::units::Lsn;
@@ -146,13 +151,13 @@ mod tests {
         Ok(ReplicationProbe { identity, target: "db:5432".into(), tls })
     }
 
-    fn outcomes(link: &SessionEncryption, replication: &ReplicationResult) -> Vec<Outcome> {
+    fn outcomes(link: &SessionEncryption, replication: &ReplicationResult) -> Vec<CheckSeverity> {
         checks("db", "db:5432", link, &identity(), replication).iter().map(|check| check.outcome).collect()
     }
 
     #[test]
     fn both_connections_must_reach_the_same_server_with_the_same_encryption() {
-        use Outcome::{Fail, Ok, Warn};
+        use CheckSeverity::{Fail, Ok, Warn};
         let tls = SessionEncryption { tls: Some("TLSv1.3".into()), local: false };
         let clear = SessionEncryption { tls: None, local: false };
         let local = SessionEncryption { tls: None, local: true };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::commands::doctor::{Check, CheckGroup};
+use crate::commands::doctor::{CheckGroup, CheckResult};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
@@ -26,7 +26,7 @@ pub async fn look(config: &Config) -> CheckGroup {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
-        vec![Check::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
+        vec![CheckResult::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
     })
 }
 
@@ -39,7 +39,7 @@ fn check_cluster(config: &Config) -> CheckGroup {
         Ok(admin) => admin,
         Err(refused) => {
             let why = "no record can be published";
-            return vec![Check::fail("kafka.settings", refused.to_string(), why, "fix kafka.properties")].into();
+            return vec![CheckResult::fail("kafka.settings", refused.to_string(), why, "fix kafka.properties")].into();
         }
     };
     let cluster = match AdminClient::overview(&asked) {
@@ -48,24 +48,24 @@ fn check_cluster(config: &Config) -> CheckGroup {
             admin.close_in_background();
             let why = "Postgres retains the rows and their WAL until a broker responds";
             let check = match error.remedy.is_empty() {
-                true => Check::fail(
+                true => CheckResult::fail(
                     "kafka.reach",
                     format!("no broker at {brokers} responds: {}", error.reason),
                     why,
                     "start the brokers, or correct kafka.brokers (--brokers); set security.protocol, sasl.* and ssl.* \
                      with --kafka name=value or in [kafka.properties]",
                 ),
-                false => Check::fail("kafka.reach", error.reason, why, error.remedy),
+                false => CheckResult::fail("kafka.reach", error.reason, why, error.remedy),
             };
-            return vec![check, Check::skip("kafka.topics", "no broker responds")].into();
+            return vec![check, CheckResult::skip("kafka.topics", "no broker responds")].into();
         }
     };
-    let mut checks = vec![Check::ok(
+    let mut checks = vec![CheckResult::ok(
         "kafka.reach",
         format!("{}, cluster {}", counted(cluster.identity.brokers as u64, "broker"), cluster.identity.id),
     )];
     if !cluster.unreachable.is_empty() {
-        checks.push(Check::fail(
+        checks.push(CheckResult::fail(
             "kafka.advertised",
             format!(
                 "{brokers} responds, but advertises addresses that are unreachable from this host: {}",
@@ -82,14 +82,14 @@ fn check_cluster(config: &Config) -> CheckGroup {
 }
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
-pub fn same_cluster(slot: &str, postgres: &CheckGroup, kafka: &CheckGroup) -> Option<Check> {
+pub fn same_cluster(slot: &str, postgres: &CheckGroup, kafka: &CheckGroup) -> Option<CheckResult> {
     let recorded = postgres.kafka_cluster_id.as_ref()?;
     let answering = kafka.kafka_cluster_id.as_ref()?;
     let name = "kafka.cluster";
     if recorded == answering {
-        return Some(Check::ok(name, format!("the slot {slot} publishes to this cluster")));
+        return Some(CheckResult::ok(name, format!("the slot {slot} publishes to this cluster")));
     }
-    Some(Check::fail(
+    Some(CheckResult::fail(
         name,
         format!(
             "the slot {slot} publishes to Kafka cluster {recorded}, but these brokers belong to cluster {answering}"
@@ -126,7 +126,7 @@ impl TopicCheckRequests for AdminClient {
     }
 }
 
-fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckRequests) -> Vec<Check> {
+fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckRequests) -> Vec<CheckResult> {
     let template = config.route.topic.as_str();
     let prefix = template.split_once('{').map_or(template, |(before, _)| before);
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
@@ -147,21 +147,21 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckReque
             _ => format!("no topic that walpost's principal can see matches {template} yet"),
         };
         return vec![match config.topics.create {
-            TopicsCreate::Create { partitions, replication } => Check::ok(
+            TopicsCreate::Create { partitions, replication } => CheckResult::ok(
                 "kafka.topics",
                 format!(
                     "{saw}; walpost creates each with {} and replication {replication}",
                     counted(partitions.into(), "partition")
                 ),
             ),
-            TopicsCreate::Broker => Check::warn(
+            TopicsCreate::Broker => CheckResult::warn(
                 "kafka.topics",
                 saw,
                 "the broker creates a missing topic with its defaults if auto.create.topics.enable allows it; \
                  otherwise, the topic's rows are blocked",
                 "create the topics, or let walpost create them: topics.create = { partitions = 6, replication = 3 }",
             ),
-            TopicsCreate::Never => Check::warn(
+            TopicsCreate::Never => CheckResult::warn(
                 "kafka.topics",
                 saw,
                 "a row for a missing topic is blocked, and eventually blocks all later rows",
@@ -178,7 +178,7 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckReque
                     checks.extend(super::placement::check(config, topic, &brokers.sample(config, topic)));
                 }
             }
-            Err(problem) => checks.push(Check::fail(
+            Err(problem) => checks.push(CheckResult::fail(
                 "kafka.topic",
                 format!("{topic}: {}", problem.text),
                 "the topic's rows are blocked, and eventually block all later rows",
@@ -195,12 +195,12 @@ fn topics(config: &Config, existing: &[Arc<str>], brokers: &impl TopicCheckReque
     checks.extend(uncreated());
     if ours.len() > TOPICS_MAX {
         let rest = counted((ours.len() - TOPICS_MAX) as u64, "more topic");
-        checks.push(Check::skip("kafka.topics", format!("{rest} matching {template}")));
+        checks.push(CheckResult::skip("kafka.topics", format!("{rest} matching {template}")));
     }
     checks
 }
 
-fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check {
+fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> CheckResult {
     let known = |number: Option<usize>| number.map_or_else(|| "unknown".to_owned(), |number| number.to_string());
     let saw = format!(
         "{topic}: {}, replication {}, min.insync.replicas {}, max.message.bytes {}",
@@ -211,7 +211,7 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
     );
     let (why, remedy) = match info.min_insync_replicas {
         // Event Hubs lists no replicas.
-        _ if info.replication == 0 => return Check::ok("kafka.topic", saw),
+        _ if info.replication == 0 => return CheckResult::ok("kafka.topic", saw),
         Some(min) if min > info.replication => (
             "the topic has fewer replicas than min.insync.replicas, so brokers before Kafka 3.7 reject every record",
             format!(
@@ -234,15 +234,15 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
             "min.insync.replicas equals the replication factor, so nothing can be published while one broker is down",
             format!("raise the replication factor of {topic} above its min.insync.replicas"),
         ),
-        _ => return Check::ok("kafka.topic", saw),
+        _ => return CheckResult::ok("kafka.topic", saw),
     };
-    Check::warn("kafka.topic", saw, why, remedy)
+    CheckResult::warn("kafka.topic", saw, why, remedy)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::doctor::Outcome;
+    use crate::commands::doctor::CheckSeverity;
 
     fn info(replication: usize, least: Option<usize>) -> TopicInfo {
         TopicInfo { partitions: 6, replication, max_message_bytes: Some(1_048_588), min_insync_replicas: least }
@@ -285,12 +285,12 @@ mod tests {
     fn a_topic_that_can_lose_acknowledged_records_causes_a_warning_with_a_remedy() {
         for weak in [info(1, Some(1)), info(1, Some(2)), info(3, Some(1)), info(2, Some(2))] {
             let check = topic_check("orders", &weak, &AdminCommands::default());
-            assert_eq!(check.outcome, Outcome::Warn, "{weak:?}");
+            assert_eq!(check.outcome, CheckSeverity::Warn, "{weak:?}");
             assert!(check.remedy.contains("orders"), "{check:?}");
         }
-        assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, Outcome::Ok);
+        assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, CheckSeverity::Ok);
         let unlisted = topic_check("orders", &info(0, Some(1)), &AdminCommands::default());
-        assert!(unlisted.outcome == Outcome::Ok && unlisted.saw.contains("replication unknown"), "{unlisted:?}");
+        assert!(unlisted.outcome == CheckSeverity::Ok && unlisted.saw.contains("replication unknown"), "{unlisted:?}");
     }
 
     #[test]
@@ -309,7 +309,7 @@ mod tests {
             config.route.topic = template.into();
             let checks = topics(&config, &cluster(&[]), &brokers(TopicAccess::Hidden));
             assert_eq!(checks.len(), 1, "{checks:?}");
-            assert_eq!(checks[0].outcome, Outcome::Fail);
+            assert_eq!(checks[0].outcome, CheckSeverity::Fail);
             assert!(checks[0].remedy.contains("--operation Write"), "{checks:?}");
         }
     }
@@ -321,8 +321,8 @@ mod tests {
         let outcome = |recorded, answering| {
             same_cluster("s", &findings(recorded), &findings(answering)).map(|check| check.outcome)
         };
-        assert_eq!(outcome(Some("a"), Some("a")), Some(Outcome::Ok));
-        assert_eq!(outcome(Some("a"), Some("b")), Some(Outcome::Fail));
+        assert_eq!(outcome(Some("a"), Some("a")), Some(CheckSeverity::Ok));
+        assert_eq!(outcome(Some("a"), Some("b")), Some(CheckSeverity::Fail));
         assert_eq!(outcome(None, Some("b")), None);
         assert_eq!(outcome(Some("a"), None), None);
     }
@@ -331,8 +331,8 @@ mod tests {
     fn the_check_of_a_missing_topic_reports_how_it_would_be_created() {
         let mut config = Config::default();
         let outcome = |config: &Config| topics(config, &cluster(&[]), &brokers(TopicAccess::Missing)).remove(0).outcome;
-        assert_eq!(outcome(&config), Outcome::Warn);
+        assert_eq!(outcome(&config), CheckSeverity::Warn);
         config.topics.create = TopicsCreate::Create { partitions: 6, replication: 3 };
-        assert_eq!(outcome(&config), Outcome::Ok);
+        assert_eq!(outcome(&config), CheckSeverity::Ok);
     }
 }

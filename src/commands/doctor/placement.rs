@@ -1,6 +1,6 @@
 //! Checks that walpost's records match those that the previous producer wrote to the existing topics.
 
-use super::Check;
+use super::CheckResult;
 use crate::commands::connect;
 use crate::config::Config;
 use crate::kafka::sample::TopicSample;
@@ -10,31 +10,31 @@ use crate::store::definition;
 const WHY: &str = "consumers may notice that the producer has changed";
 
 /// Checks the partitioning of a topic whose name matches the template. Returns `None` if the sample is too small.
-pub(super) fn check(config: &Config, topic: &str, sample: &TopicSample) -> Option<Check> {
-    compare::placement(config, topic, sample).map(Check::from)
+pub(super) fn check(config: &Config, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
+    compare::placement(config, topic, sample).map(CheckResult::from)
 }
 
 /// Checks the topics of the rows that are in the tables. Other checks report an unreachable database.
-pub(super) async fn of_rows(config: &Config) -> Vec<Check> {
+pub(super) async fn of_rows(config: &Config) -> Vec<CheckResult> {
     let Ok((_, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
     let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
-    continuity::check_tables(&session, &config).await.into_iter().map(Check::from).collect()
+    continuity::check_tables(&session, &config).await.into_iter().map(CheckResult::from).collect()
 }
 
 /// Returns whether `check` is based only on a topic's name, and `of_rows` has a result for the same topic.
-pub(super) fn is_superseded(check: &Check, of_rows: &[Check]) -> bool {
-    let topic = |check: &Check| check.saw.split_once(": ").map(|(topic, _)| topic.to_owned());
-    let is_about_keys = |check: &&Check| ["kafka.partitioner", "kafka.key"].contains(&check.name);
+pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> bool {
+    let topic = |check: &CheckResult| check.saw.split_once(": ").map(|(topic, _)| topic.to_owned());
+    let is_about_keys = |check: &&CheckResult| ["kafka.partitioner", "kafka.key"].contains(&check.name);
     is_about_keys(&check) && of_rows.iter().filter(is_about_keys).any(|other| topic(other) == topic(check))
 }
 
-impl From<TopicFinding> for Check {
-    fn from(TopicFinding { check, severity, diagnosis }: TopicFinding) -> Check {
+impl From<TopicFinding> for CheckResult {
+    fn from(TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
         match severity {
-            Severity::Match => Check::ok(check, diagnosis.reason),
-            Severity::Unchecked => Check::skip(check, diagnosis.reason),
-            Severity::Differs => Check::warn(check, diagnosis.reason, WHY, diagnosis.remedy),
-            Severity::KeysMove => Check::fail(check, diagnosis.reason, WHY, diagnosis.remedy),
+            Severity::Match => CheckResult::ok(check, diagnosis.reason),
+            Severity::Unchecked => CheckResult::skip(check, diagnosis.reason),
+            Severity::Differs => CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy),
+            Severity::KeysMove => CheckResult::fail(check, diagnosis.reason, WHY, diagnosis.remedy),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that the publication includes every row and every mapped column of the outbox, and has no harmful side
 //! effects.
 
-use super::{Check, Outcome};
+use super::{CheckResult, CheckSeverity};
 use crate::catalog::setup_plan::{alter_locked, altered_by_hand};
 use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
 use crate::names::quote_ident;
@@ -28,10 +28,10 @@ pub struct PublicationInput<'a> {
     pub is_changed: bool,
 }
 
-pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
+pub fn checks(input: &PublicationInput<'_>) -> Vec<CheckResult> {
     let name = quote_ident(input.name);
     let Some(publication) = input.publication else {
-        return vec![Check::fail(
+        return vec![CheckResult::fail(
             "publication.exists",
             format!("there is no publication {name}"),
             "Postgres sends only the rows that a publication includes; without one, the stream fails up to version 17, \
@@ -39,9 +39,9 @@ pub fn checks(input: &PublicationInput<'_>) -> Vec<Check> {
             remedy(input, "run `walpost setup`"),
         )];
     };
-    let mut checks = vec![Check::ok("publication.exists", format!("{name}, owner {}", publication.owner))];
+    let mut checks = vec![CheckResult::ok("publication.exists", format!("{name}, owner {}", publication.owner))];
     let Some(table) = input.table else {
-        checks.push(Check::skip("publication.table", "there is no table to look for in the publication"));
+        checks.push(CheckResult::skip("publication.table", "there is no table to look for in the publication"));
         return checks;
     };
     checks.push(covers(input, publication, table, &name));
@@ -72,10 +72,10 @@ fn remedy(input: &PublicationInput<'_>, otherwise: &str) -> String {
     }
 }
 
-fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> CheckResult {
     let check = "publication.table";
     if publication.covers() {
-        return Check::ok(check, format!("includes {}", table.sql()));
+        return CheckResult::ok(check, format!("includes {}", table.sql()));
     }
     let carried: Vec<String> = publication.tables.iter().map(|table| table.sql()).collect();
     let remedy = remedy(input, "run `walpost setup`");
@@ -86,7 +86,7 @@ fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &
             (saw.clone(), format!("if {saw} is another outbox, give {} {own}; otherwise, {remedy}", table.sql()))
         }
     };
-    Check::fail(
+    CheckResult::fail(
         check,
         format!("{name} does not include {}; it includes {saw}", table.sql()),
         "Postgres sends no rows of the outbox, and reports no error; a table that was renamed or replaced stays in the \
@@ -95,14 +95,14 @@ fn covers(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &
     )
 }
 
-fn columns(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {
+fn columns(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> CheckResult {
     let check = "publication.columns";
-    let Some(mapped) = input.columns else { return Check::skip(check, "the column mapping is unknown") };
+    let Some(mapped) = input.columns else { return CheckResult::skip(check, "the column mapping is unknown") };
     let missing = publication.without(mapped);
     if missing.is_empty() {
-        return Check::ok(check, "includes every mapped column");
+        return CheckResult::ok(check, "includes every mapped column");
     }
-    Check::fail(
+    CheckResult::fail(
         check,
         format!("{name} omits {}", missing.join(", ")),
         "Postgres sends the rows without these columns",
@@ -110,22 +110,27 @@ fn columns(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
     )
 }
 
-fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn row_filter(
+    input: &PublicationInput<'_>,
+    publication: &PublicationFacts,
+    table: &TableFacts,
+    name: &str,
+) -> CheckResult {
     let check = "publication.row_filter";
     match publication.row_filter() {
-        None if input.is_shard => Check::fail(
+        None if input.is_shard => CheckResult::fail(
             check,
             format!("{name} includes the rows of all shards"),
             "the other shards publish the same rows, so the rows arrive twice and out of order",
             "stop the relays, and then reshard the outbox with `walpost setup --shards`",
         ),
-        None => Check::ok(check, "none, so every row is published"),
+        None => CheckResult::ok(check, "none, so every row is published"),
         Some(filter) if reopened(filter) != filter => {
-            Check::ok(check, "excludes every row, because new shards have taken over")
+            CheckResult::ok(check, "excludes every row, because new shards have taken over")
         }
-        Some(filter) if input.is_shard => Check::ok(check, format!("the rows of one shard: {filter}")),
-        Some(filter) if input.wants_filter => Check::ok(check, format!("only rows for which {filter}")),
-        Some(filter) => Check::warn(
+        Some(filter) if input.is_shard => CheckResult::ok(check, format!("the rows of one shard: {filter}")),
+        Some(filter) if input.wants_filter => CheckResult::ok(check, format!("only rows for which {filter}")),
+        Some(filter) => CheckResult::warn(
             check,
             format!("only rows for which {filter}"),
             "all other rows never reach Kafka, and are lost unless another relay publishes them",
@@ -134,51 +139,56 @@ fn row_filter(input: &PublicationInput<'_>, publication: &PublicationFacts, tabl
     }
 }
 
-fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn via_root(publication: &PublicationFacts, table: &TableFacts, name: &str) -> CheckResult {
     let check = "publication.via_root";
     match (table.kind, publication.via_root) {
-        (RelationKind::Partitioned, false) => Check::warn(
+        (RelationKind::Partitioned, false) => CheckResult::warn(
             check,
             "publish_via_partition_root = false",
             "each partition is sent under its own name, which works only if the publication includes no other table",
             altered_by_hand(&format!("ALTER PUBLICATION {name} SET (publish_via_partition_root = true)")),
         ),
-        (RelationKind::Partitioned, true) => Check::ok(check, "partitions are sent under the name of the table"),
-        _ => Check::ok(check, "the table is not partitioned"),
+        (RelationKind::Partitioned, true) => CheckResult::ok(check, "partitions are sent under the name of the table"),
+        _ => CheckResult::ok(check, "the table is not partitioned"),
     }
 }
 
 /// Checks the tables that inherit from the outbox, such as the chunks of a time-series extension. Each of them must be
 /// in the publication.
-fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<Check> {
+fn children(publication: &PublicationFacts, table: &TableFacts) -> Option<CheckResult> {
     let check = "publication.children";
     let count = counted(table.children.len() as u64, "table");
     match publication.unpublished_children(table) {
-        Some(missing) => {
-            Some(Check::of(Outcome::Fail, check, "Postgres does not send the rows of these child tables", missing))
+        Some(missing) => Some(CheckResult::of(
+            CheckSeverity::Fail,
+            check,
+            "Postgres does not send the rows of these child tables",
+            missing,
+        )),
+        None => {
+            (!table.children.is_empty()).then(|| CheckResult::ok(check, format!("includes all child tables: {count}")))
         }
-        None => (!table.children.is_empty()).then(|| Check::ok(check, format!("includes all child tables: {count}"))),
     }
 }
 
 /// Checks whether the publication blocks schema changes. Only a column list causes a warning, because a row filter is
 /// deliberate and blocks changes only to its own columns.
-fn migrations(publication: &PublicationFacts, name: &str) -> Option<Check> {
+fn migrations(publication: &PublicationFacts, name: &str) -> Option<CheckResult> {
     let check = "publication.migrations";
     let blocked = publication.blocked_migrations()?;
     if !publication.has_column_list {
-        return Some(Check::ok(check, blocked));
+        return Some(CheckResult::ok(check, blocked));
     }
     let remedy = "before such a migration, run `walpost setup --all-columns` as the owner; the relay can keep running";
-    Some(Check::warn(check, format!("{name} lists the columns of the table"), blocked, remedy))
+    Some(CheckResult::warn(check, format!("{name} lists the columns of the table"), blocked, remedy))
 }
 
-fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> Check {
+fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &str) -> CheckResult {
     let check = "publication.inserts";
     if publication.inserts {
-        return Check::ok(check, "publishes inserts");
+        return CheckResult::ok(check, "publishes inserts");
     }
-    Check::fail(
+    CheckResult::fail(
         check,
         format!("{name} publishes no inserts"),
         "Postgres sends no new rows, and reports no error",
@@ -187,14 +197,14 @@ fn inserts(input: &PublicationInput<'_>, publication: &PublicationFacts, name: &
 }
 
 /// Checks whether the publication includes more than the inserts into the outbox.
-fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Check {
+fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> CheckResult {
     let check = "publication.only_inserts";
     let surplus = publication.surplus_operations();
     if let Some(problem) = publication.unusable() {
-        return Check::of(Outcome::Fail, check, "walpost does not stream from such a publication", problem);
+        return CheckResult::of(CheckSeverity::Fail, check, "walpost does not stream from such a publication", problem);
     }
     if surplus.is_empty() {
-        return Check::ok(check, "publishes only inserts");
+        return CheckResult::ok(check, "publishes only inserts");
     }
     let no_identity = match table.replica_identity.as_str() {
         "n" => true,
@@ -210,7 +220,7 @@ fn others(publication: &PublicationFacts, table: &TableFacts, name: &str) -> Che
     let saw = format!("{name} also publishes {}", surplus.join(", "));
     let statement = altered_by_hand(&format!("ALTER PUBLICATION {name} SET (publish = 'insert')"));
     let remedy = format!("if no other subscriber uses the publication, run: {statement}");
-    if identity { Check::fail(check, saw, why, remedy) } else { Check::warn(check, saw, why, remedy) }
+    if identity { CheckResult::fail(check, saw, why, remedy) } else { CheckResult::warn(check, saw, why, remedy) }
 }
 
 #[cfg(test)]

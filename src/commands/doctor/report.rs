@@ -11,7 +11,7 @@ use crate::units::counted;
 /// The severity of a check's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Outcome {
+pub enum CheckSeverity {
     Ok,
     /// walpost works, but there is a risk.
     Warn,
@@ -21,23 +21,23 @@ pub enum Outcome {
     Skip,
 }
 
-impl Outcome {
+impl CheckSeverity {
     pub fn as_str(self) -> &'static str {
         match self {
-            Outcome::Ok => "ok",
-            Outcome::Warn => "warn",
-            Outcome::Fail => "fail",
-            Outcome::Skip => "skip",
+            CheckSeverity::Ok => "ok",
+            CheckSeverity::Warn => "warn",
+            CheckSeverity::Fail => "fail",
+            CheckSeverity::Skip => "skip",
         }
     }
 }
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Check {
+pub struct CheckResult {
     /// The name, in the form `subject.detail`. It is stable, because scripts depend on it.
     pub name: &'static str,
-    pub outcome: Outcome,
+    pub outcome: CheckSeverity,
     pub saw: String,
     /// Why the finding matters. It is empty if the check passed.
     pub why: String,
@@ -45,9 +45,9 @@ pub struct Check {
     pub remedy: String,
 }
 
-impl Check {
-    pub fn ok(name: &'static str, saw: impl Into<String>) -> Check {
-        Check { name, outcome: Outcome::Ok, saw: saw.into(), why: String::new(), remedy: String::new() }
+impl CheckResult {
+    pub fn ok(name: &'static str, saw: impl Into<String>) -> CheckResult {
+        CheckResult { name, outcome: CheckSeverity::Ok, saw: saw.into(), why: String::new(), remedy: String::new() }
     }
 
     pub fn warn(
@@ -55,8 +55,8 @@ impl Check {
         saw: impl Into<String>,
         why: impl Into<String>,
         remedy: impl Into<String>,
-    ) -> Check {
-        Check { name, outcome: Outcome::Warn, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+    ) -> CheckResult {
+        CheckResult { name, outcome: CheckSeverity::Warn, saw: saw.into(), why: why.into(), remedy: remedy.into() }
     }
 
     pub fn fail(
@@ -64,29 +64,35 @@ impl Check {
         saw: impl Into<String>,
         why: impl Into<String>,
         remedy: impl Into<String>,
-    ) -> Check {
-        Check { name, outcome: Outcome::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
+    ) -> CheckResult {
+        CheckResult { name, outcome: CheckSeverity::Fail, saw: saw.into(), why: why.into(), remedy: remedy.into() }
     }
 
-    pub fn of(outcome: Outcome, name: &'static str, why: &str, diagnosis: Diagnosis) -> Check {
-        Check { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
+    pub fn of(outcome: CheckSeverity, name: &'static str, why: &str, diagnosis: Diagnosis) -> CheckResult {
+        CheckResult { name, outcome, saw: diagnosis.reason, why: why.into(), remedy: diagnosis.remedy }
     }
 
-    pub fn skip(name: &'static str, why: impl Into<String>) -> Check {
-        Check { name, outcome: Outcome::Skip, saw: "not checked".into(), why: why.into(), remedy: String::new() }
+    pub fn skip(name: &'static str, why: impl Into<String>) -> CheckResult {
+        CheckResult {
+            name,
+            outcome: CheckSeverity::Skip,
+            saw: "not checked".into(),
+            why: why.into(),
+            remedy: String::new(),
+        }
     }
 }
 
 /// The checks of either Postgres or Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckGroup {
-    pub checks: Vec<Check>,
+    pub checks: Vec<CheckResult>,
     /// The id of the Kafka cluster, as the brokers report it or as the checkpoint records it.
     pub kafka_cluster_id: Option<String>,
 }
 
-impl From<Vec<Check>> for CheckGroup {
-    fn from(checks: Vec<Check>) -> CheckGroup {
+impl From<Vec<CheckResult>> for CheckGroup {
+    fn from(checks: Vec<CheckResult>) -> CheckGroup {
         CheckGroup { checks, kafka_cluster_id: None }
     }
 }
@@ -94,16 +100,16 @@ impl From<Vec<Check>> for CheckGroup {
 /// The results of all checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DoctorReport {
-    pub checks: Vec<Check>,
+    pub checks: Vec<CheckResult>,
 }
 
 impl DoctorReport {
     /// Returns whether any check failed.
     pub fn failed(&self) -> bool {
-        self.count(Outcome::Fail) > 0
+        self.count(CheckSeverity::Fail) > 0
     }
 
-    fn count(&self, outcome: Outcome) -> usize {
+    fn count(&self, outcome: CheckSeverity) -> usize {
         self.checks.iter().filter(|check| check.outcome == outcome).count()
     }
 
@@ -114,10 +120,11 @@ impl DoctorReport {
     /// Writes the report as text. Failures come last, so that they stay on the screen.
     pub fn text(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let mut sorted = self.clone();
-        let order = [Outcome::Ok, Outcome::Skip, Outcome::Warn, Outcome::Fail];
+        let order = [CheckSeverity::Ok, CheckSeverity::Skip, CheckSeverity::Warn, CheckSeverity::Fail];
         sorted.checks.sort_by_key(|check| order.iter().position(|outcome| *outcome == check.outcome));
         sorted.lines(out)?;
-        let [ok, warn, fail, skip] = [Outcome::Ok, Outcome::Warn, Outcome::Fail, Outcome::Skip].map(|o| self.count(o));
+        let [ok, warn, fail, skip] =
+            [CheckSeverity::Ok, CheckSeverity::Warn, CheckSeverity::Fail, CheckSeverity::Skip].map(|o| self.count(o));
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
     }
 
@@ -126,7 +133,7 @@ impl DoctorReport {
     pub fn lines(&self, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
         let width = self.checks.iter().map(|check| check.name.len()).max().unwrap_or(0);
         for group in self.groups() {
-            let Check { name, outcome, why, .. } = group[0];
+            let CheckResult { name, outcome, why, .. } = group[0];
             let saw = distinct_lines(group.iter().map(|check| check.saw.as_str()));
             let remedy = distinct_lines(group.iter().map(|check| check.remedy.as_str()));
             writeln!(out, "{:<4}  {name:<width$}  {}", outcome.as_str(), indented(&saw, width + 8))?;
@@ -140,12 +147,13 @@ impl DoctorReport {
     }
 
     /// Groups the checks that report the same problem. No group is empty.
-    fn groups(&self) -> Vec<Vec<&Check>> {
-        let mut groups: Vec<Vec<&Check>> = Vec::new();
+    fn groups(&self) -> Vec<Vec<&CheckResult>> {
+        let mut groups: Vec<Vec<&CheckResult>> = Vec::new();
         for check in &self.checks {
-            let is_same =
-                |other: &Check| (other.name, other.outcome, &other.why) == (check.name, check.outcome, &check.why);
-            match groups.iter_mut().find(|group| check.outcome != Outcome::Ok && is_same(group[0])) {
+            let is_same = |other: &CheckResult| {
+                (other.name, other.outcome, &other.why) == (check.name, check.outcome, &check.why)
+            };
+            match groups.iter_mut().find(|group| check.outcome != CheckSeverity::Ok && is_same(group[0])) {
                 Some(group) => group.push(check),
                 None => groups.push(vec![check]),
             }
@@ -172,9 +180,9 @@ mod tests {
     fn report() -> DoctorReport {
         DoctorReport {
             checks: vec![
-                Check::ok("server.version", "PostgreSQL 17.11"),
-                Check::warn("server.wal_cap", "no bound", "the disk may fill", "ALTER SYSTEM\nSET x"),
-                Check::skip("slot", "no slot"),
+                CheckResult::ok("server.version", "PostgreSQL 17.11"),
+                CheckResult::warn("server.wal_cap", "no bound", "the disk may fill", "ALTER SYSTEM\nSET x"),
+                CheckResult::skip("slot", "no slot"),
             ],
         }
     }
@@ -199,9 +207,13 @@ warn  server.wal_cap  no bound
 
     #[test]
     fn a_problem_of_several_topics_is_printed_once_and_failures_come_last() {
-        let replicas = |topic| Check::warn("topic", topic, "a disk may fail", "add replicas");
-        let checks =
-            vec![Check::fail("slot", "lost", "", ""), replicas("a"), Check::ok("table", "found"), replicas("b")];
+        let replicas = |topic| CheckResult::warn("topic", topic, "a disk may fail", "add replicas");
+        let checks = vec![
+            CheckResult::fail("slot", "lost", "", ""),
+            replicas("a"),
+            CheckResult::ok("table", "found"),
+            replicas("b"),
+        ];
         let mut out = Vec::new();
         DoctorReport { checks }.text(&mut out).unwrap();
         let expected = "\
@@ -221,7 +233,7 @@ fail  slot   lost
         let mut report = report();
         assert!(!report.failed());
         assert_eq!(report.json()["ok"], true);
-        report.checks.push(Check::fail("slot.lost", "gone", "rows", "recover"));
+        report.checks.push(CheckResult::fail("slot.lost", "gone", "rows", "recover"));
         assert!(report.failed());
         let json = report.json();
         assert_eq!(json["ok"], false);

@@ -1,11 +1,11 @@
 //! Checks that the role has the privileges that a relay needs. The replication check relies on a real connection, and
 //! uses the role's attributes only to explain a failure.
 
-use super::Check;
+use super::CheckResult;
 use super::connection::ReplicationResult;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::RoleFacts;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::names::quote_ident;
 use crate::postgres::{ErrorKind, QueryError};
 
@@ -14,7 +14,7 @@ pub fn checks(
     provider: Provider,
     replication: &ReplicationResult,
     checkpoint_error: Option<&QueryError>,
-) -> Vec<Check> {
+) -> Vec<CheckResult> {
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
     checks.push(checkpoint(role, checkpoint_error));
@@ -25,7 +25,7 @@ pub fn checks(
     checks
 }
 
-fn replicate(role: &RoleFacts, provider: Provider, replication: &ReplicationResult) -> Check {
+fn replicate(role: &RoleFacts, provider: Provider, replication: &ReplicationResult) -> CheckResult {
     let name = "rights.replication";
     let sql = quote_ident(&role.name);
     let attributes = if role.superuser {
@@ -38,13 +38,18 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &ReplicationResu
         "lacks REPLICATION"
     };
     let error = match replication {
-        Ok(_) => return Check::ok(name, format!("role {} opened a replication connection ({attributes})", role.name)),
+        Ok(_) => {
+            return CheckResult::ok(name, format!("role {} opened a replication connection ({attributes})", role.name));
+        }
         Err(error) => error,
     };
     if !matches!(error.kind(), ErrorKind::NotPermitted | ErrorKind::Auth) {
-        return Check::skip(name, "the replication connection failed for another reason; see connection.replication");
+        return CheckResult::skip(
+            name,
+            "the replication connection failed for another reason; see connection.replication",
+        );
     }
-    Check::fail(
+    CheckResult::fail(
         name,
         format!("role {} ({attributes}): {}", role.name, error.text()),
         "walpost needs a replication connection to receive rows",
@@ -59,19 +64,19 @@ fn replicate(role: &RoleFacts, provider: Provider, replication: &ReplicationResu
 }
 
 /// Checks the privilege to read the table, which recovery needs but streaming does not.
-fn read_table(role: &RoleFacts) -> Option<Check> {
+fn read_table(role: &RoleFacts) -> Option<CheckResult> {
     let name = "rights.table";
     let usage = role.table_schema_usage?;
     let select = role.table_select?;
     if usage && select {
-        return Some(Check::ok(name, "USAGE on the table's schema, SELECT on the table"));
+        return Some(CheckResult::ok(name, "USAGE on the table's schema, SELECT on the table"));
     }
     let missing = match (usage, select) {
         (false, false) => "USAGE on the table's schema and SELECT on the table",
         (false, true) => "USAGE on the table's schema",
         _ => "SELECT on the table",
     };
-    Some(Check::warn(
+    Some(CheckResult::warn(
         name,
         format!("the role lacks {missing}"),
         "streaming works without this privilege, but the commands that read the table need it",
@@ -79,46 +84,52 @@ fn read_table(role: &RoleFacts) -> Option<Check> {
     ))
 }
 
-fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> Check {
+fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> CheckResult {
     let name = "rights.checkpoint";
     let off = "without the checkpoint, gap detection is off";
     let why = "the relay will not start";
     let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
     match checkpoint_error {
         None => match role.checkpoint_missing.as_deref() {
-            None | Some([]) => Check::ok(name, "walpost.checkpoint can be read and written"),
-            Some(missing) => {
-                Check::warn(name, format!("the role lacks {} on walpost.checkpoint", missing.join(", ")), off, grants)
-            }
+            None | Some([]) => CheckResult::ok(name, "walpost.checkpoint can be read and written"),
+            Some(missing) => CheckResult::warn(
+                name,
+                format!("the role lacks {} on walpost.checkpoint", missing.join(", ")),
+                off,
+                grants,
+            ),
         },
-        Some(error @ QueryError::NotSetUp { .. }) => Check::warn(name, error.text(), off, "run `walpost setup`"),
-        Some(error @ QueryError::NotPermitted { .. }) => Check::warn(
+        Some(error @ QueryError::NotSetUp { .. }) => CheckResult::warn(name, error.text(), off, "run `walpost setup`"),
+        Some(error @ QueryError::NotPermitted { .. }) => CheckResult::warn(
             name,
             error.text(),
             off,
             format!("{grants}. If the relay has already run, stop it first, and add `--accept-gap`"),
         ),
-        Some(error @ QueryError::Unversioned) => Check::fail(name, error.text(), why, "run `walpost setup`"),
-        Some(error) => Check::fail(name, error.text(), why, "fix the error above"),
+        Some(error @ QueryError::Unversioned) => CheckResult::fail(name, error.text(), why, "run `walpost setup`"),
+        Some(error) => CheckResult::fail(name, error.text(), why, "fix the error above"),
     }
 }
 
-fn park(role: &RoleFacts) -> Check {
+fn park(role: &RoleFacts) -> CheckResult {
     let name = "rights.parked";
     let off = "a message that cannot be sent stops the relay, because it cannot be parked";
     let grants = format!("run `walpost setup --grants {}` as the owner of the schema walpost", quote_ident(&role.name));
     match role.parked_missing.as_deref() {
-        Some([]) => Check::ok(name, "walpost.parked_messages can be read and written"),
-        Some(missing) => {
-            Check::warn(name, format!("the role lacks {} on walpost.parked_messages", missing.join(", ")), off, grants)
-        }
-        None => Check::warn(name, "there is no table walpost.parked_messages", off, "run `walpost setup`"),
+        Some([]) => CheckResult::ok(name, "walpost.parked_messages can be read and written"),
+        Some(missing) => CheckResult::warn(
+            name,
+            format!("the role lacks {} on walpost.parked_messages", missing.join(", ")),
+            off,
+            grants,
+        ),
+        None => CheckResult::warn(name, "there is no table walpost.parked_messages", off, "run `walpost setup`"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
+    use super::super::CheckSeverity;
     use super::super::connection::ReplicationProbe;
     use super::*;
     use crate::postgres::replication::connection::SystemIdentity;
@@ -145,7 +156,7 @@ mod tests {
         Ok(ReplicationProbe { identity, target: "db".into(), tls: true })
     }
 
-    fn outcome(role: &RoleFacts, name: &str) -> (Outcome, String) {
+    fn outcome(role: &RoleFacts, name: &str) -> (CheckSeverity, String) {
         let checks = checks(role, Provider::Owner, &tried(), None);
         let check = checks.into_iter().find(|check| check.name == name).unwrap();
         (check.outcome, format!("{} {}", check.saw, check.remedy))
@@ -154,25 +165,25 @@ mod tests {
     #[test]
     fn a_missing_replication_attribute_passes_if_replication_works() {
         let managed = RoleFacts { replication: false, replication_member: true, ..role() };
-        assert_eq!(outcome(&managed, "rights.replication").0, Outcome::Ok);
+        assert_eq!(outcome(&managed, "rights.replication").0, CheckSeverity::Ok);
         let odd = RoleFacts { replication: false, ..role() };
-        assert_eq!(outcome(&odd, "rights.replication").0, Outcome::Ok);
+        assert_eq!(outcome(&odd, "rights.replication").0, CheckSeverity::Ok);
     }
 
     #[test]
     fn missing_recovery_privileges_cause_a_warning_with_the_grant() {
         let (outcome_, text) = outcome(&RoleFacts { table_select: Some(false), ..role() }, "rights.table");
-        assert_eq!(outcome_, Outcome::Warn);
+        assert_eq!(outcome_, CheckSeverity::Warn);
         assert!(text.contains("--grants \"Relay\""), "{text}");
         let missing = RoleFacts { checkpoint_missing: Some(vec!["UPDATE".into()]), ..role() };
         let (outcome_, text) = outcome(&missing, "rights.checkpoint");
-        assert_eq!(outcome_, Outcome::Warn);
+        assert_eq!(outcome_, CheckSeverity::Warn);
         assert!(text.contains("lacks UPDATE"), "{text}");
-        assert_eq!(outcome(&role(), "rights.checkpoint").0, Outcome::Ok);
-        assert_eq!(outcome(&role(), "rights.parked").0, Outcome::Ok);
+        assert_eq!(outcome(&role(), "rights.checkpoint").0, CheckSeverity::Ok);
+        assert_eq!(outcome(&role(), "rights.parked").0, CheckSeverity::Ok);
         for (missing, word) in [(Some(vec!["INSERT".into()]), "lacks INSERT"), (None, "there is no table")] {
             let (outcome_, text) = outcome(&RoleFacts { parked_missing: missing, ..role() }, "rights.parked");
-            assert!(outcome_ == Outcome::Warn && text.contains(word), "{text}");
+            assert!(outcome_ == CheckSeverity::Warn && text.contains(word), "{text}");
         }
     }
 

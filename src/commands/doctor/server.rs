@@ -1,6 +1,6 @@
 //! Checks the server's version and settings, its capacity for another slot, and how it treats a slot that falls behind.
 
-use super::Check;
+use super::CheckResult;
 use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::units::{human_bytes, human_estimate};
 
@@ -26,7 +26,7 @@ pub struct ServerInput<'a> {
     pub wal_level_pending: Option<&'a str>,
 }
 
-pub fn checks(input: &ServerInput<'_>) -> Vec<Check> {
+pub fn checks(input: &ServerInput<'_>) -> Vec<CheckResult> {
     let mut checks = vec![
         version(input.server),
         recovery(input.server),
@@ -46,25 +46,30 @@ pub fn checks(input: &ServerInput<'_>) -> Vec<Check> {
     checks
 }
 
-fn version(server: &ServerFacts) -> Check {
+fn version(server: &ServerFacts) -> CheckResult {
     let saw = format!("PostgreSQL {}", server.version_text);
     if server.version >= OLDEST_VERSION {
-        return Check::ok("server.version", saw);
+        return CheckResult::ok("server.version", saw);
     }
-    Check::fail("server.version", saw, "walpost requires PostgreSQL 14 or later", "upgrade the server to 14 or later")
+    CheckResult::fail(
+        "server.version",
+        saw,
+        "walpost requires PostgreSQL 14 or later",
+        "upgrade the server to 14 or later",
+    )
 }
 
 /// Reports the managed provider, which determines the remedies of the other checks.
-fn provider(server: &ServerFacts) -> Option<Check> {
+fn provider(server: &ServerFacts) -> Option<CheckResult> {
     let name = server.provider().name()?;
-    Some(Check::ok("server.provider", format!("{name}, detected from its roles and settings")))
+    Some(CheckResult::ok("server.provider", format!("{name}, detected from its roles and settings")))
 }
 
-fn recovery(server: &ServerFacts) -> Check {
+fn recovery(server: &ServerFacts) -> CheckResult {
     if !server.in_recovery {
-        return Check::ok("server.recovery", "a primary");
+        return CheckResult::ok("server.recovery", "a primary");
     }
-    Check::fail(
+    CheckResult::fail(
         "server.recovery",
         "a standby (in recovery)",
         "walpost stores its checkpoint in the database, and a standby is read-only",
@@ -73,16 +78,16 @@ fn recovery(server: &ServerFacts) -> Check {
     )
 }
 
-fn wal_level(input: &ServerInput<'_>) -> Check {
+fn wal_level(input: &ServerInput<'_>) -> CheckResult {
     let name = "server.wal_level";
     let Some(setting) = input.server.settings.get("wal_level") else {
-        return Check::skip(name, "the server does not show this setting");
+        return CheckResult::skip(name, "the server does not show this setting");
     };
     let decodes_now = input.server.decodes_at(&setting.setting);
     let decodes_after_restart = input.wal_level_pending.is_some_and(|pending| input.server.decodes_at(pending));
     if decodes_now && (!setting.pending_restart || decodes_after_restart) {
         let how = if setting.setting == "replica" { "; a logical slot enables logical decoding" } else { "" };
-        return Check::ok(name, format!("wal_level = {}{how}", setting.setting));
+        return CheckResult::ok(name, format!("wal_level = {}{how}", setting.setting));
     }
     let after = match (setting.pending_restart, input.wal_level_pending) {
         (true, Some(pending)) => format!("; {pending} after the next restart"),
@@ -92,23 +97,23 @@ fn wal_level(input: &ServerInput<'_>) -> Check {
     let saw = format!("wal_level = {}{after}", setting.setting);
     if decodes_now {
         let why = "after the next restart, logical decoding will be unavailable and the slot will be unusable";
-        return Check::warn(name, saw, why, input.server.provider().logical_decoding());
+        return CheckResult::warn(name, saw, why, input.server.provider().logical_decoding());
     }
     let remedy = if decodes_after_restart {
         "restart the server, because the setting was changed but is not in effect yet".to_owned()
     } else {
         input.server.provider().logical_decoding().to_owned()
     };
-    Check::fail(name, saw, "at this level, the WAL lacks the information that logical decoding needs", remedy)
+    CheckResult::fail(name, saw, "at this level, the WAL lacks the information that logical decoding needs", remedy)
 }
 
-fn slots(input: &ServerInput<'_>) -> Check {
+fn slots(input: &ServerInput<'_>) -> CheckResult {
     let name = "server.slots";
     let used = input.server.slots.len() as i64;
     let limit = input.server.number("max_replication_slots").unwrap_or(0);
     let saw = format!("{used} of {limit} replication slots used");
     if used < limit || input.server.slots.iter().any(|slot| slot.name == input.slot) {
-        return Check::ok(name, saw);
+        return CheckResult::ok(name, saw);
     }
     let holders: Vec<String> = (input.server.slots.iter())
         .map(|slot| format!("{}{}", slot.name, if slot.active { "" } else { " (inactive)" }))
@@ -119,7 +124,7 @@ fn slots(input: &ServerInput<'_>) -> Check {
         true => String::new(),
         false => format!("drop a slot that is no longer needed ({}), or ", drops(&idle)),
     };
-    Check::fail(
+    CheckResult::fail(
         name,
         format!("{saw}: {}", holders.join(", ")),
         "no slot is available for walpost",
@@ -127,7 +132,7 @@ fn slots(input: &ServerInput<'_>) -> Check {
     )
 }
 
-fn senders(input: &ServerInput<'_>) -> Check {
+fn senders(input: &ServerInput<'_>) -> CheckResult {
     let name = "server.senders";
     let server = input.server;
     let used = i64::from(server.senders_used);
@@ -135,9 +140,9 @@ fn senders(input: &ServerInput<'_>) -> Check {
     let saw = format!("{used} of {limit} WAL senders in use");
     // A relay that is streaming already has its WAL sender.
     if used < limit || server.slots.iter().any(|slot| slot.name == input.slot && slot.active) {
-        return Check::ok(name, saw);
+        return CheckResult::ok(name, saw);
     }
-    Check::fail(
+    CheckResult::fail(
         name,
         saw,
         "each replication connection needs a WAL sender; SELECT * FROM pg_stat_replication lists the current \
@@ -146,11 +151,11 @@ fn senders(input: &ServerInput<'_>) -> Check {
     )
 }
 
-fn encoding(server: &ServerFacts) -> Check {
+fn encoding(server: &ServerFacts) -> CheckResult {
     let name = "server.encoding";
     match server.encoding.as_str() {
-        "UTF8" => Check::ok(name, "UTF8"),
-        "SQL_ASCII" => Check::warn(
+        "UTF8" => CheckResult::ok(name, "UTF8"),
+        "SQL_ASCII" => CheckResult::warn(
             name,
             "SQL_ASCII",
             "this database does not validate text, so rows can contain invalid UTF-8, which reaches Kafka unchanged",
@@ -159,9 +164,9 @@ fn encoding(server: &ServerFacts) -> Check {
         // In these encodings, every byte maps to a Unicode character.
         other @ ("LATIN1" | "LATIN2" | "LATIN4" | "LATIN5" | "LATIN6" | "LATIN7" | "LATIN8" | "LATIN9" | "LATIN10"
         | "ISO_8859_5" | "KOI8R" | "KOI8U" | "WIN866" | "WIN1256") => {
-            Check::ok(name, format!("{other}, converted to UTF-8 by the server"))
+            CheckResult::ok(name, format!("{other}, converted to UTF-8 by the server"))
         }
-        other => Check::warn(
+        other => CheckResult::warn(
             name,
             format!("{other}, converted to UTF-8 by the server"),
             "this encoding accepts bytes that have no equivalent in UTF-8; Postgres cannot send a row with such a \
@@ -172,7 +177,7 @@ fn encoding(server: &ServerFacts) -> Check {
     }
 }
 
-fn wal_cap(input: &ServerInput<'_>) -> Check {
+fn wal_cap(input: &ServerInput<'_>) -> CheckResult {
     const PROPOSED: (&str, i64) = ("50GB", 50 << 30);
     let name = "server.wal_cap";
     let server = input.server;
@@ -185,7 +190,7 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
         false => format!(", which currently applies to {}", behind.join(", ")),
     };
     match server.slot_wal_limit_bytes() {
-        Some(limit) => Check::ok(
+        Some(limit) => CheckResult::ok(
             name,
             format!(
                 "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows must then be \
@@ -193,7 +198,7 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
                 human_bytes(limit)
             ),
         ),
-        None => Check::warn(
+        None => CheckResult::warn(
             name,
             "max_slot_wal_keep_size = -1: no limit",
             "while Kafka or the relay is down, WAL accumulates until the database's disk is full",
@@ -207,10 +212,10 @@ fn wal_cap(input: &ServerInput<'_>) -> Check {
     }
 }
 
-fn sender_timeout(server: &ServerFacts) -> Check {
+fn sender_timeout(server: &ServerFacts) -> CheckResult {
     let name = "server.sender_timeout";
     let Some(ms) = server.number("wal_sender_timeout") else {
-        return Check::skip(name, "the server does not show this setting");
+        return CheckResult::skip(name, "the server does not show this setting");
     };
     let why = match ms {
         0 => {
@@ -218,30 +223,30 @@ fn sender_timeout(server: &ServerFacts) -> Check {
              times out"
         }
         1..SENDER_TIMEOUT_MS => "a pause of this length on either side closes the replication connection",
-        _ => return Check::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
+        _ => return CheckResult::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
     };
     let remedy = server.provider().setting("wal_sender_timeout", "60s");
-    Check::warn(name, format!("wal_sender_timeout = {ms} ms"), why, remedy)
+    CheckResult::warn(name, format!("wal_sender_timeout = {ms} ms"), why, remedy)
 }
 
-fn idle_slot_timeout(server: &ServerFacts) -> Option<Check> {
+fn idle_slot_timeout(server: &ServerFacts) -> Option<CheckResult> {
     let name = "server.idle_slot_timeout";
     server.settings.get("idle_replication_slot_timeout")?;
     let Some(seconds) = server.idle_slot_timeout_seconds() else {
-        return Some(Check::ok(name, "idle_replication_slot_timeout = 0: never"));
+        return Some(CheckResult::ok(name, "idle_replication_slot_timeout = 0: never"));
     };
     let saw = format!("a slot that is inactive for {} is invalidated", human_estimate(seconds as f64));
     if seconds >= IDLE_TIMEOUT_SECONDS {
-        return Some(Check::ok(name, saw));
+        return Some(CheckResult::ok(name, saw));
     }
     let never = server.provider().setting("idle_replication_slot_timeout", "0");
     let remedy = format!("{never}, or choose a value above your longest maintenance window");
-    Some(Check::warn(name, saw, "if the relay is stopped for longer, its slot is invalidated", remedy))
+    Some(CheckResult::warn(name, saw, "if the relay is stopped for longer, its slot is invalidated", remedy))
 }
 
 /// Checks the standbys in `synchronized_standby_slots`. While one of them is down, Postgres silently sends walpost
 /// nothing.
-fn standby_barrier(server: &ServerFacts) -> Option<Check> {
+fn standby_barrier(server: &ServerFacts) -> Option<CheckResult> {
     let name = "server.synchronized_standby_slots";
     let listed = server.setting("synchronized_standby_slots").filter(|listed| !listed.trim().is_empty())?;
     let absent: Vec<&str> = listed
@@ -251,9 +256,9 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
         .collect();
     let saw = format!("synchronized_standby_slots = {listed}");
     Some(if absent.is_empty() {
-        Check::ok(name, saw)
+        CheckResult::ok(name, saw)
     } else {
-        Check::warn(
+        CheckResult::warn(
             name,
             format!("{saw}; no standby reads {}", absent.join(", ")),
             "Postgres sends walpost only the WAL that these standbys have received, so rows are blocked without an \
@@ -265,16 +270,21 @@ fn standby_barrier(server: &ServerFacts) -> Option<Check> {
 
 /// Checks `synchronous_standby_names`. Commits wait for the WAL senders that it names, or for any WAL sender if it is
 /// `*`.
-fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
+fn synchronous_standbys(server: &ServerFacts) -> Option<CheckResult> {
     let name = "server.synchronous_standby_names";
     let standbys = &server.synchronous;
     let saw = format!("synchronous_standby_names = '{}'", standbys.names);
     if standbys.none_connected || standbys.commits_wait {
         let remedy = format!("start the standby, or {}", standbys.remedy(server.provider()));
-        return Some(Check::fail(name, saw, "no standby confirms commits, so they hang in every application", remedy));
+        return Some(CheckResult::fail(
+            name,
+            saw,
+            "no standby confirms commits, so they hang in every application",
+            remedy,
+        ));
     }
     if standbys.count("walpost") {
-        return Some(Check::warn(
+        return Some(CheckResult::warn(
             name,
             saw,
             "this value treats every WAL reader as a standby, so a commit can wait for another reader, or return \
@@ -282,18 +292,18 @@ fn synchronous_standbys(server: &ServerFacts) -> Option<Check> {
             standbys.remedy(server.provider()),
         ));
     }
-    (!standbys.names.trim().is_empty()).then(|| Check::ok(name, saw))
+    (!standbys.names.trim().is_empty()).then(|| CheckResult::ok(name, saw))
 }
 
 /// Checks for other inactive slots, whose WAL fills the same disk.
-fn foreign_slots(input: &ServerInput<'_>) -> Option<Check> {
+fn foreign_slots(input: &ServerInput<'_>) -> Option<CheckResult> {
     let (names, heavy): (Vec<&str>, Vec<String>) = (input.server.slots.iter())
         .filter(|slot| !slot.active && slot.name != input.slot)
         .filter_map(|slot| Some((slot.name.as_str(), slot.retained_bytes.filter(|bytes| *bytes >= FOREIGN_RETAINED)?)))
         .map(|(name, bytes)| (name, format!("{name} retains {}", human_bytes(bytes.unsigned_abs()))))
         .unzip();
     (!heavy.is_empty()).then(|| {
-        Check::warn(
+        CheckResult::warn(
             "server.other_slots",
             format!("inactive slots: {}", heavy.join(", ")),
             "the WAL that these slots retain fills the same disk",
@@ -307,19 +317,19 @@ fn drops(slots: &[&str]) -> String {
     slots.iter().map(drop).collect::<Vec<_>>().join(", ")
 }
 
-fn clock(input: &ServerInput<'_>) -> Check {
+fn clock(input: &ServerInput<'_>) -> CheckResult {
     let name = "server.clock";
     let saw = format!("the server's clock differs from this machine's by {:+.1} s", input.skew_seconds);
     if input.skew_seconds.abs() - input.skew_error_seconds < SKEW_SECONDS {
-        return Check::ok(name, saw);
+        return CheckResult::ok(name, saw);
     }
     let why = "latencies are measured from the server's commit time, so they will be wrong by the same amount";
-    Check::warn(name, saw, why, "synchronize the clocks of both machines (chrony, systemd-timesyncd)")
+    CheckResult::warn(name, saw, why, "synchronize the clocks of both machines (chrony, systemd-timesyncd)")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome;
+    use super::super::CheckSeverity;
     use super::*;
     use crate::catalog::server::{ServerSetting, SlotSummary};
 
@@ -368,7 +378,7 @@ mod tests {
         server.settings.insert(name.to_owned(), setting);
     }
 
-    fn run(change: impl FnOnce(&mut ServerFacts), skew_seconds: f64, pending: Option<&str>) -> Vec<Check> {
+    fn run(change: impl FnOnce(&mut ServerFacts), skew_seconds: f64, pending: Option<&str>) -> Vec<CheckResult> {
         let mut server = server();
         change(&mut server);
         checks(&ServerInput {
@@ -381,8 +391,9 @@ mod tests {
     }
 
     /// Expects exactly one check not to pass.
-    fn odd(change: impl FnOnce(&mut ServerFacts)) -> (&'static str, Outcome, String) {
-        let mut odd: Vec<Check> = run(change, 0.0, None).into_iter().filter(|c| c.outcome != Outcome::Ok).collect();
+    fn odd(change: impl FnOnce(&mut ServerFacts)) -> (&'static str, CheckSeverity, String) {
+        let mut odd: Vec<CheckResult> =
+            run(change, 0.0, None).into_iter().filter(|c| c.outcome != CheckSeverity::Ok).collect();
         assert_eq!(odd.len(), 1, "{odd:?}");
         let check = odd.remove(0);
         assert!(!check.why.is_empty() && !check.remedy.is_empty(), "{check:?}");
@@ -391,12 +402,12 @@ mod tests {
 
     #[test]
     fn a_correctly_configured_server_passes() {
-        assert!(run(|_| (), 1.0, None).iter().all(|check| check.outcome == Outcome::Ok));
+        assert!(run(|_| (), 1.0, None).iter().all(|check| check.outcome == CheckSeverity::Ok));
     }
 
     #[test]
     fn a_setting_that_prevents_streaming_fails_and_is_named() {
-        use Outcome::{Fail, Warn};
+        use CheckSeverity::{Fail, Warn};
         let case = |name, outcome, text: &str, change: fn(&mut ServerFacts)| {
             let (found, got, said) = odd(change);
             assert_eq!((found, got), (name, outcome));
@@ -452,12 +463,12 @@ mod tests {
     #[test]
     fn exhausted_slots_pass_if_our_slot_exists() {
         let checks = run(|s| s.slots.push(slot("walpost", false, 0)), 0.0, None);
-        assert!(checks.iter().all(|check| check.outcome == Outcome::Ok), "{checks:?}");
+        assert!(checks.iter().all(|check| check.outcome == CheckSeverity::Ok), "{checks:?}");
     }
 
     #[test]
     fn clock_skew_beyond_the_round_trip_time_is_reported() {
         let of = |skew| run(|_| (), skew, None).into_iter().find(|check| check.name == "server.clock").unwrap().outcome;
-        assert_eq!((of(-6.0), of(6.0), of(5.05)), (Outcome::Warn, Outcome::Warn, Outcome::Ok));
+        assert_eq!((of(-6.0), of(6.0), of(5.05)), (CheckSeverity::Warn, CheckSeverity::Warn, CheckSeverity::Ok));
     }
 }

@@ -1,9 +1,9 @@
 //! Checks that the slot exists, belongs to this relay and is intact, and reports its reader and the WAL that it
 //! retains.
 
-use super::{Check, Outcome};
-use crate::catalog::checkpoint::CheckpointState;
-use crate::catalog::history::{ResumeVerdict, SlotHistory, judge};
+use super::{CheckResult, CheckSeverity};
+use crate::catalog::checkpoint::RecordedRelayState;
+use crate::catalog::history::{ResumeFacts, ResumeVerdict, judge};
 use crate::catalog::server::ServerFacts;
 use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
@@ -18,7 +18,7 @@ const IDLE_SECONDS: f64 = 600.0;
 const XMIN_AGE: i64 = 50_000_000;
 
 /// Returns the checks of the slot. `open` contains the open transactions, oldest first.
-pub fn checks(seen: &SlotHistory<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<Check> {
+pub fn checks(seen: &ResumeFacts<'_>, server: &ServerFacts, open: &[OpenTransaction]) -> Vec<CheckResult> {
     let mut checks = vec![history(seen)];
     let Some(slot) = seen.slot.filter(|slot| slot.lost().is_none()) else { return checks };
     checks.push(holder(slot));
@@ -29,32 +29,32 @@ pub fn checks(seen: &SlotHistory<'_>, server: &ServerFacts, open: &[OpenTransact
 }
 
 /// Checks whether a relay could stream now, with the same logic as `run`.
-fn history(seen: &SlotHistory<'_>) -> Check {
+fn history(seen: &ResumeFacts<'_>) -> CheckResult {
     let name = "slot.position";
     let slot_name = seen.slot_name;
     let record = seen.record.map(|record| {
         let state = match record.state {
-            CheckpointState::Streaming => "a relay is streaming, or did not stop gracefully",
-            CheckpointState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
-            CheckpointState::SignedOff => "the last relay stopped gracefully",
-            CheckpointState::Recovering => "a recovery is in progress",
+            RecordedRelayState::Streaming => "a relay is streaming, or did not stop gracefully",
+            RecordedRelayState::SignedOff if record.is_unused() => "no relay has streamed from it yet",
+            RecordedRelayState::SignedOff => "the last relay stopped gracefully",
+            RecordedRelayState::Recovering => "a recovery is in progress",
         };
         format!("; recorded {} {} ago, {state}", record.confirmed_lsn, human_estimate(record.age_seconds))
     });
     let record = record.unwrap_or_default();
-    let fail = |why, diagnosis| Check::of(Outcome::Fail, name, why, diagnosis);
+    let fail = |why, diagnosis| CheckResult::of(CheckSeverity::Fail, name, why, diagnosis);
     match judge(seen) {
         ResumeVerdict::Resume { start_lsn } => {
-            Check::ok(name, format!("slot {slot_name} continues from {start_lsn}{record}"))
+            CheckResult::ok(name, format!("slot {slot_name} continues from {start_lsn}{record}"))
         }
-        ResumeVerdict::NewEpoch { why } => Check::warn(
+        ResumeVerdict::NewEpoch { why } => CheckResult::warn(
             name,
             format!("slot {slot_name}{record}; {why}"),
             "the next run starts a new epoch at the slot's position, and may publish the rows after that position \
              again",
             "no action is needed if the failover or restore was intended",
         ),
-        ResumeVerdict::FirstUse { streams_from } => Check::ok(
+        ResumeVerdict::FirstUse { streams_from } => CheckResult::ok(
             name,
             format!(
                 "slot {slot_name} has no checkpoint yet; the first run will adopt it and stream from {streams_from}"
@@ -73,32 +73,32 @@ fn history(seen: &SlotHistory<'_>) -> Check {
     }
 }
 
-fn holder(slot: &SlotFacts) -> Check {
+fn holder(slot: &SlotFacts) -> CheckResult {
     let name = "slot.holder";
     match (slot.held_by(), slot.health.inactive_seconds) {
         (Some(holder), _) => {
             let application = slot.holder.as_ref().and_then(|holder| holder.application.as_deref());
             if application.is_none_or(|name| name.starts_with("walpost")) {
-                return Check::ok(name, format!("read by {holder}"));
+                return CheckResult::ok(name, format!("read by {holder}"));
             }
-            Check::warn(
+            CheckResult::warn(
                 name,
                 format!("read by {holder}"),
                 "a slot supports only one reader, because each reader would miss the rows that the other confirms",
                 "stop that reader, or give each relay its own slot (postgres.slot)",
             )
         }
-        (None, Some(seconds)) if seconds > IDLE_SECONDS => Check::warn(
+        (None, Some(seconds)) if seconds > IDLE_SECONDS => CheckResult::warn(
             name,
             format!("inactive for {}", human_estimate(seconds)),
             "an inactive slot retains WAL",
             "start the relay, or run `walpost teardown` if the slot is no longer needed",
         ),
-        (None, _) => Check::ok(name, "inactive"),
+        (None, _) => CheckResult::ok(name, "inactive"),
     }
 }
 
-fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
+fn wal(server: &ServerFacts, slot: &SlotFacts) -> CheckResult {
     let name = "slot.wal";
     let retained = slot.retained_bytes().unwrap_or(0);
     let lag = slot.lag_bytes().unwrap_or(0);
@@ -123,26 +123,26 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> Check {
             "start the relay"
         };
         let remedy = format!("raise the limit immediately if the disk has enough free space: {setting}; then {then}");
-        return Check::fail(name, saw, why, remedy);
+        return CheckResult::fail(name, saw, why, remedy);
     }
     if let (Some(cap), Some(left)) = (cap, left)
         && left < cap / LEFT_SHARE
     {
-        return Check::warn(name, saw, "a burst of writes can invalidate the slot", advice);
+        return CheckResult::warn(name, saw, "a burst of writes can invalidate the slot", advice);
     }
     if retained > RETAINED_BYTES {
-        return Check::warn(name, saw, "the retained WAL fills the database's disk", advice);
+        return CheckResult::warn(name, saw, "the retained WAL fills the database's disk", advice);
     }
-    Check::ok(name, saw)
+    CheckResult::ok(name, saw)
 }
 
 /// Checks for WAL that is retained although it is confirmed. The cause is then an open transaction and not the relay.
-fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
+fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<CheckResult> {
     let retained = slot.retained_bytes()?;
     let lag = slot.lag_bytes()?;
     let oldest = open.first()?;
     (retained > RETAINED_BYTES / 10 && lag < retained / 2).then(|| {
-        Check::warn(
+        CheckResult::warn(
             "slot.restart",
             format!(
                 "the slot retains {} of WAL, although only {} is unconfirmed; the oldest transaction is {oldest}",
@@ -162,9 +162,9 @@ fn held_by_others(open: &[OpenTransaction], slot: &SlotFacts) -> Option<Check> {
     })
 }
 
-fn catalog(slot: &SlotFacts) -> Option<Check> {
+fn catalog(slot: &SlotFacts) -> Option<CheckResult> {
     let transactions = slot.health.catalog_xmin_age.filter(|age| *age > XMIN_AGE)?;
-    Some(Check::warn(
+    Some(CheckResult::warn(
         "slot.catalog",
         format!("the slot's catalog_xmin is {transactions} transactions old"),
         "VACUUM cannot remove newer dead rows from the system catalogs, so the catalogs grow",

@@ -1,7 +1,7 @@
 //! Checks that the slot would survive a failover, and that Kafka would then contain no event that the new primary
 //! lacks. The checks run on the primary, which can infer a standby's settings only from its physical slot.
 
-use super::Check;
+use super::CheckResult;
 use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 
@@ -14,7 +14,7 @@ pub struct StandbyInput<'a> {
     pub followers: &'a [PhysicalReplica],
 }
 
-pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
+pub fn checks(seen: &StandbyInput<'_>) -> Vec<CheckResult> {
     if seen.server.provider().standby_settings("").is_none() {
         // With this provider, a failover moves the disk with all its slots, and never promotes a replica.
         return Vec::new();
@@ -23,16 +23,16 @@ pub fn checks(seen: &StandbyInput<'_>) -> Vec<Check> {
     if seen.server.version < FAILOVER_SLOTS {
         return left_behind(seen.server, &standbys).into_iter().collect();
     }
-    let mut checks: Vec<Check> = marked(seen).into_iter().collect();
+    let mut checks: Vec<CheckResult> = marked(seen).into_iter().collect();
     checks.extend(standbys.iter().map(|standby| copies(seen, standby)));
     checks.extend(hidden(seen.followers));
     checks.extend(barrier(seen.server, &standbys));
     checks
 }
 
-fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check> {
+fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<CheckResult> {
     let names = names(standbys)?;
-    Some(Check::warn(
+    Some(CheckResult::warn(
         "slot.failover",
         format!("PostgreSQL {} does not synchronize logical slots to its standbys ({names})", server.version_text),
         "after a failover, the slot does not exist, and the relay stops in the state lost",
@@ -40,16 +40,16 @@ fn left_behind(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Ch
     ))
 }
 
-fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
+fn marked(seen: &StandbyInput<'_>) -> Option<CheckResult> {
     let name = "slot.failover";
     if seen.slot.failover {
-        return Some(Check::ok(
+        return Some(CheckResult::ok(
             name,
             "failover is enabled, so standbys with sync_replication_slots = on synchronize the slot",
         ));
     }
     (!seen.followers.is_empty()).then(|| {
-        Check::warn(
+        CheckResult::warn(
             name,
             "failover is not enabled, so standbys do not synchronize the slot",
             "after a failover, the slot does not exist, and you must recover the rows at risk from the table (`walpost \
@@ -60,7 +60,7 @@ fn marked(seen: &StandbyInput<'_>) -> Option<Check> {
 }
 
 /// Checks that a standby is configured to synchronize slots, as far as the primary can tell.
-fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
+fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> CheckResult {
     let name = "standby.settings";
     let who = label(standby);
     let mut lacks = Vec::new();
@@ -79,14 +79,14 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     }
     if lacks.is_empty() {
         let has = if standby.has_logical_slots { ", and has logical slots" } else { "" };
-        return Check::ok(name, format!("standby {who} has a physical slot and sends feedback{has}"));
+        return CheckResult::ok(name, format!("standby {who} has a physical slot and sends feedback{has}"));
     }
     let (made, slot) = match &standby.slot {
         Some(slot) => ("", slot.as_str()),
         None => ("run `SELECT pg_create_physical_replication_slot('standby_1')` on the primary; ", "standby_1"),
     };
     let settings = seen.server.provider().standby_settings(slot).unwrap_or_default();
-    Check::warn(
+    CheckResult::warn(
         name,
         format!("standby {who} {}", lacks.join(" and ")),
         "this standby does not synchronize the slot, so after its promotion the relay would stop in the state lost",
@@ -94,10 +94,10 @@ fn copies(seen: &StandbyInput<'_>, standby: &PhysicalReplica) -> Check {
     )
 }
 
-fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
+fn hidden(followers: &[PhysicalReplica]) -> Option<CheckResult> {
     let hidden = followers.iter().any(|follower| follower.hidden && !follower.is_standby());
     hidden.then(|| {
-        Check::skip(
+        CheckResult::skip(
             "standby.hidden",
             "a client replicates from this server, but this role cannot see whether it is a standby; grant it \
              pg_read_all_stats",
@@ -107,11 +107,11 @@ fn hidden(followers: &[PhysicalReplica]) -> Option<Check> {
 
 /// Warns if `synchronized_standby_slots` is empty, so that the relay can publish rows that no standby has. The server
 /// checks validate a list that is not empty.
-fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<Check> {
+fn barrier(server: &ServerFacts, standbys: &[&PhysicalReplica]) -> Option<CheckResult> {
     let listed = server.setting("synchronized_standby_slots")?;
     let slots: Vec<&str> = standbys.iter().filter_map(|standby| standby.slot.as_deref()).collect();
     (listed.trim().is_empty() && !slots.is_empty()).then(|| {
-        Check::warn(
+        CheckResult::warn(
             "server.synchronized_standby_slots",
             "empty, although standbys are connected",
             "walpost can publish rows that a standby has not received, so after a failover, Kafka could contain events \
@@ -139,7 +139,7 @@ fn label(standby: &PhysicalReplica) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Outcome::{self, Ok, Skip, Warn};
+    use super::super::CheckSeverity::{self, Ok, Skip, Warn};
     use super::*;
     use crate::catalog::server::ServerSetting;
 
@@ -188,7 +188,7 @@ mod tests {
         marked: bool,
         barrier: &str,
         followers: &[PhysicalReplica],
-    ) -> Vec<(&'static str, Outcome, String)> {
+    ) -> Vec<(&'static str, CheckSeverity, String)> {
         let (slot, server) = facts(version, marked, barrier, &[]);
         let checks = checks(&StandbyInput { server: &server, slot: &slot, followers });
         checks.into_iter().map(|c| (c.name, c.outcome, format!("{} {} {}", c.saw, c.why, c.remedy))).collect()
@@ -196,7 +196,7 @@ mod tests {
 
     /// Expects exactly one check not to pass.
     #[track_caller]
-    fn odd(checks: Vec<(&'static str, Outcome, String)>, name: &str, outcome: Outcome, text: &str) {
+    fn odd(checks: Vec<(&'static str, CheckSeverity, String)>, name: &str, outcome: CheckSeverity, text: &str) {
         let odd: Vec<_> = checks.into_iter().filter(|check| check.1 != Ok).collect();
         assert_eq!(odd.len(), 1, "{odd:?}");
         assert_eq!((odd[0].0, odd[0].1), (name, outcome));

@@ -1,16 +1,16 @@
 //! Checks that the outbox table exists, that its rows reach the WAL, and that its columns can be mapped.
 
-use super::{Check, Outcome};
+use super::{CheckResult, CheckSeverity};
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::RoleFacts;
 use crate::catalog::{TableFacts, TableLookup, row_moves, usable};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::names::{TableName, quote_ident};
 use crate::units::counted;
 
-pub fn name(setting: &str) -> Result<TableName, Check> {
-    let invalid = |saw| Check::fail("table.name", saw, "the table name is invalid", "correct postgres.table");
+pub fn name(setting: &str) -> Result<TableName, CheckResult> {
+    let invalid = |saw| CheckResult::fail("table.name", saw, "the table name is invalid", "correct postgres.table");
     TableName::parse(setting).map_err(|error| invalid(error.text()))
 }
 
@@ -20,31 +20,39 @@ pub fn checks(
     mapped: Option<&Result<Vec<String>, ColumnsError>>,
     role: &RoleFacts,
     version: u32,
-) -> Vec<Check> {
+) -> Vec<CheckResult> {
     let why = "walpost cannot read the table's rows from the WAL";
     let table = match usable(name, lookup) {
         Ok(table) => table,
-        Err(problem) => return vec![Check::of(Outcome::Fail, "table.exists", why, problem.diagnosis)],
+        Err(problem) => return vec![CheckResult::of(CheckSeverity::Fail, "table.exists", why, problem.diagnosis)],
     };
     let rows = match table.estimated_rows {
         rows if rows >= 0 => format!("about {}", counted(rows.unsigned_abs(), "row")),
         _ => "no row estimate".to_owned(),
     };
-    let mut checks = vec![Check::ok("table.exists", format!("{}, owner {}, {rows}", table.sql(), table.owner))];
+    let mut checks = vec![CheckResult::ok("table.exists", format!("{}, owner {}, {rows}", table.sql(), table.owner))];
     match mapped {
         Some(Ok(columns)) => {
-            checks.push(Check::ok("table.mapping", format!("mapped columns: {}", columns.join(", "))));
+            checks.push(CheckResult::ok("table.mapping", format!("mapped columns: {}", columns.join(", "))));
             checks.extend(generated(table, columns, version));
             let why = "consumers receive such an event a second time, after later events with the same key";
             let moves = [row_moves::unmarked_moves(table, columns), row_moves::default_partition(table)];
             checks.extend(
-                moves.into_iter().flatten().map(|moves| Check::of(Outcome::Warn, "table.partitions", why, moves)),
+                moves
+                    .into_iter()
+                    .flatten()
+                    .map(|moves| CheckResult::of(CheckSeverity::Warn, "table.partitions", why, moves)),
             );
         }
         Some(Err(ColumnsError::LargeObject(problem))) => {
-            checks.push(Check::of(Outcome::Fail, "table.mapping", "the events would not reach Kafka", problem.clone()));
+            checks.push(CheckResult::of(
+                CheckSeverity::Fail,
+                "table.mapping",
+                "the events would not reach Kafka",
+                problem.clone(),
+            ));
         }
-        Some(Err(error)) => checks.push(Check::fail(
+        Some(Err(error)) => checks.push(CheckResult::fail(
             "table.mapping",
             error.text(),
             "walpost cannot determine which columns to publish",
@@ -53,17 +61,17 @@ pub fn checks(
         None => {}
     }
     let foreign = table.unpublished_partitions();
-    checks.extend(foreign.map(|foreign| Check::of(Outcome::Warn, "table.partitions", why, foreign)));
+    checks.extend(foreign.map(|foreign| CheckResult::of(CheckSeverity::Warn, "table.partitions", why, foreign)));
     checks.extend(row_security(table, role));
     checks
 }
 
 /// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
 /// for each row.
-pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<Check> {
+pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
     let has_mark = columns::mapping(config, table).is_ok_and(|mapping| mapping.mark().is_some());
     (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
-        Check::warn(
+        CheckResult::warn(
             "table.updates",
             format!("the statistics of {} show {updated} updates for {inserted} inserts", table.sql()),
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
@@ -73,11 +81,11 @@ pub fn updates(config: &Config, table: &TableFacts, (inserted, updated): (i64, i
     })
 }
 
-fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Check> {
+fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<CheckResult> {
     let name = "table.generated";
     let unpublished = columns::not_sent(table, mapped, version);
     (!unpublished.is_empty()).then(|| {
-        Check::fail(
+        CheckResult::fail(
             name,
             format!("these mapped columns are generated: {}", unpublished.join(", ")),
             "Postgres does not replicate generated columns, except stored ones from version 18, so the rows arrive \
@@ -88,10 +96,10 @@ fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Chec
 }
 
 /// Checks for row security. It does not affect streaming, but it makes a SELECT silently omit rows.
-fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<Check> {
+fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<CheckResult> {
     let hidden = table.row_security && !role.bypass_row_security && role.table_owner != Some(true);
     hidden.then(|| {
-        Check::warn(
+        CheckResult::warn(
             "table.row_security",
             format!("row security is enabled for {}", table.sql()),
             "streaming is not affected, but recover and backfill refuse to read the table, as do replay and cleanup \
@@ -119,7 +127,7 @@ mod tests {
         .unwrap()
     }
 
-    fn judged(change: impl FnOnce(&mut TableFacts), version: u32) -> Vec<Check> {
+    fn judged(change: impl FnOnce(&mut TableFacts), version: u32) -> Vec<CheckResult> {
         let mut table = setup_plan::preset_table(Preset::Walpost);
         change(&mut table);
         let mapped = Ok(table.columns.iter().map(|column| column.name.clone()).collect());
@@ -127,8 +135,8 @@ mod tests {
         checks(&name, &TableLookup::Found(Box::new(table)), Some(&mapped), &role(), version)
     }
 
-    fn failing(checks: &[Check]) -> Vec<&'static str> {
-        checks.iter().filter(|check| check.outcome != Outcome::Ok).map(|check| check.name).collect()
+    fn failing(checks: &[CheckResult]) -> Vec<&'static str> {
+        checks.iter().filter(|check| check.outcome != CheckSeverity::Ok).map(|check| check.name).collect()
     }
 
     #[test]

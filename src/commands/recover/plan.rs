@@ -47,7 +47,7 @@ impl RecoveryPlan {
 }
 
 /// Whether rows must be published, with the reason.
-enum RecoveryAction {
+enum RepublishDecision {
     Nothing(String),
     Publish(String),
 }
@@ -75,8 +75,8 @@ impl Recovery<'_> {
             let action =
                 if self.args.backfill { self.backfill_action(&database, is_late) } else { self.action(&database) };
             let reason = match action? {
-                RecoveryAction::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
-                RecoveryAction::Publish(reason) => reason,
+                RepublishDecision::Nothing(reason) => return self.print_nothing_to_do(&reason, console).map(|()| None),
+                RepublishDecision::Publish(reason) => reason,
             };
             // After an interrupted recovery, the step that drops the slot waits for that recovery's session.
             let was_interrupted = recovery::is_under_way(database.checkpoint.as_ref());
@@ -116,7 +116,7 @@ impl Recovery<'_> {
     }
 
     /// Decides what `walpost recover` does.
-    fn action(&self, database: &Inspection) -> CommandResult<RecoveryAction> {
+    fn action(&self, database: &Inspection) -> CommandResult<RepublishDecision> {
         let slot = &self.config.postgres.slot;
         match database.verdict(self.config, self.cluster_id.as_deref()) {
             ResumeVerdict::Refused(diagnosis) | ResumeVerdict::NotSetUp(diagnosis) => {
@@ -135,20 +135,20 @@ impl Recovery<'_> {
             ResumeVerdict::Resume { start_lsn } => {
                 let reader =
                     database.slot_holder().map_or(String::new(), |holder| format!(", and {holder} is reading it"));
-                Ok(RecoveryAction::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
+                Ok(RepublishDecision::Nothing(format!("slot {slot} continues from {start_lsn}{reader}")))
             }
-            ResumeVerdict::NewEpoch { why } => Ok(RecoveryAction::Nothing(format!(
+            ResumeVerdict::NewEpoch { why } => Ok(RepublishDecision::Nothing(format!(
                 "slot {slot} is healthy; the next run starts a new epoch, because {why}"
             ))),
             ResumeVerdict::Lost(diagnosis)
             | ResumeVerdict::Gap { diagnosis, .. }
             | ResumeVerdict::PublicationChanged(diagnosis)
-            | ResumeVerdict::Recovering(diagnosis) => Ok(RecoveryAction::Publish(diagnosis.reason)),
+            | ResumeVerdict::Recovering(diagnosis) => Ok(RepublishDecision::Publish(diagnosis.reason)),
         }
     }
 
     /// Decides what `walpost backfill` does. `is_late` is the result of [`Recovery::is_late_backfill`].
-    fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RecoveryAction> {
+    fn backfill_action(&self, database: &Inspection, is_late: bool) -> CommandResult<RepublishDecision> {
         let slot = &self.config.postgres.slot;
         let is_unused = database.checkpoint.as_ref().is_some_and(Checkpoint::is_unused);
         match database.verdict(self.config, self.cluster_id.as_deref()) {
@@ -159,7 +159,7 @@ impl Recovery<'_> {
                 refuse(diagnosis.reason, "run `walpost recover` again")
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_backfill(database) => {
-                Ok(RecoveryAction::Nothing(format!(
+                Ok(RepublishDecision::Nothing(format!(
                     "the backfill of slot {slot} is complete; `walpost run` continues from there"
                 )))
             }
@@ -171,13 +171,13 @@ impl Recovery<'_> {
                 refuse(diagnosis.reason, "the backfill is already complete, so run `walpost recover`")
             }
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } if is_late => {
-                Ok(RecoveryAction::Publish(format!(
+                Ok(RepublishDecision::Publish(format!(
                     "rows from before slot {slot} are not marked as published; they will arrive after newer messages \
                      with the same keys"
                 )))
             }
             // The slot's state does not matter, because the slot is recreated and the marks identify the missing rows.
-            _ if is_unused => Ok(RecoveryAction::Publish(
+            _ if is_unused => Ok(RepublishDecision::Publish(
                 "the polling relay has left rows that are not marked as published".to_owned(),
             )),
             // The marks are no longer reliable, because walpost marks its own rows later or not at all

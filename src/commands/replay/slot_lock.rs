@@ -9,10 +9,10 @@ use super::APPLICATION_NAME;
 use crate::catalog::TableFacts;
 use crate::commands::{CommandError, CommandResult, exit, shards};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::{connection::Connection, protocol::StandbyStatusUpdate, stream::Stream};
 use crate::postgres::{Connector, ErrorKind, SqlSession};
-use crate::store::checkpoint::{self, CheckpointState, CheckpointWriter};
+use crate::store::checkpoint::{self, CheckpointWriter, RecordedRelayState};
 use crate::store::parked;
 use crate::units::Lsn;
 
@@ -71,7 +71,7 @@ impl SlotLock {
             let publication = &config.postgres.publication;
             streams.push(stream);
             let Some(record) = checkpoint::read(session, slot).await? else { continue };
-            signed_off &= record.state == CheckpointState::SignedOff;
+            signed_off &= record.state == RecordedRelayState::SignedOff;
             let version = session.server_version();
             let table = (table.schema.as_str(), table.name.as_str());
             let recorder = CheckpointWriter::new(version, publication, table, slot, record.epoch, &holder);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::RelationKind;
 use crate::commands::{CommandError, CommandResult, background, outbox};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;

@@ -31,7 +31,7 @@ pub(super) fn stopping() {
 }
 
 async fn notify_loop(process: &ProcessStatus, mut shutdown: Shutdown) {
-    let mut notifier = Notifier::new(sd_notify::watchdog_enabled());
+    let mut notifier = NotificationSchedule::new(sd_notify::watchdog_enabled());
     loop {
         let why_not_live = process.why_not_live();
         let status = process.status();
@@ -55,7 +55,7 @@ fn send(updates: &[NotifyState<'_>]) {
 }
 
 /// Remembers which notifications were sent, and decides which are due.
-struct Notifier {
+struct NotificationSchedule {
     is_ready: bool,
     status: String,
     /// The interval between watchdog notifications, or `None` if there is no watchdog.
@@ -63,10 +63,10 @@ struct Notifier {
     alive_at: Option<Instant>,
 }
 
-impl Notifier {
+impl NotificationSchedule {
     /// `watchdog` is the time without a notification after which systemd kills the process.
-    fn new(watchdog: Option<Duration>) -> Notifier {
-        Notifier {
+    fn new(watchdog: Option<Duration>) -> NotificationSchedule {
+        NotificationSchedule {
             is_ready: false,
             status: String::new(),
             alive_every: watchdog.map(|limit| limit / 3),
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn each_notification_is_sent_only_when_it_is_due() {
-        let mut notifier = Notifier::new(Some(Duration::from_secs(30)));
+        let mut notifier = NotificationSchedule::new(Some(Duration::from_secs(30)));
         let began = Instant::now();
         let mut said = |seconds, has_begun, is_live, sentence| {
             let updates = notifier.updates(has_begun, is_live, sentence, began + Duration::from_secs(seconds));
@@ -125,9 +125,9 @@ mod tests {
 
     #[test]
     fn no_watchdog_notification_is_sent_without_a_watchdog() {
-        let mut notifier = Notifier::new(None);
+        let mut notifier = NotificationSchedule::new(None);
         assert_eq!(notifier.updates(true, true, "a", Instant::now()).len(), 2);
         assert_eq!(notifier.pause(), POLL_EVERY);
-        assert_eq!(Notifier::new(Some(Duration::from_millis(300))).pause(), POLL_EVERY_AT_START);
+        assert_eq!(NotificationSchedule::new(Some(Duration::from_millis(300))).pause(), POLL_EVERY_AT_START);
     }
 }

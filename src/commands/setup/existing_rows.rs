@@ -6,9 +6,9 @@ use crate::catalog::columns;
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse_if;
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::relay::continuity;
-use crate::store::backlog::{self, PreSlotRows};
+use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::{checkpoint, definition, first_rows, shard_layout};
 use crate::table::days;
 
@@ -80,7 +80,7 @@ impl Setup<'_> {
     }
 
     /// Saves and prints which rows of one table the slot will never send.
-    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &PreSlotRows) -> CommandResult {
+    pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &SlotCreationSnapshot) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
         let client = self.client;
         let out = &mut self.out;

@@ -4,7 +4,7 @@ use super::{APPLICATION_NAME, Setup};
 use crate::catalog::provider::set_and_reload;
 use crate::catalog::server::{self, PhysicalReplica};
 use crate::catalog::slot::{self, FAILOVER_SLOTS};
-use crate::commands::doctor::{DoctorReport, Outcome, standby};
+use crate::commands::doctor::{CheckSeverity, DoctorReport, standby};
 use crate::commands::slot_admin::{refuse, require_free};
 use crate::commands::{CommandResult, shards};
 use crate::config::Config;
@@ -38,7 +38,7 @@ impl Setup<'_> {
             writeln!(out, "slot {}: failover is enabled, so standbys can synchronize the slot", slot.name)?;
             for check in standby::checks(&standby::StandbyInput { server: &server, slot: &slot, followers: &followers })
             {
-                if check.outcome != Outcome::Ok && !checks.contains(&check) {
+                if check.outcome != CheckSeverity::Ok && !checks.contains(&check) {
                     checks.push(check);
                 }
             }

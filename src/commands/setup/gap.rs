@@ -8,7 +8,7 @@ use crate::catalog::{self, Inspection, fingerprint};
 use crate::commands::slot_admin::{lock, refuse, refuse_if, require_free};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::table::recovery;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.

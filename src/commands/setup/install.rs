@@ -1,7 +1,7 @@
 //! `walpost setup --install` creates optional SQL objects for the application.
 
 use super::{Setup, step_failed_with};
-use crate::catalog::setup_plan::{self, SetupStep, StepKind};
+use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
 use crate::catalog::{self, ColumnFacts, TableFacts, columns};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse;
@@ -29,7 +29,7 @@ impl OptionalObject {
         preset: Preset,
         payload: Option<&ColumnFacts>,
     ) -> CommandResult<SetupStep> {
-        let step = |title: &str, sql| Ok(SetupStep::todo(StepKind::Piece, title.to_owned(), sql));
+        let step = |title: &str, sql| Ok(SetupStep::todo(SetupObjectKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
         match (self, &config.messages.prefix) {
             (OptionalObject::Record, _) if preset != Preset::Walpost => refuse(

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use super::{Setup, SetupArgs};
 use crate::catalog::PublicationFacts;
 use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
-use crate::catalog::setup_plan::{self, CurrentState, SetupPlan, StepKind};
+use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupPlan};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::inspect;
 use crate::config::Config;
@@ -22,9 +22,10 @@ impl Setup<'_> {
             // The first table's steps create the publication.
             database.publication.get_or_insert_with(|| PublicationFacts::empty(&config.postgres.publication));
             let steps = self.args.plan(config, &database, None)?.steps.into_iter();
-            plan.steps.extend(steps.filter(|step| !matches!(step.kind, StepKind::Schema | StepKind::Slot)));
+            plan.steps
+                .extend(steps.filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)));
         }
-        plan.steps.sort_by_key(|step| step.kind == StepKind::Slot);
+        plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
         write_plan(&plan, self.out)
     }
@@ -48,7 +49,7 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
             continue;
         }
         comment(out, &step.title)?;
-        if step.kind == StepKind::Slot {
+        if step.kind == SetupObjectKind::Slot {
             comment(
                 out,
                 "Run this after the statements above have committed, because a transaction that has written cannot \
@@ -58,7 +59,7 @@ fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> CommandResult {
             comment(out, "`walpost backfill` needs. If you do not backfill, the first `walpost run` also writes it.")?;
         }
         writeln!(out, "{}", step.script())?;
-        if step.kind == StepKind::Table && step.sql.contains("PARTITION BY") {
+        if step.kind == SetupObjectKind::Table && step.sql.contains("PARTITION BY") {
             comment(out, "The table has no partitions yet, so inserts fail until its owner has run `walpost setup`.")?;
         }
     }
@@ -82,7 +83,8 @@ mod tests {
     #[test]
     fn a_line_break_in_a_name_does_not_leave_its_comment() {
         let title = "table \"a\n; DROP TABLE b\"".to_owned();
-        let step = SetupStep { kind: StepKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
+        let step =
+            SetupStep { kind: SetupObjectKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
         let mut out = Vec::new();
         write_plan(&SetupPlan { steps: vec![step], notes: vec!["x\ny".into()] }, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();

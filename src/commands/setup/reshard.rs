@@ -15,7 +15,7 @@ use super::gap::decision_required;
 use super::{Setup, following, step_failed_with};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::row_filter::RowFilter;
-use crate::catalog::setup_plan::StepKind;
+use crate::catalog::setup_plan::SetupObjectKind;
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
 use crate::commands::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::commands::teardown::drop_publication;
@@ -25,13 +25,13 @@ use crate::message::outbox::Field;
 use crate::postgres::Client;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{Shard, closed_filter};
-use crate::store::steps::{self, PublicationSwitch};
+use crate::store::steps::{self, RowFilterSwitch};
 use crate::store::{checkpoint, parked};
 use crate::table::recovery;
 use crate::units::counted;
 
-/// Each attempt waits only briefly for the table's lock, so a long transaction delays the switch but is never delayed
-/// by it.
+/// Each attempt waits only briefly for the table's lock, because new writers queue behind it. A long transaction
+/// therefore delays the switch, but does not block the application for long.
 const SWITCH_ATTEMPTS: u32 = 12;
 const SWITCH_PAUSE: Duration = Duration::from_secs(2);
 /// Relays that keep up drain the old slots within seconds.
@@ -148,7 +148,9 @@ impl Setup<'_> {
             return refuse(reason, "shards require PostgreSQL 15 or later");
         }
         let table = self.ensure_table(config, &mut database).await?;
-        for step in self.args.plan(config, &database, None)?.steps.iter().filter(|step| step.kind == StepKind::Schema) {
+        for step in
+            self.args.plan(config, &database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Schema)
+        {
             self.run_step(step, None).await?;
         }
         steps::make_shards_table(self.client).await?;
@@ -242,7 +244,7 @@ async fn switch(client: &Client, config: &Config, table: &TableFacts, filters: &
         has_list |= publication.is_some_and(|publication| publication.has_column_list);
     }
     // An existing column list is kept, because it may hide private columns.
-    let handover = PublicationSwitch { client, table, columns: has_list.then_some(&mapped) };
+    let handover = RowFilterSwitch { client, table, columns: has_list.then_some(&mapped) };
     handover.begin().await?;
     for (shard, filter) in filters {
         let checkpoint = checkpoint::read(client, &shard.slot).await?;

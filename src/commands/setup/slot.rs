@@ -8,7 +8,7 @@ use crate::commands::{CommandError, CommandResult};
 use crate::config::Config;
 use crate::names::quote_ident;
 use crate::postgres::Connector;
-use crate::store::backlog::PreSlotRows;
+use crate::store::backlog::SlotCreationSnapshot;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
@@ -20,7 +20,7 @@ impl Setup<'_> {
         server: &ServerFacts,
         database: &Inspection,
         recreate: bool,
-    ) -> CommandResult<Option<PreSlotRows>> {
+    ) -> CommandResult<Option<SlotCreationSnapshot>> {
         let client = self.client;
         let out = &mut self.out;
         let name = &config.postgres.slot;
@@ -98,11 +98,11 @@ fn sharding_remedy(role: &str) -> String {
 }
 
 /// Creates the slot over a replication connection, which is the only way to learn which rows committed before the slot.
-async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<PreSlotRows>)> {
+async fn create_with_snapshot(connector: &Connector, name: &str) -> Option<(Lsn, Option<SlotCreationSnapshot>)> {
     let mut reader = TableReader::connect(connector, APPLICATION_NAME).await.ok()?;
     reader.begin().await.ok()?;
     let lsn = reader.create_slot(name).await.ok()?;
     let snapshot = reader.snapshot().await.ok();
     let _ = reader.end().await;
-    Some((lsn, snapshot.map(PreSlotRows::of)))
+    Some((lsn, snapshot.map(SlotCreationSnapshot::of)))
 }

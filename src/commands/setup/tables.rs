@@ -2,13 +2,13 @@
 
 use super::{Setup, following};
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::StepKind;
+use crate::catalog::setup_plan::SetupObjectKind;
 use crate::catalog::{self, Inspection, TableFacts, columns};
 use crate::commands::slot_admin::{inspect, refuse, refuse_if};
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::names::TableName;
-use crate::store::backlog::PreSlotRows;
+use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::steps::FingerprintUpdate;
 use crate::store::{checkpoint, first_rows};
 use crate::units::counted;
@@ -20,7 +20,7 @@ use crate::units::counted;
     "{table} cannot be added while {holder} is reading the slot and does not know the table; stop the relay and its \
      replicas, run this command, and restart them with the new settings (Postgres retains new rows in the meantime)"
 )]
-pub struct TableUnknownToRelay {
+pub struct RelayLacksTableError {
     table: String,
     pub holder: String,
 }
@@ -37,7 +37,9 @@ impl Setup<'_> {
         config: &Config,
         database: &mut Inspection,
     ) -> CommandResult<TableFacts> {
-        for step in self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == StepKind::Table) {
+        for step in
+            self.args.plan(config, database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Table)
+        {
             self.run_step(step, None).await?;
             database.lookup = catalog::table(self.client, &database.table_name).await?;
         }
@@ -74,13 +76,15 @@ impl Setup<'_> {
             let table = self.ensure_table(config, &mut database).await?;
             let is_new = database.publication.as_ref().is_none_or(|publication| !publication.covers());
             let steps = self.args.plan(config, &database, None)?.steps;
-            for step in steps.iter().filter(|step| matches!(step.kind, StepKind::Publication | StepKind::Grants)) {
-                if step.kind == StepKind::Grants || step.done {
+            for step in
+                steps.iter().filter(|step| matches!(step.kind, SetupObjectKind::Publication | SetupObjectKind::Grants))
+            {
+                if step.kind == SetupObjectKind::Grants || step.done {
                     self.run_step(step, None).await?;
                     continue;
                 }
                 if let Some(holder) = database.slot_holder() {
-                    let cause = TableUnknownToRelay { table: postgres.table.clone(), holder };
+                    let cause = RelayLacksTableError { table: postgres.table.clone(), holder };
                     return Err(CommandError::caused_by(exit::TEMPORARY, cause));
                 }
                 // The previous step may have changed the checkpoint.
@@ -97,7 +101,7 @@ impl Setup<'_> {
                 }
                 // For a new slot, the caller does this with the slot's own snapshot.
                 if is_new && of_first.slot.is_some() {
-                    self.save_backlog(config, &PreSlotRows::now(self.client).await?).await?;
+                    self.save_backlog(config, &SlotCreationSnapshot::now(self.client).await?).await?;
                 }
             }
         }

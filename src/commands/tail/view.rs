@@ -9,9 +9,9 @@ use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
 use crate::config::Config;
-use crate::message::outbox::{EscapedText, Mapping, MappingError, Poison, row_json};
-use crate::message::router::{Record, RouteResult, Router, TemplateError, Token};
-use crate::pgoutput::{Relation, Row, StoredText};
+use crate::message::outbox::{EscapedText, Mapping, MappingError, PoisonError, row_json};
+use crate::message::router::{PositionToken, Record, RouteResult, Router, TemplateError};
+use crate::pgoutput::{Relation, Row, SerializedValue};
 use crate::units::Lsn;
 
 /// The number of characters of a payload that the text output shows. The JSON output is not truncated.
@@ -44,7 +44,7 @@ enum RoutingOutcome {
         row: String,
     },
     Poison {
-        poison: Poison,
+        poison: PoisonError,
         row: String,
     },
 }
@@ -80,7 +80,7 @@ impl Previewer {
                 return Ok(RowPreview { place, outcome: poisoned(poison), message_id: None, partition: None });
             }
         };
-        let token = Token { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
+        let token = PositionToken { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
         let outcome = match self.router.route(&message, row, token) {
             Ok(RouteResult::Publish(record)) => RoutingOutcome::Publish(record),
             Ok(RouteResult::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
@@ -99,7 +99,7 @@ impl RowPreview {
     }
 
     /// Returns the reason why the row cannot be sent, if there is one.
-    pub fn poison(&self) -> Option<&Poison> {
+    pub fn poison(&self) -> Option<&PoisonError> {
         match &self.outcome {
             RoutingOutcome::Poison { poison, .. } => Some(poison),
             RoutingOutcome::Publish(_) | RoutingOutcome::Skip { .. } => None,
@@ -130,7 +130,7 @@ impl RowPreview {
         let raw = |row: &str| RawValue::from_string(row.to_owned()).ok();
         let mut object = match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
-                let text = |bytes: &Option<Bytes>| json!(StoredText::of(bytes.as_deref()));
+                let text = |bytes: &Option<Bytes>| json!(SerializedValue::of(bytes.as_deref()));
                 let headers: Map<_, _> =
                     headers.iter().map(|header| (header.name.to_string(), text(&header.value))).collect();
                 json!({

@@ -1,9 +1,9 @@
 //! Follows the rows of one table through the connector's chain of transformations.
 
 use super::output::word;
-use super::router::Routing;
+use super::router::RowToRecordMapping;
 use super::tables::dotted;
-use super::{ConnectorTranslation, references};
+use super::{ConnectorTranslator, references};
 use crate::names::TableName;
 
 const UNUSED: &str = "the transformation or predicate does not apply to the rows of the outbox";
@@ -16,7 +16,7 @@ pub(super) struct Transform {
     class: String,
 }
 
-impl ConnectorTranslation<'_> {
+impl ConnectorTranslator<'_> {
     pub(super) fn transforms(&mut self) -> Vec<Transform> {
         let transform = |import: &mut Self, name: String| {
             let prefix = format!("transforms.{name}.");
@@ -34,8 +34,8 @@ impl ConnectorTranslation<'_> {
     }
 
     /// Returns how a table's rows are routed, or `None` if they are dropped or cannot be translated.
-    pub(super) fn follow_chain(&mut self, transforms: &[Transform], table: &TableName) -> Option<Routing> {
-        let mut routing: Option<Routing> = None;
+    pub(super) fn follow_chain(&mut self, transforms: &[Transform], table: &TableName) -> Option<RowToRecordMapping> {
+        let mut routing: Option<RowToRecordMapping> = None;
         let mut inserted_headers = Vec::new();
         for Transform { prefix, class } in transforms {
             let type_key = format!("{prefix}type");
@@ -90,7 +90,7 @@ impl ConnectorTranslation<'_> {
     }
 
     /// Evaluates the predicate of a transformation for an inserted row. Returns None if that is impossible.
-    fn applies(&mut self, prefix: &str, table: &TableName, routing: Option<&Routing>) -> Option<bool> {
+    fn applies(&mut self, prefix: &str, table: &TableName, routing: Option<&RowToRecordMapping>) -> Option<bool> {
         let key = format!("{prefix}predicate");
         let Some(name) = self.value(&key) else { return Some(true) };
         let is_negated = self.flag(&format!("{prefix}negate"));

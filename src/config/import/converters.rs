@@ -1,6 +1,6 @@
 //! Translates the converters of Kafka Connect and the formats of Debezium Server.
 
-use super::ConnectorTranslation;
+use super::ConnectorTranslator;
 use super::output::word;
 use crate::config::Converter;
 
@@ -8,13 +8,13 @@ const NO_REGISTRY: &str = "which walpost does not support. If the application st
     column, see columns.schema_id";
 
 /// The converters that the routing depends on.
-pub(super) struct RecordFormats {
+pub(super) struct ValueAndHeaderConverters {
     pub value: Converter,
     pub headers: Converter,
 }
 
-impl ConnectorTranslation<'_> {
-    pub(super) fn converters(&mut self, has_envelope: bool) -> RecordFormats {
+impl ConnectorTranslator<'_> {
+    pub(super) fn converters(&mut self, has_envelope: bool) -> ValueAndHeaderConverters {
         let [_, value, headers] = [("key", "key"), ("value", "value"), ("header", "headers")].map(|(part, setting)| {
             let mut origins = Vec::new();
             let converter = match self.options.is_server {
@@ -45,7 +45,7 @@ impl ConnectorTranslation<'_> {
                 self.set(&format!("connect.{setting}"), mode, &[key]);
             }
         }
-        RecordFormats { value, headers }
+        ValueAndHeaderConverters { value, headers }
     }
 
     fn connect_converter(&mut self, part: &str, has_envelope: bool, origins: &mut Vec<String>) -> Converter {

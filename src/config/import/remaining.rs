@@ -1,6 +1,6 @@
 //! Reports the options that do not translate into a setting.
 
-use super::ConnectorTranslation;
+use super::ConnectorTranslator;
 use super::output::word;
 
 pub(super) const OF_THE_PLATFORM: &str = "this configures Kafka Connect or Debezium Server, not the records";
@@ -63,7 +63,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("post.processors", "walpost cannot run a post processor; remove the option if it changes no inserted row"),
 ];
 
-impl ConnectorTranslation<'_> {
+impl ConnectorTranslator<'_> {
     pub(super) fn remaining_options(&mut self) {
         self.note_differences();
         self.not_needed("predicates", "the predicates were evaluated for each table");

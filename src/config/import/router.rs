@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use regex_lite::Regex;
 use toml::{Table, Value};
 
-use super::ConnectorTranslation;
+use super::ConnectorTranslator;
 use super::chain::literal_around_group;
-use super::converters::RecordFormats;
+use super::converters::ValueAndHeaderConverters;
 use super::output::word;
 use super::references::{self, ValuePart};
 use crate::config::Converter;
@@ -23,7 +23,7 @@ static GROUP: LazyLock<Regex> =
 
 /// Describes how the transformations turn a table's rows into records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Routing {
+pub(super) struct RowToRecordMapping {
     /// The prefix of the router's options, `transforms.NAME.`.
     prefix: String,
     id: String,
@@ -49,19 +49,19 @@ pub(super) struct Routing {
     pub header_origins: Vec<String>,
 }
 
-impl Routing {
+impl RowToRecordMapping {
     /// Returns the columns that the router requires.
     pub fn required_columns(&self) -> impl Iterator<Item = &String> {
         [&self.id, &self.key, &self.payload, &self.routed_by].into_iter().chain(&self.timestamp).chain(&self.partition)
     }
 }
 
-impl ConnectorTranslation<'_> {
-    pub(super) fn event_router(&mut self, prefix: &str) -> Routing {
+impl ConnectorTranslator<'_> {
+    pub(super) fn event_router(&mut self, prefix: &str) -> RowToRecordMapping {
         let key = |name: &str| format!("{prefix}{name}");
         let mut column = |name: &str, default: &str| self.value(&key(name)).unwrap_or_else(|| default.to_owned());
         let topic_keys = [key("route.topic.regex"), key("route.topic.replacement")];
-        let mut routing = Routing {
+        let mut routing = RowToRecordMapping {
             prefix: prefix.to_owned(),
             id: column("table.field.event.id", "id"),
             key: column("table.field.event.key", "aggregateid"),
@@ -84,7 +84,7 @@ impl ConnectorTranslation<'_> {
             has_tombstones: self.flag(&key("route.tombstone.on.empty.payload")),
             topic_origins: topic_keys.into(),
             header_origins: vec![key(PLACEMENT)],
-            ..Routing::default()
+            ..RowToRecordMapping::default()
         };
         for entry in self.list(&key(PLACEMENT)) {
             let parts: Vec<&str> = entry.split(':').map(str::trim).collect();
@@ -169,7 +169,7 @@ impl ConnectorTranslation<'_> {
         template
     }
 
-    pub(super) fn write_routing(&mut self, routing: Routing, formats: &RecordFormats) {
+    pub(super) fn write_routing(&mut self, routing: RowToRecordMapping, formats: &ValueAndHeaderConverters) {
         let key = |name: &str| format!("{}{name}", routing.prefix);
         self.set("preset", "event-router", &["transforms", &key("type")]);
         self.set("on_null_key", "allow", &[]);
@@ -210,7 +210,7 @@ impl ConnectorTranslation<'_> {
         self.other_router_options(&routing, formats);
     }
 
-    fn write_headers(&mut self, routing: &Routing, formats: &RecordFormats) {
+    fn write_headers(&mut self, routing: &RowToRecordMapping, formats: &ValueAndHeaderConverters) {
         let origins = Vec::from_iter(routing.header_origins.iter().map(String::as_str));
         let mut names: Vec<&str> = Vec::new();
         for (name, _) in routing.headers.iter().chain(&routing.fixed_headers) {
@@ -261,7 +261,7 @@ impl ConnectorTranslation<'_> {
         }
     }
 
-    fn other_router_options(&mut self, routing: &Routing, formats: &RecordFormats) {
+    fn other_router_options(&mut self, routing: &RowToRecordMapping, formats: &ValueAndHeaderConverters) {
         let key = |name: &str| format!("{}{name}", routing.prefix);
         let names_schema = !routing.envelope.is_empty() && formats.value == Converter::JsonWithSchema;
         if names_schema && let Some(prefix) = self.topic_prefix() {

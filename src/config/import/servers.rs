@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use toml::{Table, Value};
 
-use super::ConnectorTranslation;
+use super::ConnectorTranslator;
 use super::output::word;
 use super::references::{self, ValuePart};
 use crate::config::kafka;
@@ -18,7 +18,7 @@ const CREATION: &str = "topic.creation.default.";
 /// The producer's options that librdkafka has under the same name and with the same values.
 const SHARED_PROPERTIES: [&str; 4] = ["security.protocol", "sasl.mechanism", "compression.type", "client.id"];
 
-impl ConnectorTranslation<'_> {
+impl ConnectorTranslator<'_> {
     pub(super) fn connect_to_postgres(&mut self) {
         let mut url = "postgres://".to_owned();
         let mut origins = Vec::new();

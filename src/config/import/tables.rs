@@ -2,8 +2,8 @@
 
 use regex_lite::{Regex, RegexBuilder};
 
-use super::router::Routing;
-use super::{ConnectorTranslation, ImportError};
+use super::router::RowToRecordMapping;
+use super::{ConnectorTranslator, ImportError};
 use crate::names::TableName;
 
 const INCLUDE: &str = "table.include.list";
@@ -29,12 +29,12 @@ pub struct CatalogTable {
     pub columns: Vec<String>,
 }
 
-impl ConnectorTranslation<'_> {
+impl ConnectorTranslator<'_> {
     /// Writes the settings for the tables, and returns what the transformations do with their rows.
-    pub(super) fn outbox_tables(&mut self, source: TableSource<'_>) -> Result<Option<Routing>, ImportError> {
+    pub(super) fn outbox_tables(&mut self, source: TableSource<'_>) -> Result<Option<RowToRecordMapping>, ImportError> {
         let key = if self.options.has(INCLUDE) || !self.options.has(WHITELIST) { INCLUDE } else { WHITELIST };
         let transforms = self.transforms();
-        let mut outboxes: Vec<(TableName, Routing)> = Vec::new();
+        let mut outboxes: Vec<(TableName, RowToRecordMapping)> = Vec::new();
         for (table, columns) in self.captured(key, source)? {
             if self.is_own_table(&table) {
                 self.out
@@ -112,7 +112,7 @@ impl ConnectorTranslation<'_> {
     }
 
     /// Applies the connector's column filters. The router either omits a placed column that is not captured, or fails.
-    fn apply_column_lists(&mut self, table: &TableName, routing: &mut Routing) {
+    fn apply_column_lists(&mut self, table: &TableName, routing: &mut RowToRecordMapping) {
         for (key, includes) in [("column.include.list", true), ("column.exclude.list", false)] {
             let patterns = self.patterns(key);
             let is_left_out = |column: &String| {

@@ -30,8 +30,8 @@ fn import_bytes(connector: &[u8], worker: Option<&str>) -> Result<String, String
         directory.path().join(name)
     };
     let worker = worker.map(|text| file("worker", text.as_bytes()));
-    let files =
-        ConnectorFiles::read(&file("connector", connector), worker.as_deref()).map_err(|error| error.to_string())?;
+    let files = ConnectorAndWorkerOptions::read(&file("connector", connector), worker.as_deref())
+        .map_err(|error| error.to_string())?;
     let environment = [("DB_PASSWORD", "hunter2"), ("TABLE", "app.events")].into_iter().collect();
     files.translate(TableSource::Unknown, &environment).map_err(|error| format!("{error:?}"))
 }

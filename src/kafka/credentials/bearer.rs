@@ -13,7 +13,7 @@ use rdkafka::error::KafkaResult;
 use crate::config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::worker;
-use crate::token::{Audience, RENEWAL_MIN, Token, TokenSource};
+use crate::token::{Audience, RENEWAL_MIN, Token, TokenProvider};
 
 /// The lifetime that is assumed for a token without an expiry. librdkafka requires an expiry, although it keeps using a
 /// token that has expired.
@@ -60,7 +60,7 @@ impl BearerTokens {
     pub fn start(settings: &config::Kafka) -> KafkaResult<Option<Arc<BearerTokens>>> {
         let Some(method) = settings.token.method() else { return Ok(None) };
         let source =
-            TokenSource::shared(method, Audience::Kafka { brokers: settings.brokers.clone().unwrap_or_default() });
+            TokenProvider::shared(method, Audience::Kafka { brokers: settings.brokers.clone().unwrap_or_default() });
         let extensions = settings.properties.get("sasl.oauthbearer.extensions").map_or("", |it| it.expose());
         let pairs = extensions.split(',').filter_map(|pair| pair.split_once('='));
         let extensions = pairs.flat_map(|(name, value)| [name, value]).map(|text| CString::new(text.trim()));

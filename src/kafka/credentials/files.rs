@@ -12,7 +12,7 @@ use openssl::x509::X509;
 use rdkafka::ClientConfig;
 
 use crate::config::{self, SecretSource, redact};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 const CERTIFICATE: &str = "ssl.certificate.location";

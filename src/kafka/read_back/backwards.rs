@@ -6,7 +6,7 @@
 //! append a few old records at the very end, which would hide everything before them.
 
 use crate::kafka::read_back::identity::RowIdentity;
-use crate::kafka::read_back::{PartitionTail, TailTruncation, digest};
+use crate::kafka::read_back::{PartitionTailHashes, TailTruncation, digest};
 use crate::units::Lsn;
 
 /// The length of the first chunk if there are few partitions. Most tails are short, and the first response shows how
@@ -58,7 +58,7 @@ impl OffsetChunk {
 
 /// Whether a chunk has more records after the latest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScanProgress {
+pub enum ChunkStatus {
     More,
     /// The chunk is complete.
     Complete,
@@ -80,14 +80,14 @@ impl BackwardScan {
     }
 
     /// Processes a record. Records must arrive in offset order.
-    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> ScanProgress {
+    pub fn record(&mut self, offset: i64, own: Option<RowIdentity<'_>>) -> ChunkStatus {
         if self.state != ScanState::Reading {
-            return ScanProgress::Complete;
+            return ChunkStatus::Complete;
         }
         if offset < self.from {
             // The partition ended before the requested offset, so it has been replaced since its end was looked up.
             self.replaced();
-            return ScanProgress::Complete;
+            return ChunkStatus::Complete;
         }
         // A record after the chunk was already read, or came after the end was looked up.
         if offset < self.until {
@@ -99,7 +99,7 @@ impl BackwardScan {
                 }
             }
         }
-        if offset >= self.until.saturating_sub(1) { ScanProgress::Complete } else { ScanProgress::More }
+        if offset >= self.until.saturating_sub(1) { ChunkStatus::Complete } else { ChunkStatus::More }
     }
 
     /// Plans the next chunk after the current one is complete. `affordable` is the most records that it should have.
@@ -133,14 +133,14 @@ impl BackwardScan {
         self.state = ScanState::Truncated(TailTruncation::Replaced);
     }
 
-    pub fn into_tail(self) -> PartitionTail {
+    pub fn into_tail(self) -> PartitionTailHashes {
         let cut = match self.state {
             ScanState::Truncated(cut) => Some(cut),
             ScanState::Done => None,
             // The read was abandoned.
             ScanState::Reading => Some(TailTruncation::Time),
         };
-        PartitionTail::new(self.known, cut)
+        PartitionTailHashes::new(self.known, cut)
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
     }
 
     /// Reads `log` as a broker serves it, and counts chunks.
-    fn read(log: &Log, low: i64, high: i64, mut plan: BackwardScan, affordable: u64) -> (PartitionTail, usize) {
+    fn read(log: &Log, low: i64, high: i64, mut plan: BackwardScan, affordable: u64) -> (PartitionTailHashes, usize) {
         let mut chunks = 0;
         while let Some(chunk) = plan.chunk() {
             chunks += 1;
@@ -168,7 +168,7 @@ mod tests {
             for (offset, lsn) in log.iter().filter(|(offset, _)| *offset >= chunk.from) {
                 let id = id(*offset);
                 let own = lsn.map(|lsn| RowIdentity { message_id: id.as_bytes(), commit_lsn: Lsn(lsn) });
-                if plan.record(*offset, own) == ScanProgress::Complete {
+                if plan.record(*offset, own) == ChunkStatus::Complete {
                     break;
                 }
             }
@@ -181,13 +181,13 @@ mod tests {
         (0..).zip(lsns.into_iter().map(Some)).collect()
     }
 
-    fn whole(log: &Log, confirmed: u64) -> (PartitionTail, usize) {
+    fn whole(log: &Log, confirmed: u64) -> (PartitionTailHashes, usize) {
         let high = log.last().map_or(0, |(offset, _)| offset + 1);
         read(log, 0, high, BackwardScan::new(0, high, 1, ALL, Lsn(confirmed)), ALL)
     }
 
     /// Offsets of the records that the tail holds.
-    fn held(log: &Log, tail: &PartitionTail) -> Vec<i64> {
+    fn held(log: &Log, tail: &PartitionTailHashes) -> Vec<i64> {
         let holds = |(offset, lsn): &&(i64, Option<u64>)| {
             lsn.is_some_and(|lsn| tail.contains(id(*offset).as_bytes(), Lsn(lsn)))
         };
@@ -199,7 +199,7 @@ mod tests {
         for high in [0, 7] {
             let plan = BackwardScan::new(high, high, 1, ALL, Lsn(1));
             assert_eq!(plan.chunk(), None);
-            assert_eq!(plan.into_tail(), PartitionTail::default());
+            assert_eq!(plan.into_tail(), PartitionTailHashes::default());
         }
     }
 
@@ -258,13 +258,13 @@ mod tests {
     #[test]
     fn a_partition_log_that_was_replaced_during_the_scan_is_not_trusted() {
         let mut plan = BackwardScan::new(0, 100, 1, ALL, Lsn(0));
-        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), ScanProgress::More);
-        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), ScanProgress::Complete);
+        assert_eq!(plan.record(84, Some(RowIdentity { message_id: b"m", commit_lsn: Lsn(5) })), ChunkStatus::More);
+        assert_eq!(plan.record(0, Some(RowIdentity { message_id: b"n", commit_lsn: Lsn(5) })), ChunkStatus::Complete);
         plan.next_chunk(ALL);
         assert_eq!(plan.chunk(), None);
         assert_eq!(
             plan.into_tail(),
-            PartitionTail { known: Box::default(), truncation: Some(TailTruncation::Replaced) }
+            PartitionTailHashes { known: Box::default(), truncation: Some(TailTruncation::Replaced) }
         );
     }
 

@@ -2,7 +2,7 @@
 //! because republished rows are not in commit order. This module does no I/O.
 
 use crate::config::Headers;
-use crate::message::router::Token;
+use crate::message::router::PositionToken;
 use crate::units::Lsn;
 
 /// The names of the headers that identify a row.
@@ -48,7 +48,7 @@ impl IdentityHeaders {
                 return None;
             }
         }
-        let token: Token = std::str::from_utf8(token?).ok()?.parse().ok()?;
+        let token: PositionToken = std::str::from_utf8(token?).ok()?.parse().ok()?;
         Some(RowIdentity { message_id: id?, commit_lsn: token.commit_lsn })
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_token_that_walpost_writes_is_read(epoch: u64, lsn: u64, ordinal: u32) {
-            let token = Token { epoch, commit_lsn: Lsn(lsn), ordinal }.to_bytes();
+            let token = PositionToken { epoch, commit_lsn: Lsn(lsn), ordinal }.to_bytes();
             let text = std::str::from_utf8(&token).expect("text");
             prop_assert_eq!(own(&[("id", Some("m")), ("token", Some(text))]), Some(("m".to_owned(), Lsn(lsn))));
         }

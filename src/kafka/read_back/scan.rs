@@ -8,9 +8,11 @@ use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use super::backwards::{BackwardScan, ScanProgress};
+use super::backwards::{BackwardScan, ChunkStatus};
 use super::events::{ConsumerEvent, EventQueue};
-use super::{IdentityHeaders, PartitionTail, TailError, TailLimits, TailRequest, TailResult, TailTruncation, offsets};
+use super::{
+    IdentityHeaders, PartitionTailHashes, TailError, TailLimits, TailRequest, TailResult, TailTruncation, offsets,
+};
 use crate::kafka::reader::{Consumer, positions};
 use crate::kafka::refusal::{TopicProblem, is_missing};
 
@@ -180,7 +182,7 @@ impl TailScan<'_> {
                 self.bytes = self.bytes.saturating_add((bytes as u64).max(RECORD_BYTES));
                 if let Some(key) = self.indexes.get(topic).map(|index| (*index, partition))
                     && let Some(scan) = self.partitions.get_mut(&key).filter(|_| self.open.contains(&key))
-                    && scan.record(offset, row) == ScanProgress::Complete
+                    && scan.record(offset, row) == ChunkStatus::Complete
                 {
                     self.finish_chunk(key);
                 }
@@ -236,10 +238,10 @@ impl TailScan<'_> {
         }
         let tails = Vec::from_iter(request.partitions.iter().map(|&number| {
             let scan = self.partitions.remove(&(index, number.cast_signed()));
-            (number, scan.map_or_else(PartitionTail::default, BackwardScan::into_tail))
+            (number, scan.map_or_else(PartitionTailHashes::default, BackwardScan::into_tail))
         }));
         // The topics of a batch share these two limits.
-        let starved = |(_, tail): &(u32, PartitionTail)| {
+        let starved = |(_, tail): &(u32, PartitionTailHashes)| {
             matches!(tail.truncation, Some(TailTruncation::Time | TailTruncation::Bytes))
         };
         (alone || !tails.iter().any(starved)).then_some(Ok(tails))

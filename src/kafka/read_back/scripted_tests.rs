@@ -13,7 +13,7 @@ use super::*;
 use crate::config::{Secret, kafka};
 use crate::kafka::mailbox::Inbox;
 use crate::kafka::mock_broker::MockBroker;
-use crate::message::router::Token;
+use crate::message::router::PositionToken;
 
 const WITHIN: Duration = Duration::from_secs(20);
 
@@ -41,7 +41,7 @@ impl ReadBackFixture {
         for number in 0..count {
             let lsn = from.map(|from| from + number);
             let headers = lsn.map(|lsn| {
-                let token = Token { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
+                let token = PositionToken { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
                 let headers = OwnedHeaders::new().insert(Header { key: "id", value: Some(&id(lsn)) });
                 headers.insert(Header { key: "token", value: Some(&token) })
             });
@@ -61,7 +61,13 @@ impl ReadBackFixture {
         .expect("a reader")
     }
 
-    fn tails(&self, reader: &TailReader, topic: &str, partitions: &[u32], confirmed: u64) -> Vec<(u32, PartitionTail)> {
+    fn tails(
+        &self,
+        reader: &TailReader,
+        topic: &str,
+        partitions: &[u32],
+        confirmed: u64,
+    ) -> Vec<(u32, PartitionTailHashes)> {
         reader.send(TailRequest {
             topic: topic.into(),
             partitions: partitions.to_vec(),
@@ -77,7 +83,7 @@ fn id(lsn: u64) -> String {
 }
 
 /// Returns the LSNs below `below` whose records the tail contains.
-fn held(tail: &PartitionTail, below: u64) -> Vec<u64> {
+fn held(tail: &PartitionTailHashes, below: u64) -> Vec<u64> {
     (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
 }
 
@@ -112,7 +118,7 @@ fn only_own_records_from_the_confirmed_lsn_onward_are_found() {
     let tails = fixture.tails(&reader, "orders", &[2, 0, 1, 99], 400);
     assert_eq!(Vec::from_iter(tails.iter().map(|(partition, _)| *partition)), [2, 0, 1, 99]);
     assert_eq!(held(&tails[1].1, 2_000), Vec::from_iter(400..1_005));
-    assert!([0, 2, 3].iter().all(|index| tails[*index].1 == PartitionTail::default()), "{tails:?}");
+    assert!([0, 2, 3].iter().all(|index| tails[*index].1 == PartitionTailHashes::default()), "{tails:?}");
     // The client is used again.
     let tails = fixture.tails(&reader, "orders", &[2], 1);
     assert_eq!(held(&tails[0].1, 10), [1, 2]);
@@ -125,7 +131,7 @@ fn a_missing_topic_is_answered_immediately_and_not_created() {
     let reader = fixture.reader(Some(TailLimits { within: Duration::from_secs(3600), ..LIMITS }));
     assert_eq!(
         fixture.tails(&reader, "nowhere", &[0, 1], 1),
-        [(0, PartitionTail::default()), (1, PartitionTail::default())]
+        [(0, PartitionTailHashes::default()), (1, PartitionTailHashes::default())]
     );
     assert_eq!(fixture.tails(&reader, "nowhere", &[], 1), []);
 }

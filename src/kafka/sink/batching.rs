@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::kafka::TopicId;
+use crate::kafka::TopicIndex;
 
 /// With fewer topics in use, batches fill well enough by themselves.
 const TOPICS_MIN: usize = 250;
@@ -37,22 +37,22 @@ pub struct BacklogBatching {
     behind: bool,
     last_row: Instant,
     /// The topics that hold records, with the number of bytes that each may still add.
-    holding: BTreeMap<TopicId, usize>,
-    round: Round,
+    holding: BTreeMap<TopicIndex, usize>,
+    round: TopicReleaseRound,
 }
 
 /// One pass over all topics, and the rows that were read during it.
-struct Round {
+struct TopicReleaseRound {
     started: Instant,
     rows: usize,
     bytes: usize,
     /// Topics before this one have had their turn.
-    next: TopicId,
+    next: TopicIndex,
 }
 
-impl Round {
-    fn new(now: Instant) -> Round {
-        Round { started: now, rows: 0, bytes: 0, next: TopicId(0) }
+impl TopicReleaseRound {
+    fn new(now: Instant) -> TopicReleaseRound {
+        TopicReleaseRound { started: now, rows: 0, bytes: 0, next: TopicIndex(0) }
     }
 }
 
@@ -67,7 +67,7 @@ impl BacklogBatching {
             behind: false,
             last_row: now,
             holding: BTreeMap::new(),
-            round: Round::new(now),
+            round: TopicReleaseRound::new(now),
         }
     }
 
@@ -86,11 +86,11 @@ impl BacklogBatching {
         self.behind && topics >= self.topics_min
     }
 
-    pub fn holds(&self, topic: TopicId) -> bool {
+    pub fn holds(&self, topic: TopicIndex) -> bool {
         self.holding.contains_key(&topic)
     }
 
-    pub fn start(&mut self, topic: TopicId, partitions: u32) {
+    pub fn start(&mut self, topic: TopicIndex, partitions: u32) {
         if self.holding.is_empty() {
             tracing::debug!("a backlog over many topics is sent in larger batches");
         }
@@ -98,13 +98,13 @@ impl BacklogBatching {
     }
 
     /// Counts a record, and returns whether it fills the topic's batches.
-    pub fn add(&mut self, topic: TopicId, bytes: usize) -> bool {
+    pub fn add(&mut self, topic: TopicIndex, bytes: usize) -> bool {
         let Some(room) = self.holding.get_mut(&topic) else { return false };
         *room = room.saturating_sub(bytes);
         *room == 0
     }
 
-    pub fn release(&mut self, topic: TopicId) {
+    pub fn release(&mut self, topic: TopicIndex) {
         self.holding.remove(&topic);
     }
 
@@ -115,30 +115,30 @@ impl BacklogBatching {
 
     /// Releases the next topics ahead of their turn if Kafka has few of the records that fill the window. That happens
     /// when the busy topics are close together in the round.
-    pub fn on_window_full(&mut self, held: usize, in_flight: usize) -> Vec<TopicId> {
+    pub fn on_window_full(&mut self, held: usize, in_flight: usize) -> Vec<TopicIndex> {
         let count = if in_flight * EARLY_PARTS < held { self.holding.len().div_ceil(EARLY_PARTS) } else { 0 };
         let in_order = self.holding.range(self.round.next..).chain(self.holding.range(..self.round.next));
-        let early: Vec<TopicId> = in_order.take(count).map(|(topic, _)| *topic).collect();
+        let early: Vec<TopicIndex> = in_order.take(count).map(|(topic, _)| *topic).collect();
         early.iter().for_each(|topic| self.release(*topic));
         early
     }
 
     /// Releases the topics whose turn has come. `topics` is the number of all topics, and `idle` means that no record
     /// is in flight.
-    pub fn take_due(&mut self, topics: usize, idle: bool, now: Instant) -> Vec<TopicId> {
+    pub fn take_due(&mut self, topics: usize, idle: bool, now: Instant) -> Vec<TopicIndex> {
         self.behind &= !idle || now - self.last_row < QUIET;
         if !self.behind {
-            self.round = Round::new(now);
+            self.round = TopicReleaseRound::new(now);
             return std::mem::take(&mut self.holding).into_keys().collect();
         }
-        let Round { started, rows, bytes, next } = self.round;
+        let TopicReleaseRound { started, rows, bytes, next } = self.round;
         let read = (rows as f64 / self.window_messages as f64).max(bytes as f64 / self.window_bytes as f64);
         let progress = (read / ROUND_SHARE).max((now - started).div_duration_f64(ROUND_TIME));
-        self.round.next = TopicId((progress * topics as f64) as u32).max(next);
-        let due: Vec<TopicId> = self.holding.range(next..self.round.next).map(|(topic, _)| *topic).collect();
+        self.round.next = TopicIndex((progress * topics as f64) as u32).max(next);
+        let due: Vec<TopicIndex> = self.holding.range(next..self.round.next).map(|(topic, _)| *topic).collect();
         due.iter().for_each(|topic| self.release(*topic));
         if progress >= 1.0 {
-            self.round = Round::new(now);
+            self.round = TopicReleaseRound::new(now);
         }
         due
     }
@@ -154,7 +154,7 @@ mod tests {
         let now = Instant::now();
         let mut batching = BacklogBatching::new(&Config::default(), now);
         batching.on_lag(BEHIND);
-        (0..4).for_each(|topic| batching.start(TopicId(topic), 2));
+        (0..4).for_each(|topic| batching.start(TopicIndex(topic), 2));
         (batching, now)
     }
 
@@ -177,9 +177,9 @@ mod tests {
     fn each_topic_is_due_once_in_a_round() {
         let (mut batching, now) = backlog();
         for step in 0..8 {
-            assert_eq!(batching.take_due(4, false, now + ROUND_TIME / 4 * (step + 1)), [TopicId(step % 4)]);
-            assert!(!batching.holds(TopicId(step % 4)));
-            batching.start(TopicId(step % 4), 1);
+            assert_eq!(batching.take_due(4, false, now + ROUND_TIME / 4 * (step + 1)), [TopicIndex(step % 4)]);
+            assert!(!batching.holds(TopicIndex(step % 4)));
+            batching.start(TopicIndex(step % 4), 1);
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
             let (mut batching, now) = backlog();
             for due in [[0, 1], [2, 3]] {
                 (0..rows).for_each(|_| batching.on_row(bytes, now));
-                assert_eq!(batching.take_due(4, false, now), due.map(TopicId));
+                assert_eq!(batching.take_due(4, false, now), due.map(TopicIndex));
             }
         }
     }
@@ -198,17 +198,17 @@ mod tests {
     fn a_full_window_releases_topics_unless_kafka_is_busy() {
         let (mut batching, _) = backlog();
         assert_eq!(batching.on_window_full(3_000, 1_000), []);
-        assert_eq!(batching.on_window_full(4_000, 0), [TopicId(0)]);
-        assert_eq!(batching.on_window_full(3_900, 100), [TopicId(1)]);
+        assert_eq!(batching.on_window_full(4_000, 0), [TopicIndex(0)]);
+        assert_eq!(batching.on_window_full(3_900, 100), [TopicIndex(1)]);
     }
 
     #[test]
     fn full_batches_do_not_wait() {
         let (mut batching, _) = backlog();
-        assert!(!batching.add(TopicId(3), FULL_BATCH));
-        assert!(batching.add(TopicId(3), FULL_BATCH));
-        batching.start(TopicId(3), 10_000);
-        assert!(batching.add(TopicId(3), 1 << 20));
+        assert!(!batching.add(TopicIndex(3), FULL_BATCH));
+        assert!(batching.add(TopicIndex(3), FULL_BATCH));
+        batching.start(TopicIndex(3), 10_000);
+        assert!(batching.add(TopicIndex(3), 1 << 20));
     }
 
     #[test]

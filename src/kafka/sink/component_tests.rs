@@ -12,11 +12,11 @@ use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::properties::ProducerKind;
-use crate::kafka::read_back::{PartitionTail, TailRequest, TailResponse};
+use crate::kafka::read_back::{PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
-use crate::message::router::{Header, Token};
+use crate::message::router::{Header, PositionToken};
 
-const TOPIC: TopicId = TopicId(0);
+const TOPIC: TopicIndex = TopicIndex(0);
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -58,7 +58,7 @@ impl RecordProducer for AcceptAll {
 }
 
 pub(super) fn record(lsn: u64) -> Record {
-    let token = Token { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
+    let token = PositionToken { epoch: 1, commit_lsn: Lsn(lsn), ordinal: 0 }.to_string();
     let header = |name: &str, value: String| Header { name: name.into(), value: Some(value.into()) };
     let headers = vec![header("id", "m".to_owned()), header("token", token)];
     Record { topic: "t".into(), key: None, value: None, headers, partition_hash: 0, timestamp: None }
@@ -223,7 +223,7 @@ fn deduplication_ignores_stale_tails_and_ends_at_the_first_missing_row() {
     }
     for TailRequest { topic, id, .. } in client.tails.take() {
         assert_eq!(deduplication.lookup(TOPIC, 0, 1, &record(1), &client), DuplicateLookup::Loading);
-        let tail = PartitionTail::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
+        let tail = PartitionTailHashes::of([1, 3].map(|lsn| (&b"m"[..], Lsn(lsn))), None);
         deduplication.on_response(TOPIC, TailResponse { topic, id, tails: Ok(vec![(0, tail)]) });
     }
     let found = [1, 2, 3].map(|lsn| deduplication.lookup(TOPIC, 0, 1, &record(lsn), &client));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::kafka::TopicId;
+use crate::kafka::TopicIndex;
 
 /// This many partitions may be busy in addition to those whose requests are in flight. librdkafka prepares one further
 /// request and then sleeps, so it does not split the batch of the second partition while that is being passed on.
@@ -17,11 +17,11 @@ const SPARE_TURNS: usize = 2;
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// A topic, and the number of one of its partitions.
-pub type PartitionId = (TopicId, u32);
+pub type PartitionId = (TopicIndex, u32);
 
 /// The partitions that use one producer's connection to one broker, and those that wait for it.
 #[derive(Default)]
-pub struct ConnectionLoad {
+pub struct ConnectionPartitions {
     /// The partitions that have records in flight, with the start of their turns.
     busy: BTreeSet<(Instant, PartitionId)>,
     /// The partitions that wait for a turn, with the tickets of their oldest records. An entry is out of date if that
@@ -29,7 +29,7 @@ pub struct ConnectionLoad {
     waiting: BTreeSet<(usize, PartitionId)>,
 }
 
-impl ConnectionLoad {
+impl ConnectionPartitions {
     /// Returns the number of partitions that are busy or waiting.
     pub fn partitions(&self) -> usize {
         self.busy.len() + self.waiting.len()

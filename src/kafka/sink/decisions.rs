@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::SinkMode;
-use super::held::Queue;
+use super::SinkPhase;
+use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
-use crate::kafka::{BlockedTopic, KafkaSink, Ticket, TopicId};
+use crate::kafka::{BlockedTopic, KafkaSink, Ticket, TopicIndex};
 use crate::message::router::Record;
 
 impl KafkaSink {
     /// Skips a ticket whose message is not published.
     pub fn pass(&mut self, ticket: Ticket) {
-        self.pending.push(ticket.0, PendingRecord::new(TopicId(0), 0, 0, Instant::now()));
+        self.pending.push(ticket.0, PendingRecord::new(TopicIndex(0), 0, 0, Instant::now()));
         self.pending.settle(ticket.0);
     }
 
@@ -23,7 +23,7 @@ impl KafkaSink {
         self.pending.undecided.remove(&ticket.0);
         self.pending.settle(ticket.0);
         let (topic, record) = self.pending.held.remove(ticket.0)?;
-        if !self.pending.held.has(Queue::Topic(topic)) {
+        if !self.pending.held.has(HoldQueueId::Topic(topic)) {
             self.topics.on_unused(topic);
         }
         Some(record)
@@ -31,7 +31,7 @@ impl KafkaSink {
 
     /// Returns the topics for which records wait, and which the cluster has rejected for at least `patience`.
     pub fn refusing_topics(&self, patience: Duration) -> Vec<BlockedTopic> {
-        if matches!(self.mode, SinkMode::Draining { .. }) { Vec::new() } else { self.topics.refusing(patience) }
+        if matches!(self.mode, SinkPhase::Draining { .. }) { Vec::new() } else { self.topics.refusing(patience) }
     }
 
     /// Returns a poison record, or a record that waits to be produced.
@@ -57,7 +57,7 @@ impl KafkaSink {
             (entry.topic, entry.bytes, entry.partition_hash) = (topic, wire_size(&record), record.partition_hash);
             entry.timestamp = record.timestamp;
         }
-        self.pending.held.push(Queue::Main, ticket.0, topic, record);
+        self.pending.held.push(HoldQueueId::Main, ticket.0, topic, record);
     }
 
     /// Stops at a poison record: only earlier records are still delivered.

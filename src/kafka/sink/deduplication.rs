@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::config::Config;
-use crate::kafka::TopicId;
+use crate::kafka::TopicIndex;
 use crate::kafka::client::Client;
-use crate::kafka::read_back::{IdentityHeaders, PartitionTail, TailRequest, TailResponse, TailTruncation};
+use crate::kafka::read_back::{IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse, TailTruncation};
 use crate::message::router::Record;
 use crate::units::{Lsn, counted};
 
@@ -23,14 +23,14 @@ pub struct Deduplication {
     confirmed: Lsn,
     last_request: u64,
     /// A partition without an entry has no more duplicates.
-    topics: HashMap<TopicId, HashMap<u32, TailState>>,
+    topics: HashMap<TopicIndex, HashMap<u32, TailState>>,
     warned: bool,
 }
 
 enum TailState {
     /// The request's id is kept, because a response may belong to an earlier session.
     Requested(u64),
-    Loaded(PartitionTail),
+    Loaded(PartitionTailHashes),
 }
 
 /// Whether a record's partition already contains it.
@@ -57,7 +57,7 @@ impl Deduplication {
     /// Looks the record up, and starts the read-back if necessary. `count` is the topic's number of partitions.
     pub fn lookup(
         &mut self,
-        topic: TopicId,
+        topic: TopicIndex,
         partition: u32,
         count: u32,
         record: &Record,
@@ -85,7 +85,7 @@ impl Deduplication {
     }
 
     /// Starts reading the ends of partitions. This is also needed after records have failed that may have been stored.
-    pub fn request_tails(&mut self, topic: TopicId, name: &Arc<str>, partitions: Vec<u32>, client: &dyn Client) {
+    pub fn request_tails(&mut self, topic: TopicIndex, name: &Arc<str>, partitions: Vec<u32>, client: &dyn Client) {
         if self.headers.is_some() {
             self.last_request += 1;
             let id = self.last_request;
@@ -95,7 +95,7 @@ impl Deduplication {
         }
     }
 
-    pub fn on_response(&mut self, topic: TopicId, response: TailResponse) {
+    pub fn on_response(&mut self, topic: TopicIndex, response: TailResponse) {
         let Some(partitions) = self.topics.get_mut(&topic) else { return };
         let topic = &*response.topic;
         if let Err(error) = &response.tails

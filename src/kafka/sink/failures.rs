@@ -7,9 +7,9 @@ use std::time::Duration;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
-use super::held::Queue;
+use super::held::HoldQueueId;
 use super::pending::PendingRecords;
-use super::{KafkaSink, SinkMode, backoff};
+use super::{KafkaSink, SinkPhase, backoff};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::{MetadataRequest, ProbeResult};
@@ -38,13 +38,13 @@ impl KafkaSink {
             report.code = Code::InvalidRecord;
         }
         if self.producers.on_oversize_report(report.ticket, report.generation)
-            && matches!(self.mode, SinkMode::Producing { .. })
+            && matches!(self.mode, SinkPhase::Producing { .. })
             && let FailureCause::Poison(reason) = classify(report.code, true, report.detail.as_deref())
         {
             // Nothing else is in flight, and its producer survives: no drain is needed.
             self.brokers.silent_since = now;
             deliveries.push(self.mark_poison(&report, reason));
-            return self.pending.held.push(Queue::Main, report.ticket, entry.topic, report.record);
+            return self.pending.held.push(HoldQueueId::Main, report.ticket, entry.topic, report.record);
         }
         self.queue_failure(report, now);
     }
@@ -63,23 +63,23 @@ impl KafkaSink {
     pub(super) fn queue_failure(&mut self, report: FailedReport, now: Instant) {
         self.brokers.silent_since = now;
         match &mut self.mode {
-            SinkMode::Producing { .. } => {
+            SinkPhase::Producing { .. } => {
                 let detail = report.detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
                 let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
                 self.drain(classify(report.code, true, None).label(), text, true, now);
             }
             // A record has failed during a planned restart. Without a purge, the records behind it may never return.
-            SinkMode::Draining { purge_at, .. } => {
+            SinkPhase::Draining { purge_at, .. } => {
                 *purge_at = Some(purge_at.map_or(now, |at| at.min(now + PURGE_EVERY)))
             }
-            SinkMode::Released | SinkMode::Broken(_) => {}
+            SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
         self.pending.failed.push(Box::new(report));
     }
 
     /// Stops producing until nothing is in flight. With `purge`, queued records return instead of being sent.
     pub(super) fn drain(&mut self, reason: &'static str, text: String, purge: bool, now: Instant) {
-        if !matches!(self.mode, SinkMode::Producing { .. }) {
+        if !matches!(self.mode, SinkPhase::Producing { .. }) {
             return;
         }
         if purge {
@@ -93,15 +93,15 @@ impl KafkaSink {
         self.rebuilds.push(reason);
         // Returned records must go before those in the topic queues.
         self.pending.held.move_all_to_main();
-        self.mode = SinkMode::Draining { text, since: now, purge_at: purge.then_some(now) };
+        self.mode = SinkPhase::Draining { text, since: now, purge_at: purge.then_some(now) };
     }
 
     /// Starts replacing a producer whose credentials have been renewed, because librdkafka cannot change the password
     /// or the certificate of a running producer.
     pub(super) fn replace_outdated_producer(&mut self, now: Instant) {
-        if matches!(self.mode, SinkMode::Producing { .. }) && self.producers.are_outdated() {
+        if matches!(self.mode, SinkPhase::Producing { .. }) && self.producers.are_outdated() {
             self.drain("credentials", "its credentials have been renewed".to_owned(), false, now);
-            if let SinkMode::Draining { purge_at, .. } = &mut self.mode {
+            if let SinkPhase::Draining { purge_at, .. } = &mut self.mode {
                 *purge_at = Some(now + OUTDATED_TIMEOUT);
             }
         }
@@ -110,12 +110,12 @@ impl KafkaSink {
     /// Advances a drain or a back-off. `dropped` lists the generations whose producers have just closed.
     pub(super) fn advance_mode(&mut self, now: Instant, dropped: &[u32], deliveries: &mut Vec<Delivery>) {
         match &mut self.mode {
-            SinkMode::Draining { .. } if self.pending.is_idle() => self.finish_drain(now, deliveries),
-            SinkMode::Draining { .. } if dropped.iter().any(|closed| self.pending.is_in_flight_with(*closed)) => {
+            SinkPhase::Draining { .. } if self.pending.is_idle() => self.finish_drain(now, deliveries),
+            SinkPhase::Draining { .. } if dropped.iter().any(|closed| self.pending.is_in_flight_with(*closed)) => {
                 let count = counted(self.pending.in_flight().count() as u64, "record");
-                self.mode = SinkMode::Broken(format!("a producer closed without a delivery report for {count}"));
+                self.mode = SinkPhase::Broken(format!("a producer closed without a delivery report for {count}"));
             }
-            SinkMode::Draining { since, purge_at, .. } => {
+            SinkPhase::Draining { since, purge_at, .. } => {
                 if self.producers.is_open() && purge_at.is_some_and(|at| now >= at) {
                     self.producers.purge_queues();
                     *purge_at = Some(now + PURGE_EVERY);
@@ -124,13 +124,13 @@ impl KafkaSink {
                     self.producers.close();
                 }
             }
-            SinkMode::Producing { not_before } => {
+            SinkPhase::Producing { not_before } => {
                 not_before.take_if(|at| now >= *at);
                 if !self.producers.is_open() && not_before.is_none() {
                     self.restart_producer(now);
                 }
             }
-            SinkMode::Released | SinkMode::Broken(_) => {}
+            SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
     }
 
@@ -143,7 +143,7 @@ impl KafkaSink {
         if let Some(report) = failed.iter().find(|it| it.without_offset && self.pending.was_overtaken(it.ticket)) {
             // A retry would make this record the newest of its key. Republishing it together with the later records
             // restores the order.
-            self.mode = SinkMode::Broken(format!(
+            self.mode = SinkPhase::Broken(format!(
                 "later records of its partition were stored, and a record for the topic {:?} was not",
                 report.record.topic
             ));
@@ -185,13 +185,13 @@ impl KafkaSink {
                 FailureCause::Transient => transient = true,
                 FailureCause::NotAtFault => {}
             }
-            self.pending.held.push(Queue::Main, report.ticket, topic, report.record);
+            self.pending.held.push(HoldQueueId::Main, report.ticket, topic, report.record);
         }
         for (name, problem) in problems {
             self.topics.block(&name, problem, now);
         }
         self.topics.apply_partition_counts();
-        self.mode = SinkMode::Producing { not_before: None };
+        self.mode = SinkPhase::Producing { not_before: None };
         if transient {
             self.back_off(now);
         }
@@ -214,7 +214,7 @@ impl KafkaSink {
     }
 
     fn back_off(&mut self, now: Instant) {
-        self.mode = SinkMode::Producing { not_before: Some(now + backoff(RETRY_BACKOFF, self.attempts)) };
+        self.mode = SinkPhase::Producing { not_before: Some(now + backoff(RETRY_BACKOFF, self.attempts)) };
         self.attempts = self.attempts.saturating_add(1);
     }
 
@@ -223,7 +223,7 @@ impl KafkaSink {
     /// start over.
     pub async fn release(&mut self, deliveries: &mut Vec<Delivery>) {
         let until = Instant::now() + RELEASE_TIMEOUT;
-        self.mode = SinkMode::Released;
+        self.mode = SinkPhase::Released;
         while !self.pending.is_idle() && Instant::now() < until && self.producers.is_open() {
             self.producers.purge_queues();
             let _ = tokio::time::timeout(PURGE_EVERY, self.mailbox.woken()).await;
@@ -232,7 +232,7 @@ impl KafkaSink {
         if injected_bug!(CountsWhatIsLetGo) {
             deliveries.extend(self.pending.in_flight().map(|(ticket, entry)| entry.delivery(ticket, until)));
         }
-        self.mode = SinkMode::Producing { not_before: None };
+        self.mode = SinkPhase::Producing { not_before: None };
         self.pending = PendingRecords::default();
         self.topics.on_release();
         self.attempts = 0;
@@ -242,7 +242,7 @@ impl KafkaSink {
     }
 
     pub(super) fn probe_if_overdue(&mut self, now: Instant) {
-        if matches!(self.mode, SinkMode::Producing { .. })
+        if matches!(self.mode, SinkPhase::Producing { .. })
             && let Some((_, oldest)) = self.pending.in_flight().next()
             && self.brokers.start_probe(oldest.sent_at, now)
         {

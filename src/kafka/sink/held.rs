@@ -1,7 +1,7 @@
 //! The records that wait to be produced, each in one queue and in ticket order. This module does no I/O.
 //!
-//! The [`Queue`] of a record determines which later records wait for it. A narrow queue preserves the order of each key
-//! while other partitions and topics continue.
+//! The [`HoldQueueId`] of a record determines which later records wait for it. A narrow queue preserves the order of
+//! each key while other partitions and topics continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use crate::kafka::TopicId;
+use crate::kafka::TopicIndex;
 use crate::message::router::Record;
 
 /// A queue that no event has woken is retried at this interval.
@@ -21,28 +21,29 @@ const DETACHED_BYTES_MAX: usize = 128 * 1024;
 
 /// The queue in which a held record waits. The variants are in the order in which the sink serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Queue {
+pub enum HoldQueueId {
     /// The record has failed, or the producer cannot accept it. All later records wait.
     Main,
-    /// The record waits until its partition is opened, has moved to another producer, or has its turn on the connection.
-    Partition(TopicId, u32),
+    /// The record waits until its partition is opened, has moved to another producer, or has its turn on the
+    /// connection.
+    Partition(TopicIndex, u32),
     /// The record waits for its topic: for metadata, for a retry, for the read-back or for a larger batch.
-    Topic(TopicId),
+    Topic(TopicIndex),
 }
 
 #[derive(Default)]
 pub struct HeldRecords {
     records: BTreeMap<usize, HeldRecord>,
-    queues: BTreeSet<(Queue, usize)>,
+    queues: BTreeSet<(HoldQueueId, usize)>,
     /// The number of partitions that each topic had when its records were put into partition queues.
-    partition_counts: BTreeMap<TopicId, u32>,
-    woken: BTreeSet<Queue>,
+    partition_counts: BTreeMap<TopicIndex, u32>,
+    woken: BTreeSet<HoldQueueId>,
     retry_at: Option<Instant>,
 }
 
 struct HeldRecord {
-    topic: TopicId,
-    queue: Queue,
+    topic: TopicIndex,
+    queue: HoldQueueId,
     /// The record is boxed because the whole window is held after an outage, and the nodes of a tree are half empty.
     record: Box<Record>,
 }
@@ -64,40 +65,40 @@ impl HeldRecords {
         self.records.iter().map(|(ticket, held)| (*ticket, &*held.record))
     }
 
-    pub fn push(&mut self, queue: Queue, ticket: usize, topic: TopicId, record: Record) {
+    pub fn push(&mut self, queue: HoldQueueId, ticket: usize, topic: TopicIndex, record: Record) {
         self.remove(ticket);
         self.queues.insert((queue, ticket));
         self.records.insert(ticket, HeldRecord { topic, queue, record: Box::new(record) });
     }
 
-    pub fn remove(&mut self, ticket: usize) -> Option<(TopicId, Record)> {
+    pub fn remove(&mut self, ticket: usize) -> Option<(TopicIndex, Record)> {
         let held = self.records.remove(&ticket)?;
         self.queues.remove(&(held.queue, ticket));
         Some((held.topic, *held.record))
     }
 
     /// Returns the oldest ticket in the queue.
-    pub fn first(&self, queue: Queue) -> Option<usize> {
+    pub fn first(&self, queue: HoldQueueId) -> Option<usize> {
         let (found, ticket) = self.queues.range((queue, 0)..).next()?;
         (*found == queue).then_some(*ticket)
     }
 
-    pub fn has(&self, queue: Queue) -> bool {
+    pub fn has(&self, queue: HoldQueueId) -> bool {
         self.first(queue).is_some()
     }
 
     /// Notes that the queue's first record may have become ready.
-    pub fn wake(&mut self, queue: Queue) {
+    pub fn wake(&mut self, queue: HoldQueueId) {
         if self.has(queue) {
             self.woken.insert(queue);
         }
     }
 
     /// Returns the queues that should be retried now. The partition queues come first, and the oldest of them first.
-    pub fn take_woken(&mut self, now: Instant) -> Vec<Queue> {
+    pub fn take_woken(&mut self, now: Instant) -> Vec<HoldQueueId> {
         if !self.is_empty() && self.retry_at.is_none_or(|at| now >= at) {
             self.retry_at = Some(now + RETRY_EVERY);
-            let mut queue = Queue::Main;
+            let mut queue = HoldQueueId::Main;
             while let Some((next, _)) =
                 self.queues.range((Bound::Excluded((queue, usize::MAX)), Bound::Unbounded)).next()
             {
@@ -106,35 +107,39 @@ impl HeldRecords {
             }
         }
         let mut woken = Vec::from_iter(std::mem::take(&mut self.woken));
-        let partitions = woken.partition_point(|queue| !matches!(queue, Queue::Topic(_)));
+        let partitions = woken.partition_point(|queue| !matches!(queue, HoldQueueId::Topic(_)));
         woken[..partitions].sort_by_cached_key(|queue| self.first(*queue));
         woken
     }
 
     /// Notes the topic's current number of partitions. If it has changed, keys have moved, so the records in the
     /// topic's partition queues return to its topic queue. Returns whether any record did.
-    pub fn update_partition_count(&mut self, topic: TopicId, count: u32) -> bool {
+    pub fn update_partition_count(&mut self, topic: TopicIndex, count: u32) -> bool {
         let has_changed = self.partition_counts.insert(topic, count).is_some_and(|before| before != count);
-        has_changed && self.move_partitions(topic, Queue::Topic(topic)) > 0
+        has_changed && self.move_partitions(topic, HoldQueueId::Topic(topic)) > 0
     }
 
     /// Moves all records of the topic's partition queues, and returns their number.
-    pub fn move_partitions(&mut self, topic: TopicId, to: Queue) -> usize {
-        self.move_queues(Queue::Partition(topic, 0), Queue::Partition(topic, u32::MAX), to)
+    pub fn move_partitions(&mut self, topic: TopicIndex, to: HoldQueueId) -> usize {
+        self.move_queues(HoldQueueId::Partition(topic, 0), HoldQueueId::Partition(topic, u32::MAX), to)
     }
 
-    pub fn move_to_main(&mut self, topic: TopicId) {
-        self.move_partitions(topic, Queue::Main);
-        self.move_queues(Queue::Topic(topic), Queue::Topic(topic), Queue::Main);
+    pub fn move_to_main(&mut self, topic: TopicIndex) {
+        self.move_partitions(topic, HoldQueueId::Main);
+        self.move_queues(HoldQueueId::Topic(topic), HoldQueueId::Topic(topic), HoldQueueId::Main);
     }
 
     pub fn move_all_to_main(&mut self) {
-        self.move_queues(Queue::Partition(TopicId(0), 0), Queue::Topic(TopicId(u32::MAX)), Queue::Main);
+        self.move_queues(
+            HoldQueueId::Partition(TopicIndex(0), 0),
+            HoldQueueId::Topic(TopicIndex(u32::MAX)),
+            HoldQueueId::Main,
+        );
         self.woken.clear();
     }
 
-    fn move_queues(&mut self, first: Queue, last: Queue, to: Queue) -> usize {
-        let moved: Vec<(Queue, usize)> = self.queues.range((first, 0)..=(last, usize::MAX)).copied().collect();
+    fn move_queues(&mut self, first: HoldQueueId, last: HoldQueueId, to: HoldQueueId) -> usize {
+        let moved: Vec<(HoldQueueId, usize)> = self.queues.range((first, 0)..=(last, usize::MAX)).copied().collect();
         for &(from, ticket) in &moved {
             self.queues.remove(&(from, ticket));
             self.queues.insert((to, ticket));
@@ -164,8 +169,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const A: TopicId = TopicId(1);
-    const B: TopicId = TopicId(2);
+    const A: TopicIndex = TopicIndex(1);
+    const B: TopicIndex = TopicIndex(2);
 
     fn record(number: usize) -> Record {
         let text = |text: String| Some(Bytes::from(text.into_bytes()));
@@ -179,7 +184,7 @@ mod tests {
         }
     }
 
-    fn take_all(held: &mut HeldRecords, queue: Queue) -> Vec<usize> {
+    fn take_all(held: &mut HeldRecords, queue: HoldQueueId) -> Vec<usize> {
         std::iter::from_fn(|| held.first(queue).inspect(|first| drop(held.remove(*first)))).collect()
     }
 
@@ -199,21 +204,26 @@ mod tests {
     fn a_queue_is_retried_when_woken_and_periodically() {
         let mut held = HeldRecords::default();
         let now = Instant::now();
-        held.push(Queue::Main, 0, A, record(0));
-        held.push(Queue::Topic(A), 1, A, record(1));
-        held.push(Queue::Partition(B, 3), 2, B, record(2));
-        assert_eq!(held.take_woken(now), [Queue::Partition(B, 3), Queue::Topic(A)]);
+        held.push(HoldQueueId::Main, 0, A, record(0));
+        held.push(HoldQueueId::Topic(A), 1, A, record(1));
+        held.push(HoldQueueId::Partition(B, 3), 2, B, record(2));
+        assert_eq!(held.take_woken(now), [HoldQueueId::Partition(B, 3), HoldQueueId::Topic(A)]);
         assert_eq!(held.take_woken(now), []);
-        held.wake(Queue::Partition(B, 3));
-        held.wake(Queue::Topic(B));
-        assert_eq!(held.take_woken(now), [Queue::Partition(B, 3)]);
+        held.wake(HoldQueueId::Partition(B, 3));
+        held.wake(HoldQueueId::Topic(B));
+        assert_eq!(held.take_woken(now), [HoldQueueId::Partition(B, 3)]);
         assert_eq!(held.take_woken(now + RETRY_EVERY).len(), 2);
     }
 
     #[test]
     fn the_partition_with_the_oldest_record_is_retried_first() {
         let mut held = HeldRecords::default();
-        let queues = [Queue::Topic(A), Queue::Partition(B, 7), Queue::Partition(A, 2), Queue::Partition(B, 0)];
+        let queues = [
+            HoldQueueId::Topic(A),
+            HoldQueueId::Partition(B, 7),
+            HoldQueueId::Partition(A, 2),
+            HoldQueueId::Partition(B, 0),
+        ];
         (0..4).for_each(|ticket| held.push(queues[ticket], ticket, A, record(ticket)));
         assert_eq!(held.take_woken(Instant::now()), [queues[1], queues[2], queues[3], queues[0]]);
     }
@@ -221,25 +231,25 @@ mod tests {
     #[test]
     fn records_moved_to_the_main_queue_keep_their_order() {
         let mut held = HeldRecords::default();
-        held.push(Queue::Partition(A, 1), 4, A, record(4));
-        held.push(Queue::Main, 5, B, record(5));
-        held.push(Queue::Partition(A, 0), 6, A, record(6));
-        held.push(Queue::Topic(B), 7, B, record(7));
-        held.push(Queue::Topic(A), 9, A, record(9));
+        held.push(HoldQueueId::Partition(A, 1), 4, A, record(4));
+        held.push(HoldQueueId::Main, 5, B, record(5));
+        held.push(HoldQueueId::Partition(A, 0), 6, A, record(6));
+        held.push(HoldQueueId::Topic(B), 7, B, record(7));
+        held.push(HoldQueueId::Topic(A), 9, A, record(9));
         held.move_to_main(A);
-        assert_eq!(take_all(&mut held, Queue::Main), [4, 5, 6, 9]);
-        assert_eq!(take_all(&mut held, Queue::Topic(B)), [7]);
+        assert_eq!(take_all(&mut held, HoldQueueId::Main), [4, 5, 6, 9]);
+        assert_eq!(take_all(&mut held, HoldQueueId::Topic(B)), [7]);
     }
 
     #[test]
     fn a_new_partition_count_returns_the_records_to_the_topic_queue() {
         let mut held = HeldRecords::default();
         assert!(!held.update_partition_count(A, 2));
-        held.push(Queue::Partition(A, 1), 1, A, record(1));
-        held.push(Queue::Partition(A, 0), 2, A, record(2));
+        held.push(HoldQueueId::Partition(A, 1), 1, A, record(1));
+        held.push(HoldQueueId::Partition(A, 0), 2, A, record(2));
         assert!(!held.update_partition_count(A, 2));
         assert!(held.update_partition_count(A, 3));
-        assert_eq!(take_all(&mut held, Queue::Topic(A)), [1, 2]);
+        assert_eq!(take_all(&mut held, HoldQueueId::Topic(A)), [1, 2]);
     }
 
     proptest! {
@@ -250,10 +260,10 @@ mod tests {
             let mut held = HeldRecords::default();
             let mut expected = BTreeSet::new();
             for (step, ticket, number) in steps {
-                let topic = TopicId(ticket as u32 % 3);
+                let topic = TopicIndex(ticket as u32 % 3);
                 match step {
                     0..3 => {
-                        let queues = [Queue::Main, Queue::Topic(topic), Queue::Partition(topic, number)];
+                        let queues = [HoldQueueId::Main, HoldQueueId::Topic(topic), HoldQueueId::Partition(topic, number)];
                         held.push(queues[usize::from(step)], ticket, topic, record(ticket));
                         expected.insert(ticket);
                     }

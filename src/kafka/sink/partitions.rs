@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::burst::Burst;
-use crate::kafka::TopicId;
+use super::burst::ExpectedBatch;
+use crate::kafka::TopicIndex;
 
 /// The idle time after which a producer must open a partition again. It is much shorter than the time after which a
 /// broker forgets an idle producer (`producer.id.expiration.ms`, a day by default).
@@ -34,7 +34,7 @@ pub struct PartitionState {
     pub owner: Option<Ownership>,
     /// The producer that the partition's waiting records are assigned to. Another one might have to open the partition
     /// first, and a busy partition could then send one record at a time until all producers have opened it.
-    pub next_owner: Option<Assignment>,
+    pub next_owner: Option<ProducerAssignment>,
     /// The generation of each producer that has opened the partition, with the time of its latest acknowledgement.
     opened_by: Vec<(u32, Instant)>,
     last_offset: Option<i64>,
@@ -42,7 +42,7 @@ pub struct PartitionState {
 
 /// The choice of a producer for a partition. It is out of date once the pool has changed its size.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Assignment {
+pub struct ProducerAssignment {
     pub generation: u32,
     /// How often the pool had changed its size when the choice was made.
     pub resizes: u32,
@@ -51,18 +51,18 @@ pub struct Assignment {
 /// The producer that has records of a partition in flight.
 #[derive(Clone, Copy)]
 pub struct Ownership {
-    pub assignment: Assignment,
+    pub assignment: ProducerAssignment,
     /// The broker whose connection the partition is counted on.
     pub broker: Option<i32>,
     pub since: Instant,
     pub in_flight: usize,
-    pub burst: Burst,
+    pub burst: ExpectedBatch,
     /// Whether the record in flight is the producer's first in this partition.
     pub is_opening: bool,
 }
 
 impl PartitionStates {
-    pub fn get_mut(&mut self, topic: TopicId, partition: u32) -> &mut PartitionState {
+    pub fn get_mut(&mut self, topic: TopicIndex, partition: u32) -> &mut PartitionState {
         grown_to(grown_to(&mut self.0, topic.0 as usize), partition as usize)
     }
 
@@ -84,13 +84,13 @@ impl PartitionStates {
 
 impl PartitionState {
     /// Returns the ownership of a producer that is about to send the partition's only record in flight.
-    pub fn ownership_for(&self, assignment: Assignment, now: Instant) -> Ownership {
+    pub fn ownership_for(&self, assignment: ProducerAssignment, now: Instant) -> Ownership {
         Ownership {
             assignment,
             broker: self.leader,
             since: now,
             in_flight: 0,
-            burst: Burst::starting_at(now),
+            burst: ExpectedBatch::starting_at(now),
             is_opening: !self.is_open_for(assignment.generation, now),
         }
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::held::HeldRecords;
 use crate::kafka::mailbox::FailedReport;
-use crate::kafka::{Delivery, Ticket, TopicId};
+use crate::kafka::{Delivery, Ticket, TopicIndex};
 use crate::message::router::Record;
 
 /// The unsettled records, by ticket. Each of them is in flight, in `failed`, or in `held`.
@@ -32,7 +32,7 @@ pub struct PendingRecords {
 /// What the sink keeps of a record while librdkafka has the only copy.
 #[derive(Clone, Copy)]
 pub struct PendingRecord {
-    pub topic: TopicId,
+    pub topic: TopicIndex,
     pub partition: u32,
     pub partition_hash: u32,
     pub timestamp: Option<NonZeroI64>,
@@ -54,7 +54,7 @@ enum RecordState {
 }
 
 impl PendingRecord {
-    pub fn new(topic: TopicId, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
+    pub fn new(topic: TopicIndex, partition_hash: u32, bytes: usize, now: Instant) -> PendingRecord {
         let state = RecordState::Unsent;
         PendingRecord { topic, partition: 0, partition_hash, timestamp: None, bytes, sent_at: now, state }
     }

@@ -12,10 +12,10 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
 use super::burst::BatchLimits;
-use super::connection_load::{ConnectionLoad, PartitionId};
-use super::partitions::{Assignment, PartitionState, PartitionStates};
+use super::connection_load::{ConnectionPartitions, PartitionId};
+use super::partitions::{PartitionState, PartitionStates, ProducerAssignment};
 use super::pending::wire_size;
-use crate::kafka::TopicId;
+use crate::kafka::TopicIndex;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::DeliveredReport;
 use crate::message::router::Record;
@@ -48,7 +48,7 @@ struct PoolMember {
     /// The time of its latest acknowledgement, or of its first record after an idle period.
     silent_since: Instant,
     /// The load of its connection to each broker. Partitions whose leader is unknown are counted under `None`.
-    connections: BTreeMap<Option<i32>, ConnectionLoad>,
+    connections: BTreeMap<Option<i32>, ConnectionPartitions>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ enum MemberState {
 /// The partition that a record goes to.
 #[derive(Clone, Copy)]
 pub struct Destination {
-    pub topic: TopicId,
+    pub topic: TopicIndex,
     pub partition: u32,
     pub is_replicated: bool,
 }
@@ -115,7 +115,7 @@ impl PoolMember {
         }
     }
 
-    fn connection(&mut self, broker: Option<i32>) -> &mut ConnectionLoad {
+    fn connection(&mut self, broker: Option<i32>) -> &mut ConnectionPartitions {
         self.connections.entry(broker).or_default()
     }
 }
@@ -170,7 +170,7 @@ impl ProducerPool {
         }
         let index = choose_member(&self.members, partition, self.resizes).ok_or(NotSent::Producer(Code::QueueFull))?;
         let member = &mut self.members[index];
-        let assignment = Assignment { generation: member.generation, resizes: self.resizes };
+        let assignment = ProducerAssignment { generation: member.generation, resizes: self.resizes };
         let broker = partition.owner.map_or(partition.leader, |owner| owner.broker);
         let connection = member.connections.entry(broker).or_default();
         let bytes = wire_size(record);
@@ -274,7 +274,7 @@ impl ProducerPool {
         if self.active_count() != was_active {
             self.resizes = self.resizes.wrapping_add(1);
             let connections = self.members.iter_mut().flat_map(|member| member.connections.values_mut());
-            connections.for_each(ConnectionLoad::forget_waiting);
+            connections.for_each(ConnectionPartitions::forget_waiting);
         }
     }
 }
@@ -282,11 +282,13 @@ impl ProducerPool {
 /// Returns the position of the member that the partition is assigned to. An unassigned partition takes the first active
 /// member that has the fewest partitions on its connection to the leader.
 fn choose_member(members: &[PoolMember], partition: &PartitionState, resizes: u32) -> Option<usize> {
-    let position = |assignment: Assignment| members.iter().position(|it| it.generation == assignment.generation);
+    let position =
+        |assignment: ProducerAssignment| members.iter().position(|it| it.generation == assignment.generation);
     if let Some(owner) = &partition.owner {
         return position(owner.assignment);
     }
-    let load = |member: &PoolMember| member.connections.get(&partition.leader).map_or(0, ConnectionLoad::partitions);
+    let load =
+        |member: &PoolMember| member.connections.get(&partition.leader).map_or(0, ConnectionPartitions::partitions);
     let least_busy = || {
         let active = members.iter().enumerate().filter(|(_, member)| member.state == MemberState::Active);
         active.min_by_key(|(_, member)| load(member)).map(|(index, _)| index)

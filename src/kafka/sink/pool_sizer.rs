@@ -157,7 +157,7 @@ mod tests {
 
     /// The load of one second.
     #[derive(Clone, Copy)]
-    struct Load {
+    struct SimulatedLoad {
         records: u32,
         /// The number of partitions that are busy on one broker at any time.
         busy_partitions: usize,
@@ -165,7 +165,8 @@ mod tests {
         is_throttled: bool,
     }
 
-    const QUEUEING: Load = Load { records: 500, busy_partitions: 20, is_replicated: true, is_throttled: false };
+    const QUEUEING: SimulatedLoad =
+        SimulatedLoad { records: 500, busy_partitions: 20, is_replicated: true, is_throttled: false };
 
     struct Fixture {
         sizer: PoolSizer,
@@ -179,7 +180,7 @@ mod tests {
         }
 
         /// Returns the sizes that the pool has, without repetitions.
-        fn run(&mut self, seconds: u32, load: Load) -> Vec<usize> {
+        fn run(&mut self, seconds: u32, load: SimulatedLoad) -> Vec<usize> {
             let mut sizes = vec![self.sizer.size];
             for record in 0..seconds * load.records {
                 let size = self.sizer.size;
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_pool_grows_in_one_step_and_keeps_the_producers_that_it_uses() {
-        assert_eq!(Fixture::new(16).run(100, Load { busy_partitions: 3, ..QUEUEING }), [1, 6, 3]);
+        assert_eq!(Fixture::new(16).run(100, SimulatedLoad { busy_partitions: 3, ..QUEUEING }), [1, 6, 3]);
         assert_eq!(Fixture::new(6).run(100, QUEUEING), [1, 6]);
         assert_eq!(Fixture::new(1).run(100, QUEUEING), [1]);
     }
@@ -204,9 +205,9 @@ mod tests {
     #[test]
     fn the_pool_does_not_grow_without_replicas_traffic_or_queueing() {
         let loads = [
-            Load { is_replicated: false, ..QUEUEING },
-            Load { records: 15, ..QUEUEING },
-            Load { busy_partitions: 1, ..QUEUEING },
+            SimulatedLoad { is_replicated: false, ..QUEUEING },
+            SimulatedLoad { records: 15, ..QUEUEING },
+            SimulatedLoad { busy_partitions: 1, ..QUEUEING },
         ];
         for load in loads {
             assert_eq!(Fixture::new(8).run(100, load), [1]);
@@ -226,10 +227,10 @@ mod tests {
 
     #[test]
     fn the_pool_shrinks_when_it_is_unused_quiet_or_throttled() {
-        let loads: [(Load, &[usize]); 3] = [
-            (Load { busy_partitions: 1, ..QUEUEING }, &[8, 1]),
-            (Load { records: 15, ..QUEUEING }, &[8, 1]),
-            (Load { is_throttled: true, ..QUEUEING }, &[8, 4, 2, 1]),
+        let loads: [(SimulatedLoad, &[usize]); 3] = [
+            (SimulatedLoad { busy_partitions: 1, ..QUEUEING }, &[8, 1]),
+            (SimulatedLoad { records: 15, ..QUEUEING }, &[8, 1]),
+            (SimulatedLoad { is_throttled: true, ..QUEUEING }, &[8, 4, 2, 1]),
         ];
         for (load, sizes) in loads {
             let mut fixture = Fixture::new(8);

@@ -13,7 +13,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
 use super::burst::BatchLimits;
-use super::held::Queue;
+use super::held::HoldQueueId;
 use super::pending::{PendingRecord, wire_size};
 use super::pool::{AckEffects, Destination, NotSent, ProducerPool};
 use super::pool_sizer::PoolSizer;
@@ -58,7 +58,7 @@ pub enum SendResult {
     /// The topic already contains the record.
     Duplicate,
     /// The record must wait in this queue.
-    Wait(Queue),
+    Wait(HoldQueueId),
     Rejected(Code),
 }
 
@@ -174,7 +174,7 @@ impl Producers {
                 self.sizer.on_send(placement, is_replicated);
                 SendResult::InFlight { partition, generation: placement.generation }
             }
-            Err(NotSent::PartitionBusy) => SendResult::Wait(Queue::Partition(topic, partition)),
+            Err(NotSent::PartitionBusy) => SendResult::Wait(HoldQueueId::Partition(topic, partition)),
             Err(NotSent::Producer(code)) => result_of_error(code),
         }
     }
@@ -235,5 +235,5 @@ impl Producers {
 }
 
 fn result_of_error(code: Code) -> SendResult {
-    if code == Code::QueueFull { SendResult::Wait(Queue::Main) } else { SendResult::Rejected(code) }
+    if code == Code::QueueFull { SendResult::Wait(HoldQueueId::Main) } else { SendResult::Rejected(code) }
 }

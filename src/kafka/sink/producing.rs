@@ -5,14 +5,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::deduplication::DuplicateLookup;
-use super::held::{Queue, detached};
+use super::held::{HoldQueueId, detached};
 use super::pending::{PendingRecord, wire_size};
 use super::pool::Destination;
 use super::producers::SendResult;
 use super::topics::TopicUnavailable;
-use super::{KafkaSink, SinkBusy, SinkMode};
+use super::{KafkaSink, SinkBusy, SinkPhase};
 use crate::kafka::mailbox::FailedReport;
-use crate::kafka::{Ticket, TopicId};
+use crate::kafka::{Ticket, TopicIndex};
 use crate::message::router::Record;
 
 /// A report with this generation is about a record that no producer has accepted.
@@ -27,12 +27,12 @@ impl KafkaSink {
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
         let result = if self.joins_topic_queue(topic, bytes) && !injected_bug!(OvertakesItsTopic) {
-            SendResult::Wait(Queue::Topic(topic))
+            SendResult::Wait(HoldQueueId::Topic(topic))
         } else {
             // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
             self.produce(ticket.0, topic, &record, now.max(Instant::now()))
         };
-        if result == SendResult::Wait(Queue::Main) {
+        if result == SendResult::Wait(HoldQueueId::Main) {
             self.batching.suspend();
             return Err(SinkBusy(record));
         }
@@ -47,23 +47,23 @@ impl KafkaSink {
     pub fn flush_topic(&mut self, topic: &Arc<str>) {
         let topic = self.topics.id(topic);
         self.batching.release(topic);
-        self.pending.held.wake(Queue::Topic(topic));
+        self.pending.held.wake(HoldQueueId::Topic(topic));
     }
 
     /// Tells the sink that the relay reads no more rows until some are delivered.
     pub fn on_window_full(&mut self) {
         for topic in self.batching.on_window_full(self.pending.held.len(), self.pending.in_flight_count()) {
-            self.pending.held.wake(Queue::Topic(topic));
+            self.pending.held.wake(HoldQueueId::Topic(topic));
         }
     }
 
     fn holds_all_records(&self) -> bool {
-        self.pending.held.has(Queue::Main) || self.pending.frozen_at().is_some()
+        self.pending.held.has(HoldQueueId::Main) || self.pending.frozen_at().is_some()
     }
 
     /// Whether a new record must wait, either behind earlier records of its topic or for a larger batch.
-    fn joins_topic_queue(&mut self, topic: TopicId, bytes: usize) -> bool {
-        let has_queue = self.pending.held.has(Queue::Topic(topic));
+    fn joins_topic_queue(&mut self, topic: TopicIndex, bytes: usize) -> bool {
+        let has_queue = self.pending.held.has(HoldQueueId::Topic(topic));
         if !has_queue
             && self.batching.is_active(self.topics.count())
             && let Some(partitions) = self.topics.unreplicated_partitions(topic)
@@ -73,13 +73,13 @@ impl KafkaSink {
         // A record that may be poison does not wait, so that `on_poison` acts before later rows are published.
         if is_oversize(bytes, self.topics.max_message_bytes(topic)) || self.batching.add(topic, bytes) {
             self.batching.release(topic);
-            self.pending.held.wake(Queue::Topic(topic));
+            self.pending.held.wake(HoldQueueId::Topic(topic));
         }
         has_queue || self.batching.holds(topic)
     }
 
     fn may_produce(&self, now: Instant) -> bool {
-        let SinkMode::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
+        let SinkPhase::Producing { not_before } = &self.mode else { return injected_bug!(FeedsPastAFailure) };
         self.producers.accept_records(self.pending.is_idle())
             && self.pending.undecided.is_empty()
             && not_before.is_none_or(|at| now >= at)
@@ -87,42 +87,43 @@ impl KafkaSink {
 
     /// Tries to produce a record. The caller must ensure that no earlier record of the same topic is in the main queue
     /// or in the topic's queue.
-    fn produce(&mut self, ticket: usize, topic: TopicId, record: &Record, now: Instant) -> SendResult {
+    fn produce(&mut self, ticket: usize, topic: TopicIndex, record: &Record, now: Instant) -> SendResult {
         let info = match self.topics.ready(topic, self.pending.is_idle(), now, &*self.client) {
             Ok(info) => info,
-            Err(TopicUnavailable::NotReady) => return SendResult::Wait(Queue::Topic(topic)),
-            Err(TopicUnavailable::Blocked) => return SendResult::Wait(Queue::Main),
+            Err(TopicUnavailable::NotReady) => return SendResult::Wait(HoldQueueId::Topic(topic)),
+            Err(TopicUnavailable::Blocked) => return SendResult::Wait(HoldQueueId::Main),
             Err(TopicUnavailable::SmallerBatches) => {
                 let text = format!("the topic {:?} requires smaller batches", &*record.topic);
                 self.drain("batch_size", text, false, now);
-                return SendResult::Wait(Queue::Main);
+                return SendResult::Wait(HoldQueueId::Main);
             }
         };
         let held = &mut self.pending.held;
         if held.update_partition_count(topic, info.partitions) {
-            return SendResult::Wait(Queue::Topic(topic));
+            return SendResult::Wait(HoldQueueId::Topic(topic));
         }
         let partition = record.partition_hash % info.partitions.max(1);
-        let queue = Queue::Partition(topic, partition);
+        let queue = HoldQueueId::Partition(topic, partition);
         if held.first(queue).is_some_and(|first| first < ticket) && !injected_bug!(OvertakesItsPartition) {
             return SendResult::Wait(queue);
         }
         match self.deduplication.lookup(topic, partition, info.partitions, record, &*self.client) {
-            DuplicateLookup::Loading => SendResult::Wait(Queue::Topic(topic)),
+            DuplicateLookup::Loading => SendResult::Wait(HoldQueueId::Topic(topic)),
             DuplicateLookup::Duplicate => SendResult::Duplicate,
             DuplicateLookup::New if !is_oversize(wire_size(record), info.max_message_bytes) => {
                 let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
                 self.producers.send(ticket, record, destination, now)
             }
-            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Wait(Queue::Main),
+            DuplicateLookup::New if !self.pending.is_idle() => SendResult::Wait(HoldQueueId::Main),
             DuplicateLookup::New => {
                 let sent = self.producers.send_oversize(ticket, record, partition, &*self.client);
-                sent.inspect_err(|error| self.on_creation_error(error, now)).unwrap_or(SendResult::Wait(Queue::Main))
+                sent.inspect_err(|error| self.on_creation_error(error, now))
+                    .unwrap_or(SendResult::Wait(HoldQueueId::Main))
             }
         }
     }
 
-    fn apply(&mut self, result: SendResult, ticket: usize, topic: TopicId, record: Record, now: Instant) {
+    fn apply(&mut self, result: SendResult, ticket: usize, topic: TopicIndex, record: Record, now: Instant) {
         match result {
             SendResult::InFlight { partition, generation } => {
                 if self.pending.is_idle() {
@@ -138,7 +139,7 @@ impl KafkaSink {
                 self.pending.settle(ticket);
             }
             SendResult::Wait(queue) => {
-                if matches!(queue, Queue::Partition(..)) {
+                if matches!(queue, HoldQueueId::Partition(..)) {
                     self.pending.on_queued(ticket, now);
                 }
                 self.pending.held.push(queue, ticket, topic, record);
@@ -154,46 +155,46 @@ impl KafkaSink {
             self.batching.suspend();
         }
         for topic in self.batching.take_due(self.topics.count(), self.pending.is_idle(), now) {
-            self.pending.held.wake(Queue::Topic(topic));
+            self.pending.held.wake(HoldQueueId::Topic(topic));
         }
         for queue in self.pending.held.take_woken(now) {
-            if !matches!(queue, Queue::Topic(topic) if self.batching.holds(topic)) {
+            if !matches!(queue, HoldQueueId::Topic(topic) if self.batching.holds(topic)) {
                 self.produce_queue(queue, now);
             }
         }
     }
 
     fn produce_main_queue(&mut self, now: Instant) {
-        while let Some((ticket, topic, record)) = self.take_first(Queue::Main, now) {
-            let result = if self.pending.held.has(Queue::Topic(topic)) {
-                SendResult::Wait(Queue::Topic(topic))
+        while let Some((ticket, topic, record)) = self.take_first(HoldQueueId::Main, now) {
+            let result = if self.pending.held.has(HoldQueueId::Topic(topic)) {
+                SendResult::Wait(HoldQueueId::Topic(topic))
             } else {
                 self.produce(ticket, topic, &record, now)
             };
             self.apply(result, ticket, topic, record, now);
-            if matches!(result, SendResult::Wait(Queue::Main) | SendResult::Duplicate | SendResult::Rejected(_)) {
+            if matches!(result, SendResult::Wait(HoldQueueId::Main) | SendResult::Duplicate | SendResult::Rejected(_)) {
                 return;
             }
         }
     }
 
     /// If the first record of the queue moves to a wider queue, the records behind it must follow.
-    fn produce_queue(&mut self, queue: Queue, now: Instant) {
+    fn produce_queue(&mut self, queue: HoldQueueId, now: Instant) {
         while let Some((ticket, topic, record)) = self.take_first(queue, now) {
             let result = self.produce(ticket, topic, &record, now);
             self.apply(result, ticket, topic, record, now);
             match result {
                 SendResult::Rejected(_) => return,
                 SendResult::Wait(next) if next == queue => return,
-                SendResult::Wait(Queue::Main) => self.pending.held.move_to_main(topic),
-                SendResult::Wait(next @ Queue::Topic(_)) => _ = self.pending.held.move_partitions(topic, next),
-                SendResult::Wait(Queue::Partition(..)) | SendResult::InFlight { .. } | SendResult::Duplicate => {}
+                SendResult::Wait(HoldQueueId::Main) => self.pending.held.move_to_main(topic),
+                SendResult::Wait(next @ HoldQueueId::Topic(_)) => _ = self.pending.held.move_partitions(topic, next),
+                SendResult::Wait(HoldQueueId::Partition(..)) | SendResult::InFlight { .. } | SendResult::Duplicate => {}
             }
         }
     }
 
     /// Removes the first record of the queue, if it may be produced now.
-    fn take_first(&mut self, queue: Queue, now: Instant) -> Option<(usize, TopicId, Record)> {
+    fn take_first(&mut self, queue: HoldQueueId, now: Instant) -> Option<(usize, TopicIndex, Record)> {
         let ticket = self.pending.held.first(queue)?;
         let is_allowed = self.may_produce(now) && self.pending.frozen_at().is_none_or(|frozen| ticket < frozen);
         let (topic, record) = is_allowed.then(|| self.pending.held.remove(ticket))??;

@@ -12,7 +12,7 @@ use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::client::Client;
 use crate::kafka::metadata::{MetadataRequest, TopicInfo};
 use crate::kafka::refusal::{FailureCause, TopicProblem, classify};
-use crate::kafka::{BlockedTopic, TopicId, properties};
+use crate::kafka::{BlockedTopic, TopicIndex, properties};
 use crate::units::counted;
 
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -22,16 +22,16 @@ const FALLBACK_BATCH_SIZE: usize = 64_000;
 /// The metadata and the errors of every topic that the sink has seen.
 #[derive(Default)]
 pub struct Topics {
-    /// The list is indexed by [`TopicId`], and never shrinks.
+    /// The list is indexed by [`TopicIndex`], and never shrinks.
     list: Vec<Topic>,
-    ids: BTreeMap<Arc<str>, TopicId>,
+    ids: BTreeMap<Arc<str>, TopicIndex>,
     /// This includes all topics that wait for a response or a retry, so that a wake-up need not scan `list`.
-    unresolved: BTreeSet<TopicId>,
+    unresolved: BTreeSet<TopicIndex>,
     /// The producers' batch size, which follows the smallest limit of the topics in use.
     pub batch_size: usize,
     commands: AdminCommands,
     /// The topics that have failed, and for which records wait.
-    failing: BTreeSet<TopicId>,
+    failing: BTreeSet<TopicIndex>,
 }
 
 #[derive(Default)]
@@ -82,26 +82,26 @@ impl Topics {
         self.list.len()
     }
 
-    pub fn name(&self, id: TopicId) -> Arc<str> {
+    pub fn name(&self, id: TopicIndex) -> Arc<str> {
         self.list[id.0 as usize].name.clone()
     }
 
-    pub fn id(&mut self, name: &Arc<str>) -> TopicId {
+    pub fn id(&mut self, name: &Arc<str>) -> TopicIndex {
         if let Some(id) = self.ids.get(name) {
             return *id;
         }
-        let id = TopicId(u32::try_from(self.list.len()).unwrap_or(u32::MAX));
+        let id = TopicIndex(u32::try_from(self.list.len()).unwrap_or(u32::MAX));
         self.list.push(Topic { name: name.clone(), ..Topic::default() });
         self.ids.insert(name.clone(), id);
         id
     }
 
-    pub fn max_message_bytes(&self, id: TopicId) -> Option<usize> {
+    pub fn max_message_bytes(&self, id: TopicIndex) -> Option<usize> {
         self.list[id.0 as usize].info()?.max_message_bytes
     }
 
     /// Returns `None` if the topic is unknown, has failed or is replicated.
-    pub fn unreplicated_partitions(&self, id: TopicId) -> Option<u32> {
+    pub fn unreplicated_partitions(&self, id: TopicIndex) -> Option<u32> {
         let topic = &self.list[id.0 as usize];
         topic.info().filter(|info| topic.failure.is_none() && !info.is_replicated()).map(|info| info.partitions)
     }
@@ -109,7 +109,7 @@ impl Topics {
     /// Returns the topic's metadata if records may go to it now, and requests the metadata if necessary.
     pub fn ready(
         &mut self,
-        id: TopicId,
+        id: TopicIndex,
         idle: bool,
         now: Instant,
         client: &dyn Client,
@@ -140,7 +140,7 @@ impl Topics {
         Err(TopicUnavailable::NotReady)
     }
 
-    pub fn on_delivery(&mut self, id: TopicId) {
+    pub fn on_delivery(&mut self, id: TopicIndex) {
         let topic = &mut self.list[id.0 as usize];
         if topic.failure.take().is_some() {
             tracing::info!(topic = &*topic.name, "the topic {:?} accepts records again", topic.name);
@@ -149,7 +149,7 @@ impl Topics {
     }
 
     /// Notes that no record waits for the topic any more.
-    pub fn on_unused(&mut self, id: TopicId) {
+    pub fn on_unused(&mut self, id: TopicIndex) {
         self.failing.remove(&id);
     }
 
@@ -158,7 +158,7 @@ impl Topics {
         self.failing.clear();
     }
 
-    pub fn warn_of_lost_records(&self, id: TopicId, partition: u32, before: i64, offset: i64) {
+    pub fn warn_of_lost_records(&self, id: TopicIndex, partition: u32, before: i64, offset: i64) {
         let topic = &*self.name(id);
         tracing::warn!(
             topic,
@@ -169,7 +169,7 @@ impl Topics {
         );
     }
 
-    pub fn on_response(&mut self, id: TopicId, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
+    pub fn on_response(&mut self, id: TopicIndex, info: Result<TopicInfo, TopicProblem>, idle: bool, now: Instant) {
         let topic = &mut self.list[id.0 as usize];
         _ = if info.is_ok() { self.unresolved.remove(&id) } else { self.unresolved.insert(id) };
         match (info, topic.info()) {
@@ -187,7 +187,7 @@ impl Topics {
     }
 
     /// Notes that a broker has rejected a batch. The topic's size limit may have been lowered, so it is read again.
-    pub fn on_batch_rejected(&mut self, id: TopicId, too_large: bool) {
+    pub fn on_batch_rejected(&mut self, id: TopicIndex, too_large: bool) {
         let limit_unknown = self.list[id.0 as usize].info().is_some_and(|info| info.max_message_bytes.is_none());
         if too_large && limit_unknown && self.batch_size > FALLBACK_BATCH_SIZE {
             self.batch_size = FALLBACK_BATCH_SIZE;
@@ -225,12 +225,13 @@ impl Topics {
 
     /// Returns the failed topics that the cluster has rejected for at least `patience`.
     pub fn refusing(&self, patience: Duration) -> Vec<BlockedTopic> {
-        let is_due =
-            |id: &&TopicId| self.list[id.0 as usize].refused_since().is_some_and(|since| since.elapsed() >= patience);
+        let is_due = |id: &&TopicIndex| {
+            self.list[id.0 as usize].refused_since().is_some_and(|since| since.elapsed() >= patience)
+        };
         self.failing.iter().filter(is_due).filter_map(|id| self.describe(*id)).collect()
     }
 
-    fn describe(&self, id: TopicId) -> Option<BlockedTopic> {
+    fn describe(&self, id: TopicIndex) -> Option<BlockedTopic> {
         let topic = &self.list[id.0 as usize];
         let failure = topic.failure.as_ref()?;
         Some(BlockedTopic {

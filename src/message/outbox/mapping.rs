@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::expression::{Expression, ExpressionError, ValueSource};
-use super::mapping_error::{MappingError, MissingColumn, column_names, nearest_name, table_name};
+use super::mapping_error::{MappingError, UnresolvedField, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
-use super::{Field, OutboxMessage, Poison, PoisonReason, PublishedMark, REPLACE_ROW};
+use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark, REPLACE_ROW};
 use crate::config::{ColumnDescription, Columns, Config, Preset, TableDescription};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
@@ -152,7 +152,7 @@ impl Mapping {
                 (_, names) => names.to_vec(),
             };
             let nearest = looked_for.iter().find_map(|name| nearest_name(name, free.iter().copied()));
-            MissingColumn { field, nearest: nearest.map(str::to_owned), looked_for, candidates }
+            UnresolvedField { field, nearest: nearest.map(str::to_owned), looked_for, candidates }
         });
         let missing = missing.collect();
         let payload = self.found(Field::Payload).map(|found| found.name().to_string());
@@ -293,7 +293,7 @@ impl Mapping {
     }
 
     /// Reads the message from a row.
-    pub fn message(&self, row: &Row) -> Result<OutboxMessage, Poison> {
+    pub fn message(&self, row: &Row) -> Result<OutboxMessage, PoisonError> {
         let Some(message_id) = self.message_id(row)? else {
             return Err(match row.relation.oid {
                 MESSAGES_OID => not_an_event(),
@@ -305,7 +305,7 @@ impl Mapping {
         if self.found(Field::Payload).is_none() {
             let sentence = "the row was written without the column that columns.payload names; also list its own \
                             payload column there, as in [\"new\", \"old\"]";
-            return Err(Poison::new(PoisonReason::NullPayload, sentence));
+            return Err(PoisonError::new(PoisonReason::NullPayload, sentence));
         }
         Ok(OutboxMessage {
             message_id,
@@ -340,7 +340,7 @@ impl Mapping {
         }
     }
 
-    fn message_id(&self, row: &Row) -> Result<Option<Bytes>, Poison> {
+    fn message_id(&self, row: &Row) -> Result<Option<Bytes>, PoisonError> {
         match self.text(row, Field::MessageId)? {
             None => self.text(row, Field::Id),
             id => Ok(id),
@@ -349,26 +349,26 @@ impl Mapping {
 
     // Without inlining, this function and `bytes` would return eleven large results through memory for each row.
     #[inline(always)]
-    fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
+    fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, PoisonError> {
         let Some(found) = self.found(field) else { return Ok(None) };
-        found.text(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
+        found.text(row).map_err(|sentence| PoisonError::new(poison_of(field), sentence))
     }
 
     /// Reads a field, and decodes it from hex if it is a `bytea`.
     #[inline(always)]
-    fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, Poison> {
+    fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, PoisonError> {
         let Some(found) = self.found(field) else { return Ok(None) };
-        found.bytes(row).map_err(|sentence| Poison::new(poison_of(field), sentence))
+        found.bytes(row).map_err(|sentence| PoisonError::new(poison_of(field), sentence))
     }
 
-    fn no_message_id(&self) -> Poison {
+    fn no_message_id(&self) -> PoisonError {
         let names = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
         let names: Vec<String> = names.map(|found| format!("\"{}\"", found.name())).collect();
         let (columns, verb) = match names.as_slice() {
             [one] => (format!("column {one}"), "is"),
             all => (format!("columns {}", all.join(" and ")), "are"),
         };
-        Poison::new(
+        PoisonError::new(
             PoisonReason::NoMessageId,
             format!(
                 "{columns} {verb} NULL, so the message has no id by which a duplicate could be recognized; give the \
@@ -389,8 +389,8 @@ fn poison_of(field: Field) -> PoisonReason {
     }
 }
 
-fn not_an_event() -> Poison {
-    Poison::new(
+fn not_an_event() -> PoisonError {
+    PoisonError::new(
         PoisonReason::NoMessageId,
         "a logical message must be a JSON object with the fields message_id, aggregate_id, aggregate_type and \
          payload, as walpost.emit() writes it",

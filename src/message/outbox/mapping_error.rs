@@ -18,7 +18,7 @@ pub enum MappingError {
     )]
     Missing {
         table: String,
-        missing: Vec<MissingColumn>,
+        missing: Vec<UnresolvedField>,
         existing: Vec<String>,
         /// The columns that are not yet used for any field.
         free: Vec<String>,
@@ -48,7 +48,7 @@ pub enum MappingError {
 
 /// A field for which the table has either no column or several candidates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MissingColumn {
+pub struct UnresolvedField {
     pub field: Field,
     pub looked_for: Vec<String>,
     pub nearest: Option<String>,
@@ -56,8 +56,8 @@ pub struct MissingColumn {
     pub candidates: Vec<String>,
 }
 
-fn problems(missing: &[MissingColumn]) -> String {
-    let problem = |missing: &MissingColumn| {
+fn problems(missing: &[UnresolvedField]) -> String {
+    let problem = |missing: &UnresolvedField| {
         let name = missing.field.name();
         let hint = hint(&missing.nearest);
         let [looked_for, candidates] = [&missing.looked_for, &missing.candidates].map(|names| names.join("\" and \""));
@@ -72,13 +72,13 @@ fn problems(missing: &[MissingColumn]) -> String {
 }
 
 /// Builds a `[columns]` section with a commented line for each candidate.
-fn section(missing: &[MissingColumn], free: &[String], payload: &Option<String>) -> String {
+fn section(missing: &[UnresolvedField], free: &[String], payload: &Option<String>) -> String {
     let mut text = String::new();
     if missing.iter().any(|missing| missing.field == Field::AggregateId) {
         text += "\n# on_null_key = \"allow\"  # publish without a key, and therefore without ordering";
     }
     text += "\n[columns]";
-    for MissingColumn { field, candidates, .. } in missing {
+    for UnresolvedField { field, candidates, .. } in missing {
         let offered = if candidates.is_empty() { free } else { candidates };
         let json = payload.as_ref().filter(|_| !matches!(field, Field::Payload | Field::Headers));
         for name in offered.iter().take(OFFERED).chain(&json.map(|json| format!("{json}->>'member'"))) {

@@ -8,27 +8,27 @@ pub(crate) const REPLACE_ROW: &str = "insert a corrected row and discard this on
 
 /// An error that is caused by the message itself, whether walpost or the broker has detected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Poison {
+pub struct PoisonError {
     pub reason: PoisonReason,
     /// One sentence that names the column and says what to do.
     pub sentence: String,
 }
 
-impl Poison {
+impl PoisonError {
     pub fn new(reason: PoisonReason, sentence: impl Into<String>) -> Self {
-        Poison { reason, sentence: sentence.into() }
+        PoisonError { reason, sentence: sentence.into() }
     }
 }
 
-impl fmt::Display for Poison {
+impl fmt::Display for PoisonError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.sentence)
     }
 }
 
-impl std::error::Error for Poison {}
+impl std::error::Error for PoisonError {}
 
-/// The category of a [`Poison`], which is stored with a parked message and used as a metric label.
+/// The category of a [`PoisonError`], which is stored with a parked message and used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PoisonReason {
     /// `aggregate_id` is NULL or empty.

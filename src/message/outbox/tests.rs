@@ -69,7 +69,7 @@ fn resolve(names: &[&str]) -> Result<Mapping, MappingError> {
     Mapping::resolve(&relation(names), &Columns::default(), None)
 }
 
-fn message(relation: &Relation, values: &[(&str, &[u8])]) -> Result<OutboxMessage, Poison> {
+fn message(relation: &Relation, values: &[(&str, &[u8])]) -> Result<OutboxMessage, PoisonError> {
     Mapping::resolve(relation, &Columns::default(), None).unwrap().message(&row(relation, values))
 }
 

@@ -8,14 +8,14 @@ use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
-    FieldReader, OutboxMessage, Poison, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes, table_name,
+    FieldReader, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, column_bytes, table_name,
 };
 use crate::pgoutput::Row;
 
 /// The routing settings, resolved against the columns of one relation.
 #[derive(Debug)]
 pub(super) struct RelationRouting {
-    pub(super) topic: Vec<TopicPart>,
+    pub(super) topic: Vec<ResolvedTemplatePart>,
     /// False if the row's topic is only guessed from a JSON field's name, which must not override a usable template.
     pub(super) uses_row_topic: bool,
     /// A reader for each of [`super::own_headers::OwnHeaders::columns`], or `None` if these rows predate the column.
@@ -35,7 +35,7 @@ pub(super) struct RelationRouting {
 
 /// The source of one part of a topic name.
 #[derive(Debug)]
-pub(super) enum TopicPart {
+pub(super) enum ResolvedTemplatePart {
     Literal(String),
     Field(FieldReader),
     /// A name for which the relation has no column. This is allowed only if a topic column may supply the topic
@@ -55,21 +55,22 @@ pub(super) fn topic_name(
     scratch: &mut Vec<u8>,
     message: &OutboxMessage,
     row: &Row,
-) -> Result<Arc<str>, Poison> {
+) -> Result<Arc<str>, PoisonError> {
     let name: &[u8] = match &message.topic {
         Some(topic) if binding.uses_row_topic => topic,
         _ => {
             scratch.clear();
             for source in &binding.topic {
                 match source {
-                    TopicPart::Literal(text) => scratch.extend_from_slice(text.as_bytes()),
-                    TopicPart::Field(reader) => {
+                    ResolvedTemplatePart::Literal(text) => scratch.extend_from_slice(text.as_bytes()),
+                    ResolvedTemplatePart::Field(reader) => {
                         let owned;
                         // A plain column is borrowed, which saves a reference count.
                         let value = match reader.plain().and_then(|index| column_bytes(row, index)) {
                             value @ Some(_) => value,
                             None => {
-                                owned = reader.text(row).map_err(|text| Poison::new(PoisonReason::BadTopic, text))?;
+                                owned =
+                                    reader.text(row).map_err(|text| PoisonError::new(PoisonReason::BadTopic, text))?;
                                 owned.as_deref()
                             }
                         };
@@ -78,7 +79,7 @@ pub(super) fn topic_name(
                             _ => return Err(no_topic_part(template, reader.name(), value.is_some())),
                         }
                     }
-                    TopicPart::Absent(field) => return Err(absent_topic_part(template, field)),
+                    ResolvedTemplatePart::Absent(field) => return Err(absent_topic_part(template, field)),
                 }
             }
             scratch
@@ -96,14 +97,14 @@ pub(super) fn topic_name(
                 if message.topic.is_some() && binding.uses_row_topic { "columns.topic" } else { "route.topic" };
             let sentence =
                 format!("{} is not a valid topic name: {why}; {REPLACE_ROW}, or change {setting}", QuotedBytes(name));
-            Err(Poison::new(PoisonReason::BadTopic, sentence))
+            Err(PoisonError::new(PoisonReason::BadTopic, sentence))
         }
     }
 }
 
-fn no_topic_part(template: &Template, column: &str, empty: bool) -> Poison {
+fn no_topic_part(template: &Template, column: &str, empty: bool) -> PoisonError {
     let what = if empty { "empty" } else { "NULL" };
-    Poison::new(
+    PoisonError::new(
         PoisonReason::BadTopic,
         format!(
             "column \"{column}\" is {what}, but the topic template {template} needs it; {REPLACE_ROW}, or change \
@@ -112,8 +113,8 @@ fn no_topic_part(template: &Template, column: &str, empty: bool) -> Poison {
     )
 }
 
-fn absent_topic_part(template: &Template, field: &str) -> Poison {
-    Poison::new(
+fn absent_topic_part(template: &Template, field: &str) -> PoisonError {
+    PoisonError::new(
         PoisonReason::BadTopic,
         format!(
             "the row names no topic, and the topic template {template} needs {field}, for which it has no column; \

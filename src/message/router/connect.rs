@@ -17,7 +17,7 @@ use super::Record;
 use super::own_headers::OwnHeaders;
 use crate::config::{ConnectFormat, Converter};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, Poison, PoisonReason, REPLACE_ROW, column_names,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, REPLACE_ROW, column_names,
     table_name,
 };
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -131,13 +131,13 @@ impl ConnectBinding {
         self.key.is_some()
     }
 
-    pub(super) fn key(&self, message: &OutboxMessage, row: &Row) -> Result<Option<Bytes>, Poison> {
+    pub(super) fn key(&self, message: &OutboxMessage, row: &Row) -> Result<Option<Bytes>, PoisonError> {
         let Some((converter, column)) = &self.key else { return Ok(message.aggregate_id.clone()) };
         convert(*converter, column, row).map_err(|problem| poison(PoisonReason::BadKey, &problem))
     }
 
     /// Replaces the parts of `record` that the settings convert.
-    pub(super) fn convert(&self, record: &mut Record, message: &OutboxMessage, row: &Row) -> Result<(), Poison> {
+    pub(super) fn convert(&self, record: &mut Record, message: &OutboxMessage, row: &Row) -> Result<(), PoisonError> {
         record.key = self.key(message, row)?;
         if let Some(value) = &self.value {
             record.value = value.convert(message, row).map_err(|problem| poison(PoisonReason::BadPayload, &problem))?;
@@ -208,8 +208,8 @@ fn convert(converter: Converter, column: &TypedColumn, row: &Row) -> Result<Opti
     Ok(write::write(converter, &column.schema, &column.value(text.as_deref())?))
 }
 
-fn poison(reason: PoisonReason, problem: &str) -> Poison {
-    Poison::new(reason, format!("{problem}, so the settings connect.* cannot convert it; {REPLACE_ROW}"))
+fn poison(reason: PoisonReason, problem: &str) -> PoisonError {
+    PoisonError::new(reason, format!("{problem}, so the settings connect.* cannot convert it; {REPLACE_ROW}"))
 }
 
 /// Finds the columns that the settings name, and their types.

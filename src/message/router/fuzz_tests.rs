@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use super::intern::InternedNames;
 use super::template::Template;
 use super::{Header, headers, topic};
-use crate::message::outbox::Poison;
+use crate::message::outbox::PoisonError;
 use crate::pgoutput::Row;
 use crate::store::parked_queues;
 
@@ -40,7 +40,7 @@ fn nearly_json() -> impl Strategy<Value = String> {
     ]
 }
 
-fn append(json: &str) -> Result<Vec<Header>, Poison> {
+fn append(json: &str) -> Result<Vec<Header>, PoisonError> {
     let mut names = InternedNames::default();
     let mut written = Vec::new();
     let reserved: [Arc<str>; 2] = ["id".into(), "token".into()];

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use super::Header;
 use super::intern::InternedNames;
 use crate::message::outbox::json::{for_each_member, value_bytes};
-use crate::message::outbox::{Poison, PoisonReason, QuotedBytes, REPLACE_ROW, base64};
+use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes, REPLACE_ROW, base64};
 
 /// The name of the headers column, and how its contents are interpreted.
 #[derive(Clone, Copy)]
@@ -31,7 +31,7 @@ pub(super) fn append(
     reserved: &[Arc<str>],
     names: &mut InternedNames,
     headers: &mut Vec<Header>,
-) -> Result<(), Poison> {
+) -> Result<(), PoisonError> {
     // These common cases need no parser. PHP encodes an empty array as [].
     if matches!(json.as_ref(), b"{}" | b"[]") || json.trim_ascii() == b"null" {
         return Ok(());
@@ -46,7 +46,7 @@ pub(super) fn append(
         None => Some("empty"),
     };
     let poison = |problem: String| {
-        Poison::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", column.name))
+        PoisonError::new(PoisonReason::BadHeaders, format!("column \"{}\" {problem}; {REPLACE_ROW}", column.name))
     };
     if let Some(kind) = kind {
         return Err(poison(format!(
@@ -91,11 +91,11 @@ fn header_value(
     reserved: &[Arc<str>],
     name: &str,
     value: &RawValue,
-) -> Result<Option<Bytes>, Poison> {
+) -> Result<Option<Bytes>, PoisonError> {
     let poison = |reason, problem: &str| {
         let column = column.name;
         let name = QuotedBytes(name.as_bytes());
-        Poison::new(reason, format!("column \"{column}\" has a field {name}, {problem}"))
+        PoisonError::new(reason, format!("column \"{column}\" has a field {name}, {problem}"))
     };
     let bad = |problem: &str| poison(PoisonReason::BadHeaders, &format!("{problem}; {REPLACE_ROW}"));
     if reserved.iter().any(|reserved| **reserved == *name) {

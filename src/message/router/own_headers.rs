@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::intern::InternedNames;
 use super::{Header, RecordProvenance, RelationRouting, event_time, headers};
 use crate::config::Headers;
-use crate::message::outbox::{OutboxMessage, Poison, PoisonReason};
+use crate::message::outbox::{OutboxMessage, PoisonError, PoisonReason};
 use crate::pgoutput::Row;
 
 const CONTENT_TYPE: &str = "content-type";
@@ -66,7 +66,7 @@ impl OwnHeaders {
         message: &OutboxMessage,
         row: &Row,
         read: RecordProvenance,
-    ) -> Result<Vec<Header>, Poison> {
+    ) -> Result<Vec<Header>, PoisonError> {
         // The capacity covers walpost's usual three headers and `traceparent`.
         let mut headers = Vec::with_capacity(4 + self.columns.len() + self.fixed.len());
         let mut push = |name: &Option<Arc<str>>, value: Option<Bytes>| {
@@ -90,7 +90,7 @@ impl OwnHeaders {
         headers.extend(self.content_type.clone().filter(|_| binding.payload_is_json));
         for ((name, _), found) in self.columns.iter().zip(&binding.columns) {
             let value = found.as_ref().map_or(Ok(None), |found| found.text(row));
-            let value = value.map_err(|sentence| Poison::new(PoisonReason::BadHeaders, sentence))?;
+            let value = value.map_err(|sentence| PoisonError::new(PoisonReason::BadHeaders, sentence))?;
             headers.push(Header { name: Arc::clone(name), value });
         }
         if let Some(json) = &message.headers {

@@ -8,7 +8,7 @@ use crate::config::{Headers, Preset};
 use crate::message::outbox::tests::{DEBEZIUM, LARAVEL_TOPIC, WALPOST, any_relation, any_row, relation, row};
 use crate::units::Lsn;
 
-pub const TOKEN: Token = Token { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
+pub const TOKEN: PositionToken = PositionToken { epoch: 1_750_000_000, commit_lsn: Lsn(0x16_B374_D848), ordinal: 2 };
 const TOKEN_TEXT: &str = "1750000000-00000016B374D848-00000002";
 
 pub fn config() -> Config {
@@ -33,7 +33,7 @@ fn without<'a>(name: &str) -> Vec<(&'a str, &'a [u8])> {
     usual(&[]).into_iter().filter(|(other, _)| *other != name).collect()
 }
 
-fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result<RouteResult, Poison> {
+fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result<RouteResult, PoisonError> {
     let relation = relation(names);
     let mapping = Mapping::resolve(&relation, &config.columns, config.preset).unwrap();
     let mut router = Router::new(config).unwrap();
@@ -53,7 +53,7 @@ fn record(values: &[(&str, &[u8])]) -> Record {
     record_in(&config(), &WALPOST, values)
 }
 
-fn poison(values: &[(&str, &[u8])]) -> Poison {
+fn poison(values: &[(&str, &[u8])]) -> PoisonError {
     route_in(&config(), &WALPOST, values).unwrap_err()
 }
 

@@ -11,7 +11,7 @@ use crate::units::Lsn;
 /// A record's position in the stream. Its text form, `{epoch:010}-{commit_lsn:016X}-{ordinal:08X}`, sorts in stream
 /// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Token {
+pub struct PositionToken {
     pub epoch: u64,
     /// The final LSN from the transaction's Begin message.
     pub commit_lsn: Lsn,
@@ -26,7 +26,7 @@ const ORDINAL_DIGITS: usize = 8;
 /// The number of digits of the largest epoch.
 const EPOCH_DIGITS_MAX: usize = 20;
 
-impl Token {
+impl PositionToken {
     /// Formats the token as a header value. This avoids `format!`, which would cost a quarter of a microsecond for
     /// every record.
     pub fn to_bytes(&self) -> Bytes {
@@ -58,7 +58,7 @@ fn hex_digits(value: u32) -> [u8; 8] {
     (digits + u64::from(b'0') * EACH + 7 * letters).to_be_bytes()
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for PositionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:010}-{:016X}-{:08X}", self.epoch, self.commit_lsn.0, self.ordinal)
     }
@@ -67,10 +67,10 @@ impl fmt::Display for Token {
 /// The error for text that is not a token in walpost's format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a valid token, such as 1750000000-00000016B374D848-00000000")]
-pub struct ParseTokenError(String);
+pub struct ParsePositionTokenError(String);
 
-impl FromStr for Token {
-    type Err = ParseTokenError;
+impl FromStr for PositionToken {
+    type Err = ParsePositionTokenError;
 
     /// Accepts only the canonical form, which formats back to the same text.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -85,13 +85,13 @@ impl FromStr for Token {
                 && upper_hex(lsn, LSN_DIGITS)
                 && upper_hex(ordinal, ORDINAL_DIGITS);
             canonical.then_some(())?;
-            Some(Token {
+            Some(PositionToken {
                 epoch: epoch.parse().ok()?,
                 commit_lsn: Lsn(u64::from_str_radix(lsn, 16).ok()?),
                 ordinal: u32::from_str_radix(ordinal, 16).ok()?,
             })
         };
-        parse().ok_or_else(|| ParseTokenError(text.chars().take(80).collect()))
+        parse().ok_or_else(|| ParsePositionTokenError(text.chars().take(80).collect()))
     }
 }
 
@@ -104,15 +104,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn token(epoch: u64, lsn: u64, ordinal: u32) -> Token {
-        Token { epoch, commit_lsn: Lsn(lsn), ordinal }
+    fn token(epoch: u64, lsn: u64, ordinal: u32) -> PositionToken {
+        PositionToken { epoch, commit_lsn: Lsn(lsn), ordinal }
     }
 
     #[test]
     fn a_token_has_fixed_width_fields() {
         let token = token(1_750_000_000, 0x16_B374_D848, 255);
         assert_eq!(token.to_string(), "1750000000-00000016B374D848-000000FF");
-        assert_eq!(Token { epoch: 0, ..token }.to_string(), "0000000000-00000016B374D848-000000FF");
+        assert_eq!(PositionToken { epoch: 0, ..token }.to_string(), "0000000000-00000016B374D848-000000FF");
     }
 
     #[test]
@@ -129,7 +129,7 @@ mod tests {
             "1750000000-00000016B374D848-000000F\u{e9}",
             "99999999999999999999-00000016B374D848-000000FF",
         ] {
-            assert!(wrong.parse::<Token>().is_err(), "{wrong:?}");
+            assert!(wrong.parse::<PositionToken>().is_err(), "{wrong:?}");
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
 
             #[test]
             fn any_text_is_read_or_refused(text in "\\PC*") {
-                if let Ok(token) = text.parse::<Token>() {
+                if let Ok(token) = text.parse::<PositionToken>() {
                     prop_assert_eq!(token.to_string(), text);
                 }
             }

@@ -78,8 +78,8 @@ fn a_commit_does_not_replace_a_newer_relation() {
 #[test]
 fn rows_of_subtransactions_and_logical_messages_are_not_held() {
     let cases = [
-        (in_block(8, insert("1")), TransactionBufferError::Subtransaction { xid: 7 }),
-        (in_block(7, encode::logical(true, 1, "outbox", b"{}")), TransactionBufferError::LogicalMessage { xid: 7 }),
+        (in_block(8, insert("1")), StreamingFallbackReason::Subtransaction { xid: 7 }),
+        (in_block(7, encode::logical(true, 1, "outbox", b"{}")), StreamingFallbackReason::LogicalMessage { xid: 7 }),
     ];
     for (change, expected) in cases {
         let messages = vec![encode::stream_start(7, true), in_block(7, relation("a")), change];
@@ -106,7 +106,7 @@ fn all_transactions_share_the_budget_and_return_their_part_when_they_end() {
         assert_eq!(decoder.take_outcome(), Some(outcome));
     }
     let both = [block(100, true, &changes), block(101, true, &changes)].concat();
-    assert_eq!(events(decoder, both), Err(TransactionBufferError::OverBudget { xid: 101, budget: 10_000 }.into()));
+    assert_eq!(events(decoder, both), Err(StreamingFallbackReason::OverBudget { xid: 101, budget: 10_000 }.into()));
 }
 
 #[test]
@@ -121,7 +121,10 @@ fn a_held_row_does_not_keep_the_read_buffer_alive() {
 #[test]
 fn a_transaction_whose_first_block_is_missing_is_not_released() {
     for messages in [block(7, false, &[]), stream_commit(7, 10)] {
-        assert_eq!(events(&mut streaming(10_000), messages), Err(TransactionBufferError::Incomplete { xid: 7 }.into()));
+        assert_eq!(
+            events(&mut streaming(10_000), messages),
+            Err(StreamingFallbackReason::Incomplete { xid: 7 }.into())
+        );
     }
 }
 

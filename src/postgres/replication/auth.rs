@@ -10,7 +10,7 @@ use crate::postgres::address::ChannelBinding;
 use crate::postgres::dial::LoginContext;
 use crate::postgres::error::{AuthError, ConnectionFailure, ServerError};
 use crate::postgres::replication::connection::MessageSocket;
-use crate::postgres::replication::protocol::{Message, ProtocolError, take_text};
+use crate::postgres::replication::protocol::{ProtocolError, RawBackendMessage, take_text};
 use crate::postgres::session_options;
 
 const DURING: &str = "authenticating";
@@ -174,7 +174,7 @@ fn out_of_order() -> ConnectionFailure {
 }
 
 /// Converts an unexpected message to a server error if it is an ErrorResponse, and otherwise to a protocol error.
-pub(crate) fn unexpected(message: Message, during: &'static str) -> ConnectionFailure {
+pub(crate) fn unexpected(message: RawBackendMessage, during: &'static str) -> ConnectionFailure {
     match message.tag {
         b'E' => ConnectionFailure::server(ServerError::parse(&message.body)),
         tag => ProtocolError::Unexpected { tag, during }.into(),

@@ -10,11 +10,11 @@ use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::postgres::connect_error::ConnectError;
-use crate::postgres::dial::{self, Login, LoginContext};
+use crate::postgres::dial::{self, LoginContext, SessionHandshake};
 use crate::postgres::error::{ConnectionFailure, ServerError};
 use crate::postgres::replication::auth::{log_in, unexpected};
 use crate::postgres::replication::protocol::{
-    self, MESSAGE_BYTES_MAX, Message, PgoutputOptions, ProtocolError, message_bytes, take_message, take_text,
+    self, MESSAGE_BYTES_MAX, PgoutputOptions, ProtocolError, RawBackendMessage, message_bytes, take_message, take_text,
 };
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::socket::Socket;
@@ -47,12 +47,12 @@ pub struct SystemIdentity {
 /// A connection to a walsender that is ready for commands.
 pub struct Connection {
     wire: MessageSocket,
-    identity: ConnectionInfo,
+    identity: ConnectionErrorContext,
     options: PgoutputOptions,
 }
 
 /// The details of a connection that its error messages name.
-struct ConnectionInfo {
+struct ConnectionErrorContext {
     target: String,
     user: String,
     database: String,
@@ -173,7 +173,7 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-impl ConnectionInfo {
+impl ConnectionErrorContext {
     fn failed(&self, operation: &str, failure: ConnectionFailure) -> ConnectError {
         ConnectError::Command {
             operation: operation.to_owned(),
@@ -203,14 +203,14 @@ struct ReplicationLogin<'a> {
     application_name: &'a str,
 }
 
-impl Login for ReplicationLogin<'_> {
+impl SessionHandshake for ReplicationLogin<'_> {
     type Session = Connection;
 
     async fn begin(&self, socket: Socket, entry: &LoginContext<'_>) -> Result<Connection, ConnectionFailure> {
         let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
         log_in(&mut wire, entry, self.application_name).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;
-        let identity = ConnectionInfo {
+        let identity = ConnectionErrorContext {
             target: entry.target.clone(),
             user: entry.address.user.clone(),
             database: entry.address.database.clone(),
@@ -249,12 +249,16 @@ impl MessageSocket {
 
     /// Returns the next response. An error from the server is returned as a message, because some callers must continue
     /// to read after it.
-    pub(crate) async fn message(&mut self, during: &'static str) -> Result<Message, ConnectionFailure> {
+    pub(crate) async fn message(&mut self, during: &'static str) -> Result<RawBackendMessage, ConnectionFailure> {
         self.message_up_to(ANSWER_BYTES_MAX, during).await
     }
 
     /// Returns the next response, with another size limit. This is cancel-safe.
-    async fn message_up_to(&mut self, bytes_max: usize, during: &'static str) -> Result<Message, ConnectionFailure> {
+    async fn message_up_to(
+        &mut self,
+        bytes_max: usize,
+        during: &'static str,
+    ) -> Result<RawBackendMessage, ConnectionFailure> {
         loop {
             while message_bytes(&self.buffer, bytes_max)?.is_none_or(|total| self.buffer.len() < total) {
                 if self.buffer.capacity() - self.buffer.len() < ROOM_BYTES_MIN {
@@ -270,8 +274,8 @@ impl MessageSocket {
                 }
             }
             match take_message(&mut self.buffer, bytes_max)? {
-                Some(Message { tag: b'S', body }) => self.set_parameter(body)?,
-                Some(Message { tag: b'N', body }) => {
+                Some(RawBackendMessage { tag: b'S', body }) => self.set_parameter(body)?,
+                Some(RawBackendMessage { tag: b'N', body }) => {
                     let notice = ServerError::parse(&body);
                     tracing::debug!(sqlstate = notice.sqlstate, "Postgres says: {}", notice.message);
                 }

@@ -119,7 +119,7 @@ impl StandbyStatusUpdate {
 
 /// A message from the server whose body has not been parsed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct RawBackendMessage {
     pub tag: u8,
     pub body: Bytes,
 }
@@ -136,13 +136,13 @@ pub fn message_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>, Protoco
 }
 
 /// Removes the first message from `buffer` without copying it. Returns None if the message is incomplete.
-pub fn take_message(buffer: &mut BytesMut, max: usize) -> Result<Option<Message>, ProtocolError> {
+pub fn take_message(buffer: &mut BytesMut, max: usize) -> Result<Option<RawBackendMessage>, ProtocolError> {
     match message_bytes(buffer, max)? {
         Some(total) if buffer.len() >= total => {
             let mut body = buffer.split_to(total).freeze();
             let tag = body.first().copied().unwrap_or_default();
             body.advance(HEADER_BYTES);
-            Ok(Some(Message { tag, body }))
+            Ok(Some(RawBackendMessage { tag, body }))
         }
         _ => Ok(None),
     }

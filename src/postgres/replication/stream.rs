@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::postgres::error::{ServerError, StreamError};
 use crate::postgres::replication::protocol::{
-    Frame, MESSAGE_BYTES_MAX, Message, ProtocolError, StandbyStatusUpdate, message_bytes, take_message,
+    Frame, MESSAGE_BYTES_MAX, ProtocolError, RawBackendMessage, StandbyStatusUpdate, message_bytes, take_message,
 };
 use crate::postgres::socket::{Socket, SocketKind};
 use crate::units::Lsn;
@@ -229,7 +229,7 @@ impl<S: Transport> Stream<S> {
         tokio::time::timeout(FINAL_ERROR_WITHIN, reading).await.ok().flatten()
     }
 
-    fn take(&mut self, message: Message) -> Result<StreamMessage, StreamError> {
+    fn take(&mut self, message: RawBackendMessage) -> Result<StreamMessage, StreamError> {
         match message.tag {
             b'd' => {
                 let frame = Frame::parse(message.body)?;

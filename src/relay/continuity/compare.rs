@@ -9,7 +9,7 @@ use crate::kafka::reader::ConsumedRecord;
 use crate::kafka::sample::TopicSample;
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::partition::hash;
-use crate::message::router::{Record, Token, plain_key};
+use crate::message::router::{PositionToken, Record, plain_key};
 use crate::units::counted;
 
 /// The minimum number of keys for a conclusion. Fewer keys could be test messages, or match a partitioner by chance.
@@ -22,7 +22,7 @@ const OVERTAKES: &str =
 
 /// Whether walpost has written the record, as far as its headers tell.
 pub fn is_own(config: &Config, record: &ConsumedRecord) -> bool {
-    record.header(&config.headers.token).is_some_and(|token| token.parse::<Token>().is_ok())
+    record.header(&config.headers.token).is_some_and(|token| token.parse::<PositionToken>().is_ok())
         || record
             .header(&config.headers.origin)
             .is_some_and(|it| ["recover", "backfill", "replay", "parked"].contains(&it))

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::message::router::Record;
 use crate::postgres::Connector;
-use crate::store::definition::{self, TopicCheckFailure};
+use crate::store::definition::{self, TopicRefusalStage};
 
 /// The period after the first record during which topics are checked. After it, a check never stops the relay.
 const FIRST_RECORDS: Duration = Duration::from_secs(60);
@@ -19,10 +19,10 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the topic checks of one run. Clones share their state, so that a new session continues the checks.
 #[derive(Clone)]
-pub struct TopicGate(Arc<Mutex<GateState>>);
+pub struct TopicGate(Arc<Mutex<SharedGateData>>);
 
 /// The state that the clones of a [`TopicGate`] share.
-struct GateState {
+struct SharedGateData {
     config: Arc<Config>,
     /// The database in which a failed check is stored, so that a restart does not bypass it.
     database: Option<Connector>,
@@ -46,7 +46,7 @@ pub enum TopicGateDecision {
 
 impl TopicGate {
     pub fn new(config: Arc<Config>, database: Option<Connector>, was_refused: bool) -> TopicGate {
-        let state = GateState {
+        let state = SharedGateData {
             config,
             database,
             was_refused,
@@ -87,15 +87,15 @@ impl TopicGate {
     }
 }
 
-impl GateState {
+impl SharedGateData {
     fn start_check(&mut self, record: Record) -> oneshot::Receiver<Option<Diagnosis>> {
         let config = self.config.clone();
         let database = self.database.clone();
         let was_refused = std::mem::take(&mut self.was_refused);
         let when = if self.admitted.is_empty() {
-            TopicCheckFailure::BeforeAnyRecord
+            TopicRefusalStage::BeforeAnyRecord
         } else {
-            TopicCheckFailure::AfterOtherTopics
+            TopicRefusalStage::AfterOtherTopics
         };
         let (sender, receiver) = oneshot::channel();
         tokio::spawn(async move {

@@ -9,12 +9,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    APPLICATION_NAME, CheckpointMode, ControlConnectionRequest, ControlContext, ControlEvent, StatusWriter, TableWatch,
+    APPLICATION_NAME, ControlConnectionRequest, ControlContext, ControlEvent, OptionalCheckpointWriter, StatusWriter,
+    TableWatch,
 };
 use crate::catalog::fingerprint::difference;
 use crate::catalog::{self, DatabaseIdentity, history, slot, synchronous};
 use crate::config::Config;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
@@ -41,7 +42,7 @@ pub(super) struct ControlWorker {
     received: Lsn,
     recorded: Lsn,
     table_oid: u32,
-    checkpointing: CheckpointMode,
+    checkpointing: OptionalCheckpointWriter,
     /// The table of parked messages, or None if parking is unavailable.
     store: Option<ParkedStore>,
     receipts: Option<ReceiptStore>,
@@ -142,7 +143,7 @@ impl ControlWorker {
     async fn serve(&mut self, mut session: SqlSession) -> Result<(), ConnectionEnd> {
         let mut watch = interval(WATCH_EVERY);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        if let CheckpointMode::Enabled(_) = &self.checkpointing {
+        if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
             within(checkpoint::make_durable(&session)).await?;
         }
         self.enqueue(None);
@@ -174,8 +175,8 @@ impl ControlWorker {
     async fn is_same_server(&self, session: &SqlSession) -> Result<(), ConnectionEnd> {
         let now = within(catalog::identity(session)).await?;
         let record = match self.checkpointing {
-            CheckpointMode::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
-            CheckpointMode::Disabled { .. } => None,
+            OptionalCheckpointWriter::Enabled(_) => within(checkpoint::read(session, &self.slot)).await?,
+            OptionalCheckpointWriter::Disabled { .. } => None,
         };
         let found = record.map(|record| record.confirmed_lsn);
         if history::is_streamed_wal(&self.server, &now, self.received, self.recorded, found) {
@@ -216,7 +217,7 @@ impl ControlWorker {
         while let Some(request) = self.todo.front() {
             let event = match (request, &self.store) {
                 (ControlConnectionRequest::SignOff, _) => {
-                    if let CheckpointMode::Enabled(recorder) = &self.checkpointing
+                    if let OptionalCheckpointWriter::Enabled(recorder) = &self.checkpointing
                         && let Err(error) = within(recorder.sign_off(session)).await
                     {
                         tracing::info!(
@@ -303,14 +304,16 @@ impl ControlWorker {
 
     async fn write_checkpoint(&mut self, session: &SqlSession, lsn: Lsn) -> Result<(), ConnectionEnd> {
         let event = match &self.checkpointing {
-            CheckpointMode::Enabled(recorder) => {
+            OptionalCheckpointWriter::Enabled(recorder) => {
                 let answer = self.unless_tables_were_dropped(session, || recorder.record(session, lsn)).await?;
                 if matches!(answer, CheckpointOutcome::Done) {
                     self.recorded = lsn;
                 }
                 self.event_for(session, answer, lsn).await
             }
-            CheckpointMode::Disabled { .. } => self.changed(session).await?.unwrap_or(ControlEvent::Checkpointed(lsn)),
+            OptionalCheckpointWriter::Disabled { .. } => {
+                self.changed(session).await?.unwrap_or(ControlEvent::Checkpointed(lsn))
+            }
         };
         self.wanted = None;
         self.emit(event);
@@ -343,13 +346,13 @@ impl ControlWorker {
     /// Returns an event if the checkpoint now belongs to another process, or if the publication no longer matches it.
     async fn changed(&self, session: &SqlSession) -> Result<Option<ControlEvent>, ConnectionEnd> {
         match &self.checkpointing {
-            CheckpointMode::Enabled(recorder) => {
+            OptionalCheckpointWriter::Enabled(recorder) => {
                 match self.unless_tables_were_dropped(session, || recorder.look(session)).await? {
                     CheckpointOutcome::Done => Ok(None),
                     answer => Ok(Some(self.event_for(session, answer, self.recorded).await)),
                 }
             }
-            CheckpointMode::Disabled { publication, schema, table, fingerprint, version } => {
+            OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
                 let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
                 Ok((now != *fingerprint).then(|| publication_changed(fingerprint, &now)))
             }
@@ -371,7 +374,7 @@ impl ControlWorker {
         self.emit(ControlEvent::Slot(facts.map(Box::new)));
         let rows = within(catalog::estimated_rows(session, self.table_oid)).await?;
         self.emit(ControlEvent::Rows(rows));
-        if let CheckpointMode::Enabled(_) = &self.checkpointing {
+        if let OptionalCheckpointWriter::Enabled(_) = &self.checkpointing {
             within(self.status.poll(session, &self.slot)).await?;
         }
         Ok(within(self.tables.poll(session, &self.config)).await?)

@@ -8,7 +8,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::relay::ack::AckTracker;
-use crate::relay::parking::Parking;
+use crate::relay::parking::ParkingBuffer;
 use crate::store::parked_queues::ParkedQueues;
 
 impl<'a, O> Publisher<'a, O> {
@@ -20,7 +20,7 @@ impl<'a, O> Publisher<'a, O> {
         &self.tracker
     }
 
-    pub fn parking(&self) -> &Parking {
+    pub fn parking(&self) -> &ParkingBuffer {
         &self.parking
     }
 

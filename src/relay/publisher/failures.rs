@@ -9,12 +9,12 @@ use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::kafka::admin_commands::AdminCommands;
-use crate::message::outbox::{Mapping, OutboxMessage, Poison, row_json};
+use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
-use crate::store::parked_queues::{ParkedLimits, ParkedState, StreamPosition};
+use crate::store::parked_queues::{ParkedLimits, ParkingCause, StreamPosition};
 use crate::store::receipts::UnsentReason;
 
 /// A row that cannot be converted to a record, with the reason.
@@ -22,17 +22,17 @@ use crate::store::receipts::UnsentReason;
 #[error("a row cannot be published: {description}: {poison}")]
 pub struct PoisonRow {
     description: String,
-    poison: Poison,
+    poison: PoisonError,
     message_id: Option<Bytes>,
     message: Option<OutboxMessage>,
 }
 
 impl PoisonRow {
-    pub fn unreadable(description: String, message_id: Option<Bytes>, poison: Poison) -> Box<PoisonRow> {
+    pub fn unreadable(description: String, message_id: Option<Bytes>, poison: PoisonError) -> Box<PoisonRow> {
         Box::new(PoisonRow { description, poison, message_id, message: None })
     }
 
-    pub fn unroutable(message: &OutboxMessage, poison: Poison) -> Box<PoisonRow> {
+    pub fn unroutable(message: &OutboxMessage, poison: PoisonError) -> Box<PoisonRow> {
         let description = message.describe();
         let message_id = Some(message.message_id.clone());
         Box::new(PoisonRow { description, poison, message_id, message: Some(message.clone()) })
@@ -65,7 +65,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 // A row that is not a valid message still blocks later rows with its key.
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
                 let queue = (self.router.topic(&message, row).ok(), self.router.key(&message, row));
-                let state = ParkedState::because(reason, &poison.sentence);
+                let state = ParkingCause::because(reason, &poison.sentence);
                 self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }
             (OnPoison::DeadLetter, source) => {

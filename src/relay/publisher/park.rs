@@ -13,10 +13,10 @@ use crate::message::router::Record;
 use crate::pgoutput::Row;
 use crate::store::parked::ParkedSize;
 use crate::store::parked_queues::reference::{
-    KEPT_BYTES_MAX, LargeRowReference, ValueLocator, row_of_table_to_json, row_to_json,
+    IdColumnAndValue, KEPT_BYTES_MAX, LargeRowReference, row_of_table_to_json, row_to_json,
 };
 use crate::store::parked_queues::{
-    OrderingScope, ParkedMessage, ParkedState, StreamPosition, kept_bytes, stored_partition_hash,
+    OrderingScope, ParkedMessage, ParkingCause, StreamPosition, kept_bytes, stored_partition_hash,
 };
 use crate::store::receipts::ReceiptOutcome;
 use crate::units::Lsn;
@@ -26,7 +26,7 @@ const ROUTE: &str = "route";
 
 impl<O: PublishObserver> Publisher<'_, O> {
     fn park(&mut self, ticket: Ticket, message: ParkedMessage) {
-        if let ParkedState::Parked { reason, error } = &message.state {
+        if let ParkingCause::Parked { reason, error } = &message.state {
             tracing::error!(
                 reason,
                 topic = message.topic.as_deref(),
@@ -45,7 +45,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.parking.add(ticket, message);
     }
 
-    fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkedState) {
+    fn park_record(&mut self, ticket: Ticket, record: Record, state: ParkingCause) {
         let position = self.tracker.position(ticket).unwrap_or_default();
         let message_id = self.router.message_id(&record).map(|id| String::from_utf8_lossy(&id).into_owned());
         let Record { topic, key, value, headers, partition_hash, timestamp } = record;
@@ -87,10 +87,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             return self.stop_full(&record.describe());
         };
         self.remember_if_large(ticket, row, mapping);
-        self.park_record(ticket, record, ParkedState::Waiting);
+        self.park_record(ticket, record, ParkingCause::Waiting);
     }
 
-    fn row_json(&self, row: &Row, locator: Option<&ValueLocator>) -> String {
+    fn row_json(&self, row: &Row, locator: Option<&IdColumnAndValue>) -> String {
         let to_json = if self.config.postgres.others.is_empty() { row_to_json } else { row_of_table_to_json };
         to_json(row, locator)
     }
@@ -102,11 +102,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
         position: StreamPosition,
         message_id: Option<&[u8]>,
         (topic, key): (Option<Arc<str>>, Option<Bytes>),
-        state: ParkedState,
+        state: ParkingCause,
         description: &str,
     ) {
         let message_id = message_id.map(|id| String::from_utf8_lossy(id).into_owned());
-        let locator = mapping.and_then(|mapping| ValueLocator::of(row, mapping));
+        let locator = mapping.and_then(|mapping| IdColumnAndValue::of(row, mapping));
         let json = self.row_json(row, locator.as_ref());
         let headers = Vec::new();
         let message = ParkedMessage { position, message_id, topic, key, value: None, headers, row: Some(json), state };
@@ -122,7 +122,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         row: &Row,
         position: StreamPosition,
         message_id: Option<&[u8]>,
-        state: ParkedState,
+        state: ParkingCause,
     ) {
         let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
         let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
@@ -142,7 +142,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         });
         for ticket in tickets {
             let Some(record) = self.take_back(ticket) else { continue };
-            let state = if ticket == refused { ParkedState::because(reason, error) } else { ParkedState::Waiting };
+            let state = if ticket == refused { ParkingCause::because(reason, error) } else { ParkingCause::Waiting };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);
         }
@@ -163,7 +163,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             let Some(record) = self.take_back(ticket) else { continue };
             let is_held = self.parking.queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST);
             let state =
-                if is_held { ParkedState::Waiting } else { ParkedState::because(ROUTE, problems[&*record.topic]) };
+                if is_held { ParkingCause::Waiting } else { ParkingCause::because(ROUTE, problems[&*record.topic]) };
             self.observer.withdrawn(&record.topic);
             self.park_record(ticket, record, state);
         }
@@ -190,7 +190,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// process died between the two commits, the later one could be retried first.
     pub fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
         self.parking.next_batch(|ticket, message| {
-            let must_wait = match message.scope().filter(|_| message.state != ParkedState::Waiting) {
+            let must_wait = match message.scope().filter(|_| message.state != ParkingCause::Waiting) {
                 None => false,
                 // The row's topic and key are unknown, so it waits for all earlier records.
                 Some(scope) if scope.is_table() => !self.tracker.is_oldest(ticket),

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
-use crate::message::outbox::{Poison, PoisonReason, QuotedBytes};
-use crate::message::router::{Header, Record, RouteResult, Token};
+use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes};
+use crate::message::router::{Header, PositionToken, Record, RouteResult};
 use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlConnectionRequest;
-use crate::relay::read_gate::ReadGate;
+use crate::relay::read_gate::ReadPauseReasons;
 use crate::relay::session::KnownTables;
 use crate::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, reroute, stored_partition_hash, stored_timestamp};
@@ -90,7 +90,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Advances the round. Returns what the control connection must do for it.
-    pub fn retry_parked(&mut self, gate: &ReadGate, now: Instant) -> Option<ControlConnectionRequest> {
+    pub fn retry_parked(&mut self, gate: &ReadPauseReasons, now: Instant) -> Option<ControlConnectionRequest> {
         if self.stopped.is_some() {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.withdraw_retries(|_| true);
@@ -192,9 +192,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
 
     /// Builds the record of a parked message. Returns `None` if the settings skip the row, and it was parked only
     /// because its whole table was blocked.
-    fn record_of(&mut self, parked: ActionableMessage, tables: &KnownTables) -> Result<Option<Record>, Poison> {
+    fn record_of(&mut self, parked: ActionableMessage, tables: &KnownTables) -> Result<Option<Record>, PoisonError> {
         if let Some(why) = parked.missing {
-            return Err(Poison::new(PoisonReason::ValueGone, why));
+            return Err(PoisonError::new(PoisonReason::ValueGone, why));
         }
         let with_table = parked.scope().is_some_and(|scope| scope.is_table());
         let stored_hash = stored_partition_hash(parked.row.as_deref());
@@ -210,7 +210,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RouteResult::Skip(_) => {
                         let why =
                             "the current settings skip such rows: discard the parked message (walpost parked discard)";
-                        return Err(Poison::new(PoisonReason::BadHeaders, why));
+                        return Err(PoisonError::new(PoisonReason::BadHeaders, why));
                     }
                 }
             }
@@ -221,10 +221,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 let name = &self.config.headers.token;
                 // The epoch may have advanced since the record was parked.
                 for header in headers.iter_mut().filter(|header| !name.is_empty() && *header.name == **name) {
-                    if let Some(token) =
-                        header.value.as_deref().and_then(|text| str::from_utf8(text).ok()?.parse::<Token>().ok())
+                    if let Some(token) = header
+                        .value
+                        .as_deref()
+                        .and_then(|text| str::from_utf8(text).ok()?.parse::<PositionToken>().ok())
                     {
-                        header.value = Some(Token { epoch: parked.epoch, ..token }.to_bytes());
+                        header.value = Some(PositionToken { epoch: parked.epoch, ..token }.to_bytes());
                     }
                 }
                 Record {
@@ -236,7 +238,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     timestamp: stored_timestamp(parked.row.as_deref()),
                 }
             }
-            (_, None, _) => return Err(Poison::new(PoisonReason::BadTopic, "the parked message names no topic")),
+            (_, None, _) => return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic")),
         };
         let origin = &self.config.headers.origin;
         if !origin.is_empty() {

@@ -3,9 +3,9 @@
 use super::*;
 use crate::config::OnPoison;
 use crate::kafka::mock_broker::MockBroker;
-use crate::message::outbox::{Poison, PoisonReason};
+use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::relay::control::ControlConnectionRequest;
-use crate::relay::read_gate::ReadGate;
+use crate::relay::read_gate::ReadPauseReasons;
 use crate::relay::table_publisher::RowCounts;
 use crate::store::parked_queues::ParkedQueues;
 
@@ -20,7 +20,7 @@ fn for_each_source(configure: fn(&mut Config), test: fn(&mut TestPublisher<'_>))
         let mut sink = KafkaSink::start(Arc::new(config.clone())).unwrap();
         let mut router = Router::new(&config).unwrap();
         let mut tally = RowCounts::default();
-        let parking = Parking::new(Some(ParkedQueues::default()));
+        let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
         let mut publisher = Publisher::new(&config, &mut router, &mut sink, source, &mut tally, parking, Lsn(1));
         publisher.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);
@@ -39,7 +39,7 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
         let position = StreamPosition { commit_lsn: Lsn(9), ordinal };
         let routed = match letter.is_lowercase() {
             true => Ok(publisher.router.route(&message, &row, position.token(1)).unwrap()),
-            false => Err(PoisonRow::unroutable(&message, Poison::new(PoisonReason::BadHeaders, "bad"))),
+            false => Err(PoisonRow::unroutable(&message, PoisonError::new(PoisonReason::BadHeaders, "bad"))),
         };
         assert!(publisher.can_send());
         publisher.publish(&row, &mapping, position, routed, Instant::now());
@@ -54,7 +54,7 @@ fn refuse_first(publisher: &mut TestPublisher<'_>) {
 /// Each message's ordinal, and whether it only waits.
 fn parked(publisher: &mut TestPublisher<'_>) -> Vec<(u32, bool)> {
     let batch = publisher.next_parked_batch().unwrap_or_default();
-    batch.iter().map(|message| (message.position.ordinal, message.state == ParkedState::Waiting)).collect()
+    batch.iter().map(|message| (message.position.ordinal, message.state == ParkingCause::Waiting)).collect()
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert_eq!(parked(publisher), [(0, false), (1, true)]);
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
-            let request = publisher.retry_parked(&ReadGate::default(), Instant::now());
+            let request = publisher.retry_parked(&ReadPauseReasons::default(), Instant::now());
             assert!(matches!(request, Some(ControlConnectionRequest::CountParked)));
         },
     );

@@ -2,7 +2,7 @@
 
 use super::KnownTables;
 use crate::config::Config;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::pgoutput::decoder::DecodeError;
@@ -13,7 +13,7 @@ use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
-use crate::relay::protocol::{Protocol, ProtocolSwitch};
+use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
 use crate::status::{Telemetry, TopicMetrics};
@@ -76,7 +76,7 @@ pub enum SessionEnd {
     /// Other shards have taken over, and everything that this slot had to send is confirmed.
     Closed,
     /// The relay reconnects at once with the other protocol version.
-    SwitchesProtocol(ProtocolSwitch),
+    SwitchesProtocol(ProtocolSwitchRequest),
 }
 
 /// The outcome of a graceful stop.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::config::Config;
-use crate::kafka::{KafkaSink, Ticket, TopicId};
+use crate::kafka::{KafkaSink, Ticket, TopicIndex};
 use crate::message::router::Record;
 use crate::relay::publisher::{DeliveredRecord, PublishObserver};
 use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, TraceExporter};
@@ -18,7 +18,7 @@ const FLUSH_AT: usize = 512;
 pub(super) struct StreamObserver<'a> {
     config: &'a Config,
     pub(super) metrics: &'a Metrics,
-    /// The metrics of each topic, indexed by [`TopicId`].
+    /// The metrics of each topic, indexed by [`TopicIndex`].
     topics: &'a mut Vec<TopicMetrics>,
     traces: Option<Arc<TraceExporter>>,
     /// Records in flight that continue a trace, with topic and message id.
@@ -35,9 +35,9 @@ impl<'a> StreamObserver<'a> {
     }
 
     /// Returns the metrics of a topic, which are looked up only on first use.
-    pub(super) fn topic(&mut self, topic: TopicId, sink: &KafkaSink) -> &TopicMetrics {
+    pub(super) fn topic(&mut self, topic: TopicIndex, sink: &KafkaSink) -> &TopicMetrics {
         for id in (0..=topic.0).skip(self.topics.len()) {
-            self.topics.push(self.metrics.topic(&sink.topic_name(TopicId(id))));
+            self.topics.push(self.metrics.topic(&sink.topic_name(TopicIndex(id))));
         }
         &self.topics[topic.0 as usize]
     }
@@ -114,7 +114,7 @@ mod tests {
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {
             let ticket = Ticket(0);
-            let topic = TopicId(topic);
+            let topic = TopicIndex(topic);
             let publish_latency = Duration::from_millis(millis);
             let age = Duration::from_secs(topic.0.into());
             observer.delivered.push(DeliveredRecord { ticket, topic, bytes: 10, publish_latency, age, commit_time });

@@ -9,7 +9,7 @@ use crate::catalog::slot::SlotFacts;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::relay::condition::{self, OldestRecord, SessionFacts};
-use crate::relay::read_gate::ReadGate;
+use crate::relay::read_gate::ReadPauseReasons;
 use crate::relay::server_watch::ServerWatch;
 use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
 
@@ -35,7 +35,7 @@ impl StateReporter {
         &mut self,
         to: &Telemetry,
         publisher: &StreamPublisher,
-        gate: &ReadGate,
+        gate: &ReadPauseReasons,
         server: &ServerWatch,
     ) {
         let sink = publisher.sink();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::synchronous;
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::may_pass;
 use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError};
 use crate::relay::condition::COMMITS_WAIT;

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::blocked::{StartBlocked, misconfigured};
 use crate::catalog::{Inspection, RelationKind, columns, slot};
 use crate::config::Config;
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{QueryError, SqlSession};
 
 /// The time to wait for the slot to be released. It is well below the time after which the server ends a reservation of

@@ -5,7 +5,7 @@ use crate::catalog::slot;
 use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::Client;
-use crate::store::shard_layout::{self, ShardLayout, ShardState, ShardTask};
+use crate::store::shard_layout::{self, RequiredShardAction, ShardLayout, ShardState};
 use crate::store::{checkpoint, parked, shards};
 use crate::units::{Lsn, counted};
 
@@ -19,7 +19,7 @@ pub(super) async fn closes_at(
     let slot = config.postgres.slot.as_str();
     let count = division.in_state(ShardState::Open).count().max(1) as u64;
     let end = match (division.duty(slot), config.shard) {
-        (ShardTask::Stream | ShardTask::Gone, Some(shard)) if u64::from(shard) >= count => {
+        (RequiredShardAction::Stream | RequiredShardAction::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, numbered from 0, but this relay is configured for shard {shard}, so it waits until \
                  that shard exists",
@@ -27,9 +27,9 @@ pub(super) async fn closes_at(
             );
             return Err(StartBlocked::Standby { reason });
         }
-        (ShardTask::Stream, _) => None,
-        (ShardTask::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
-        (ShardTask::Wait { former }, _) => {
+        (RequiredShardAction::Stream, _) => None,
+        (RequiredShardAction::Gone, _) => return Err(StartBlocked::Divided(division.clone())),
+        (RequiredShardAction::Wait { former }, _) => {
             return Err(StartBlocked::Waits(Diagnosis::new(
                 format!(
                     "the outbox was resharded, and the old slots {} must send their remaining rows first",
@@ -39,7 +39,7 @@ pub(super) async fn closes_at(
                  those slots are dropped; `walpost status` and `walpost parked list` show what delays them",
             )));
         }
-        (ShardTask::Close, _) => match shard_layout::closes_at(client, slot).await? {
+        (RequiredShardAction::Close, _) => match shard_layout::closes_at(client, slot).await? {
             Some(end) if !close_if_drained(client, slot, end).await? => Some(end),
             // None means that another relay has just closed the slot.
             _ => return Err(StartBlocked::Closed),

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::Checkpoint;
 use crate::catalog::{self, Inspection, PublicationFacts, TableFacts, columns};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
 use crate::relay::receipts::ReceiptPolicy;
-use crate::store::backlog::{self, PreSlotRows};
+use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
 use crate::store::{definition, first_rows};
 
@@ -74,7 +74,7 @@ impl SessionStarter {
             first_rows::forget(client, outbox, Some(table.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
             let _ = first_rows::record(client, outbox, table, &mapping).await;
-            if let Some(rows) = PreSlotRows::of_existing_slot(client, slot).await? {
+            if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, slot).await? {
                 backlog::note(client, slot, table.oid, &rows).await?;
             }
         }

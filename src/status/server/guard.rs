@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Uri, header};
 use openssl::{base64, memcmp, sha::sha256};
 
 use crate::config::{Http, SecretFileError, SecretSource};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 
 /// The host names and the token that the admin server accepts.
 pub(super) struct AccessGuard {

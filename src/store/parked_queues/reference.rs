@@ -30,17 +30,17 @@ pub struct ValueReference {
 
 /// The id column and its value, which together identify a row.
 #[derive(Clone, Debug)]
-pub struct ValueLocator {
+pub struct IdColumnAndValue {
     id_column: usize,
     id: String,
 }
 
-impl ValueLocator {
+impl IdColumnAndValue {
     /// Uses the message id, or else the row's id. Returns `None` if neither is a column with a value.
-    pub fn of(row: &Row, mapping: &Mapping) -> Option<ValueLocator> {
+    pub fn of(row: &Row, mapping: &Mapping) -> Option<IdColumnAndValue> {
         let mut columns = [Field::MessageId, Field::Id].into_iter().filter_map(|field| mapping.column(field));
         let locator =
-            |id_column| Some(ValueLocator { id_column, id: String::from_utf8(row.text(id_column)?.into()).ok()? });
+            |id_column| Some(IdColumnAndValue { id_column, id: String::from_utf8(row.text(id_column)?.into()).ok()? });
         columns.find_map(locator).filter(|_| row.relation.oid != MESSAGES_OID)
     }
 
@@ -66,7 +66,7 @@ pub enum LargeRowReference {
     /// The record's value is this column, unchanged.
     Payload(ValueReference),
     /// The value is a JSON field or the whole row, or is otherwise computed from the row.
-    Computed(Row, ValueLocator),
+    Computed(Row, IdColumnAndValue),
 }
 
 impl LargeRowReference {
@@ -76,7 +76,7 @@ impl LargeRowReference {
         if row.frame.len() <= KEPT_BYTES_MAX {
             return None;
         }
-        let locator = ValueLocator::of(row, mapping)?;
+        let locator = IdColumnAndValue::of(row, mapping)?;
         // A framed or converted value differs from the contents of the column.
         let table = config.additional_table(&row.relation.schema, &row.relation.name);
         let converter = table.map_or(config.connect.value, |table| table.connect.value);
@@ -90,14 +90,14 @@ impl LargeRowReference {
 }
 
 /// Serializes a row together with its table's name, as a relay with several tables parks it.
-pub fn row_of_table_to_json(row: &Row, locator: Option<&ValueLocator>) -> String {
+pub fn row_of_table_to_json(row: &Row, locator: Option<&IdColumnAndValue>) -> String {
     let [schema, table] = [&row.relation.schema, &row.relation.name].map(|name| serde_json::json!(name));
     let oid = row.relation.oid;
     format!(r#"{{"oid":{oid},"schema":{schema},"table":{table},"columns":{}}}"#, row_to_json(row, locator))
 }
 
 /// Serializes the columns of a row. Given a `locator`, large columns are replaced with references.
-pub fn row_to_json(row: &Row, locator: Option<&ValueLocator>) -> String {
+pub fn row_to_json(row: &Row, locator: Option<&IdColumnAndValue>) -> String {
     row.to_json_replacing(|index, text| {
         let reference = locator.filter(|_| text.len() > KEPT_BYTES_MAX)?.column(&row.relation, index, text.len())?;
         Some(to_json(&reference))
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn a_large_column_stays_in_the_table_and_the_small_ones_are_kept() {
         let (row, mapping) = outbox_row(KEPT_BYTES_MAX + 1, Some("m"), "payload");
-        let json = row_to_json(&row, ValueLocator::of(&row, &mapping).as_ref());
+        let json = row_to_json(&row, IdColumnAndValue::of(&row, &mapping).as_ref());
         assert!(json.len() < 1_000, "{} bytes", json.len());
         let columns: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!((columns[0][2].as_str(), columns[2][2].as_str()), (Some("7"), Some("k")));
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_small_or_unreferenceable_value_is_stored_in_full() {
         let (small, mapping) = outbox_row(KEPT_BYTES_MAX, Some("m"), "payload");
-        assert_eq!(row_to_json(&small, ValueLocator::of(&small, &mapping).as_ref()), small.to_json());
+        assert_eq!(row_to_json(&small, IdColumnAndValue::of(&small, &mapping).as_ref()), small.to_json());
         let (large, _) = outbox_row(KEPT_BYTES_MAX + 1, Some("m"), "payload");
         assert_eq!(row_to_json(&large, None).len(), large.to_json().len());
         for odd in ["{}", "[]", "null", r#"{"in_table": {}}"#, r#"{"in_table": 1}"#] {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::OrderingScope;
 use crate::config::Config;
-use crate::message::outbox::{Mapping, Poison, PoisonReason};
+use crate::message::outbox::{Mapping, PoisonError, PoisonReason};
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::{Relation, Row};
@@ -17,8 +17,8 @@ pub fn read(
     config: &Config,
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
-) -> Result<(Row, Mapping), Poison> {
-    let unreadable = |why: String| Poison::new(PoisonReason::BadHeaders, why);
+) -> Result<(Row, Mapping), PoisonError> {
+    let unreadable = |why: String| PoisonError::new(PoisonReason::BadHeaders, why);
     let row = Row::from_json(columns)
         .ok_or_else(|| unreadable("the parked row is not valid JSON in the format that walpost writes".into()))?;
     let mut relation = Relation::clone(&row.relation);
@@ -29,7 +29,7 @@ pub fn read(
                 "it is a row of {schema}.{name}, which is no longer a configured table: add the table to the settings, \
                  or discard the message"
             );
-            return Err(Poison::new(PoisonReason::BadTable, why));
+            return Err(PoisonError::new(PoisonReason::BadTable, why));
         };
         (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
     }

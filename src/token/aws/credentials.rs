@@ -11,7 +11,7 @@ use reqsign_aws_core::{
 use reqsign_core::ProvideCredentialDyn;
 
 use super::{io, variable};
-use crate::diagnosis::{Diagnosis, ErrorText as _};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 
 const SOURCES: &str = "give walpost an IAM role (through a web identity, its container or its instance), or set \
                        AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";

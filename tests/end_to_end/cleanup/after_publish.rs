@@ -234,7 +234,7 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
 #[test]
 fn a_relay_that_ends_when_caught_up_has_marked_its_rows() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.set("AFTER_PUBLISH", "mark").run("setup");
     outbox.add("a b");
     outbox.catch_up();
@@ -244,7 +244,7 @@ fn a_relay_that_ends_when_caught_up_has_marked_its_rows() {
 #[test]
 fn a_dead_connection_of_clean_up_is_replaced() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     let proxy = Proxy::before(postgres.port);
     let url = postgres.url(&outbox.name).replace(&format!(":{}/", postgres.port), &format!(":{}/", proxy.port));
     outbox.set("AFTER_PUBLISH", "delete").set("DATABASE_URL", &url).run("setup");

@@ -127,7 +127,7 @@ impl OutboxFeatures {
 
 /// The state of one randomized clean-up test: its outbox and relay, the steps taken so far, and the rows written.
 struct RandomizedCleanupTest {
-    outbox: TextOutbox,
+    outbox: ShortPayloadOutbox,
     features: OutboxFeatures,
     relay: Option<Walpost>,
     history: Vec<RandomStep>,
@@ -142,7 +142,7 @@ struct RandomizedCleanupTest {
 
 impl RandomizedCleanupTest {
     fn new(postgres: &Postgres, seed: u64, features: OutboxFeatures) -> RandomizedCleanupTest {
-        let mut outbox = TextOutbox::with(postgres, &features.table());
+        let mut outbox = ShortPayloadOutbox::with(postgres, &features.table());
         outbox.use_program(std::env::var_os("WALPOST_TEST_BINARY").map(Into::into));
         if features.has_filter {
             outbox.set("ROUTE_ROW_FILTER", "status = 'READY'");

@@ -4,14 +4,14 @@ use crate::kit::*;
 
 const UNMARKED: &str = "published_at is null";
 
-fn receipts(outbox: &TextOutbox) -> i64 {
+fn receipts(outbox: &ShortPayloadOutbox) -> i64 {
     outbox.sql.number("select coalesce(sum(size), 0) from walpost.receipts")
 }
 
 #[test]
 fn a_plain_table_with_default_settings_is_never_read_and_gets_no_receipts() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.add("earlier");
     outbox.run("setup");
     outbox.catch_up();
@@ -38,7 +38,7 @@ fn a_plain_table_with_default_settings_is_never_read_and_gets_no_receipts() {
 #[test]
 fn the_row_filter_applies_to_the_values_at_the_insert() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "status text default 'READY'");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "status text default 'READY'");
     outbox.set("ROUTE_ROW_FILTER", "status = 'READY'").set("COLUMNS_PUBLISHED_AT", "status = 'SENT'").run("setup");
     outbox.sql.execute("insert into outbox_messages (payload, status) values ('draft', 'DRAFT')");
     outbox.sql.execute("update outbox_messages set status = 'READY'");
@@ -71,7 +71,7 @@ fn the_row_filter_applies_to_the_values_at_the_insert() {
 #[test]
 fn a_receipt_does_not_match_another_row_with_the_same_id() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "channel text default 'kafka'");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "channel text default 'kafka'");
     outbox.set("ROUTE_ROW_FILTER", "channel = 'kafka'").run("setup");
     outbox.add("a b");
     outbox.catch_up();
@@ -92,7 +92,7 @@ fn a_receipt_does_not_match_another_row_with_the_same_id() {
 fn receipts_match_their_rows_for_every_type_and_version() {
     for major in [MAJORS[0], MAJORS[MAJORS.len() - 1]] {
         let postgres = Postgres::start_major(major);
-        let mut outbox = TextOutbox::with(
+        let mut outbox = ShortPayloadOutbox::with(
             &postgres,
             r"create type mood as enum ('calm');
               create table outbox_messages (code char(8) default 'ab', id numeric(9, 2) default random() * 1000, payload text,
@@ -111,7 +111,7 @@ fn receipts_match_their_rows_for_every_type_and_version() {
 fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent() {
     let postgres = Postgres::start_major(MAJOR);
     for policy in ["skip", "dead_letter"] {
-        let mut outbox = TextOutbox::new(
+        let mut outbox = ShortPayloadOutbox::new(
             &postgres,
             "event_type text default 'Placed', headers json default '{\"tenant\": \"acme\"}'",
         );
@@ -140,7 +140,7 @@ fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent() {
         }
     }
 
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.run("setup");
     outbox.add_too_large();
     outbox.add("a");
@@ -166,7 +166,7 @@ fn a_retried_message_is_marked_and_a_locked_table_of_receipts_stops_no_row() {
     let table = format!(
         "create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS}, published_at timestamptz)"
     );
-    let mut outbox = TextOutbox::with(&postgres, &table);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
     outbox.set("AFTER_PUBLISH", "mark").run("setup");
     outbox.add_too_large();
     outbox.add("a");
@@ -193,7 +193,7 @@ fn a_retried_message_is_marked_and_a_locked_table_of_receipts_stops_no_row() {
 #[test]
 fn rows_that_a_partition_held_before_it_was_attached_stay() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::with(
+    let outbox = ShortPayloadOutbox::with(
         &postgres,
         &format!(
             "create table outbox_messages (id bigserial, day int not null default 1, {EVENT_COLUMNS}) partition by range (day);
@@ -224,7 +224,7 @@ fn rows_that_a_partition_held_before_it_was_attached_stay() {
 #[test]
 fn shards_are_not_merged_without_their_row_filter() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::new(&postgres, "channel text");
+    let outbox = ShortPayloadOutbox::new(&postgres, "channel text");
     outbox.walpost("setup --shards 2").env("WALPOST_ROUTE_ROW_FILTER", "channel = 'kafka'").succeeds(seconds(60));
     assert!(outbox.refuses("setup --shards 1", 78).contains("route.row_filter is not set"));
 }

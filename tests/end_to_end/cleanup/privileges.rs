@@ -8,7 +8,7 @@ const UNMARKED: &str = "published_at is null";
 #[test]
 fn an_owner_without_replication_and_a_relay_role_together_can_mark() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, MARK);
     let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));
     outbox.sql.execute(&format!(
         "create role owner login; alter database {name} owner to owner; alter table outbox_messages owner to owner"
@@ -38,7 +38,7 @@ fn an_owner_without_replication_and_a_relay_role_together_can_mark() {
 #[test]
 fn the_printed_statements_give_a_complete_installation() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, MARK);
     let (role, url) = outbox.role(&postgres);
     outbox.add("earlier");
     let script = outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --print --grants {role}")).stdout;
@@ -66,7 +66,7 @@ fn the_printed_statements_give_a_complete_installation() {
 #[test]
 fn row_security_that_hides_rows_is_reported_and_loses_no_receipt() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, MARK);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, MARK);
     let (role, url) = outbox.role(&postgres);
     outbox.sql.execute(
         "alter table outbox_messages enable row level security; create policy none on outbox_messages using (false)",
@@ -88,7 +88,7 @@ fn row_security_that_is_enabled_later_or_passes_only_select_loses_no_receipt() {
     let postgres = Postgres::start_major(MAJOR);
     let table =
         format!("create table outbox_messages (id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})");
-    let mut outbox = TextOutbox::with(&postgres, &table);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
     let (role, url) = outbox.role(&postgres);
     outbox.set("AFTER_PUBLISH", "delete").run(&format!("setup --grants {role}"));
     let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
@@ -109,7 +109,7 @@ fn row_security_that_is_enabled_later_or_passes_only_select_loses_no_receipt() {
 #[test]
 fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, &format!("{MARK} check (published_at is null)"));
+    let mut outbox = ShortPayloadOutbox::new(&postgres, &format!("{MARK} check (published_at is null)"));
     let (role, url) = outbox.role(&postgres);
     outbox.run(&format!("setup --grants {role}"));
     let hand_back = outbox.walpost("hand-back --yes").env("WALPOST_DATABASE_URL", &url).output(seconds(30));
@@ -127,7 +127,7 @@ fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
 #[test]
 fn a_role_that_cannot_restrict_logical_messages_is_warned() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::with(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));
     outbox.sql.execute(&format!("alter database {name} owner to {role}; grant create on schema public to {role}"));
     let is_public = "select bool_or(has_function_privilege('public', oid, 'execute')) from pg_proc \
@@ -146,7 +146,7 @@ fn a_role_that_cannot_restrict_logical_messages_is_warned() {
 #[test]
 fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::with(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let script = outbox.run("setup --print --create-table --partition-by day --install record").stdout;
     assert!(script.contains("FUNCTION walpost.record(") && script.contains("no partitions yet"), "{script}");
     outbox.sql.execute(script.split("\n-- slot ").next().expect("the statements before the slot"));

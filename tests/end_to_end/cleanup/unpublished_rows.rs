@@ -78,7 +78,7 @@ fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
 #[test]
 fn a_new_child_table_stops_the_relay_and_its_rows_are_recovered() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.sql.execute("create table early_child () inherits (outbox_messages)");
     outbox.set("AFTER_PUBLISH", "delete").run("setup");
     let relay = outbox.walpost("run").spawn();

@@ -86,7 +86,7 @@ fn a_prompt_shows_the_word_to_type_and_explains_a_wrong_answer() {
 #[test]
 fn a_prompt_stays_out_of_the_json_result() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::new(&postgres, "");
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
     assert_eq!(outbox.run("replay --all --json").json()["published"], 0);
     assert_eq!(outbox.run("prune --older-than 0s --json").json()["deleted"], 0);

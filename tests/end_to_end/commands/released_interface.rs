@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use serde_json::Value;
-use walpost::commands::cli::Cli;
+use walpost::commands::cli::ParsedArguments;
 use walpost::config::settings::{Kind, SETTINGS};
 
 use crate::kit::*;
@@ -18,7 +18,7 @@ const FILE: &str = "tests/fixtures/released_interface.txt";
 fn the_released_interface_is_still_offered() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let mut offered = BTreeSet::new();
-    commands(&Cli::command(), "walpost", &mut offered);
+    commands(&ParsedArguments::command(), "walpost", &mut offered);
     settings(&mut offered);
     exit_codes(&mut offered);
     running_relay(kafka, &postgres, &mut offered);

@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 
 use ::walpost::config::{Config, Secret};
 use ::walpost::kafka::mailbox::{Inbox, Mailbox};
-use ::walpost::kafka::read_back::{PartitionTail, TailError, TailReader, TailRequest, TailResponse, TailTruncation};
-use ::walpost::message::router::Token as StreamToken;
+use ::walpost::kafka::read_back::{
+    PartitionTailHashes, TailError, TailReader, TailRequest, TailResponse, TailTruncation,
+};
+use ::walpost::message::router::PositionToken as StreamToken;
 use ::walpost::units::Lsn;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
@@ -61,13 +63,13 @@ impl ReadBackClient {
     }
 
     #[track_caller]
-    fn tails(&self, topic: &str, partitions: u32, confirmed: u64) -> Vec<PartitionTail> {
+    fn tails(&self, topic: &str, partitions: u32, confirmed: u64) -> Vec<PartitionTailHashes> {
         let tails = self.answer(topic, partitions, confirmed).tails.expect("tails");
         tails.into_iter().map(|(_, tail)| tail).collect()
     }
 
     #[track_caller]
-    fn tail(&self, topic: &str, confirmed: u64) -> PartitionTail {
+    fn tail(&self, topic: &str, confirmed: u64) -> PartitionTailHashes {
         self.tails(topic, 1, confirmed).remove(0)
     }
 }
@@ -83,7 +85,7 @@ fn id(lsn: u64) -> String {
 }
 
 /// Returns the LSNs smaller than `below` for which the tail contains a record.
-fn held(tail: &PartitionTail, below: u64) -> Vec<u64> {
+fn held(tail: &PartitionTailHashes, below: u64) -> Vec<u64> {
     (0..below).filter(|lsn| tail.contains(id(*lsn).as_bytes(), Lsn(*lsn))).collect()
 }
 
@@ -142,7 +144,7 @@ fn records_that_a_relay_wrote_are_found() {
     for topic in workload.topics() {
         let partitions = kafka.partition_count(&topic) as u32;
         let tails = client.tails(&topic, partitions, 1);
-        known += tails.iter().map(PartitionTail::len).sum::<usize>();
+        known += tails.iter().map(PartitionTailHashes::len).sum::<usize>();
         for record in kafka.read(&[&topic]) {
             let token: StreamToken = record.header("token").expect("a token").parse().expect("walpost's form");
             let id = record.header("id").expect("an id");
@@ -191,7 +193,7 @@ fn a_truncated_or_compacted_partition_is_read_across_its_gaps() {
     kafka.delete_records("cut", 1, 3_000);
     let tails = client.tails("cut", 2, 0);
     assert_eq!(held(&tails[0], 3_000), Vec::from_iter(2_990..3_000));
-    assert_eq!(tails[1], PartitionTail::default());
+    assert_eq!(tails[1], PartitionTailHashes::default());
 
     let compacted =
         [("cleanup.policy", "compact"), ("segment.bytes", "1048576"), ("min.cleanable.dirty.ratio", "0.001")];
@@ -244,7 +246,7 @@ fn transaction_markers_do_not_block_the_reader() {
         // A reader that waited for the marker would run into its time limit.
         assert_eq!(tails[0].truncation(), None);
         assert_eq!(held(&tails[0], 200), wanted);
-        assert_eq!([&tails[1], &tails[2]], [&PartitionTail::default(), &PartitionTail::default()]);
+        assert_eq!([&tails[1], &tails[2]], [&PartitionTailHashes::default(), &PartitionTailHashes::default()]);
     };
     ask(Vec::from_iter(40..100));
     // Records that follow an open transaction are found too.
@@ -287,7 +289,7 @@ fn hundreds_of_partitions_are_read_within_the_memory_bound() {
         };
         ask("empty, a new client", 1);
         let tails = ask("empty, the same client", 1);
-        assert!(tails.iter().all(|tail| *tail == PartitionTail::default()));
+        assert!(tails.iter().all(|tail| *tail == PartitionTailHashes::default()));
         for partition in 0..partitions as i32 {
             writer.own(&topic, partition, 0..1_000);
         }
@@ -298,7 +300,7 @@ fn hundreds_of_partitions_are_read_within_the_memory_bound() {
         // This request exceeds the total read limit. Some tails are complete, and the others report that they are
         // truncated.
         let tails = ask("1000 of 1000 records", 0);
-        let whole = |tail: &&PartitionTail| (tail.len(), tail.truncation()) == (1_000, None);
+        let whole = |tail: &&PartitionTailHashes| (tail.len(), tail.truncation()) == (1_000, None);
         assert!(tails.iter().all(|tail| whole(&tail) || tail.truncation().is_some()));
         assert!(grown.get() < 24 << 10, "{} KiB", grown.get());
     }
@@ -366,7 +368,7 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
     };
     refused("orders");
     refused("hidden");
-    assert_eq!(client.tails("empty", 2, 1), [PartitionTail::default(), PartitionTail::default()]);
+    assert_eq!(client.tails("empty", 2, 1), [PartitionTailHashes::default(), PartitionTailHashes::default()]);
     refused("orders");
     kafka.allow("Read", "orders");
     assert_eq!(held(&client.tails("orders", 2, 5)[0], 10), Vec::from_iter(5..10));

@@ -49,14 +49,14 @@ pub fn free_port() -> u16 {
 
 /// The temporary directory of this test process, and the janitor: a shell that kills the remaining servers and removes
 /// the directory when the process exits.
-struct TestProcess {
+struct TempDirAndJanitor {
     dir: PathBuf,
     janitor: Mutex<ChildStdin>,
     /// This child is never waited for, because it outlives this process.
     _janitor_process: Child,
 }
 
-static TEST_PROCESS: LazyLock<TestProcess> = LazyLock::new(|| {
+static TEST_PROCESS: LazyLock<TempDirAndJanitor> = LazyLock::new(|| {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970").as_millis();
     let dir = std::env::temp_dir().join(format!("walpost-test-{}-{now}", std::process::id()));
     fs::create_dir_all(&dir).expect("a folder for the run");
@@ -81,7 +81,7 @@ static TEST_PROCESS: LazyLock<TestProcess> = LazyLock::new(|| {
         .expect("a shell for the janitor");
     let mut pipe = janitor.stdin.take().expect("the janitor's pipe");
     writeln!(pipe, "{}", dir.display()).expect("a living janitor");
-    TestProcess { dir, janitor: Mutex::new(pipe), _janitor_process: janitor }
+    TempDirAndJanitor { dir, janitor: Mutex::new(pipe), _janitor_process: janitor }
 });
 
 /// Registers a process group for the janitor to kill. A leading minus unregisters a group that has exited, because its

@@ -16,7 +16,7 @@ pub const EVENT_COLUMNS: &str =
 
 /// An outbox fixture whose table the test defines itself. Its payloads are short strings, so that a test can compare
 /// the table and the topic with a list of words.
-pub struct TextOutbox {
+pub struct ShortPayloadOutbox {
     /// The name of the database, the slot and the topic.
     pub name: String,
     pub sql: Sql,
@@ -25,26 +25,26 @@ pub struct TextOutbox {
     program: Option<PathBuf>,
 }
 
-impl TextOutbox {
+impl ShortPayloadOutbox {
     /// Creates a table `outbox_messages` with a serial id, [`EVENT_COLUMNS`] and the additional `columns`.
-    pub fn new(postgres: &Postgres, columns: &str) -> TextOutbox {
+    pub fn new(postgres: &Postgres, columns: &str) -> ShortPayloadOutbox {
         let columns = if columns.is_empty() { String::new() } else { format!(", {columns}") };
-        TextOutbox::with(
+        ShortPayloadOutbox::with(
             postgres,
             &format!("create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS}{columns})"),
         )
     }
 
     /// Creates a database and executes `statements` in it, without running `walpost setup`.
-    pub fn with(postgres: &Postgres, statements: &str) -> TextOutbox {
+    pub fn with(postgres: &Postgres, statements: &str) -> ShortPayloadOutbox {
         let name = format!("text{}", unique());
         postgres.create_database(&name).execute(statements);
-        TextOutbox::in_database(postgres, &name)
+        ShortPayloadOutbox::in_database(postgres, &name)
     }
 
-    pub fn in_database(postgres: &Postgres, name: &str) -> TextOutbox {
+    pub fn in_database(postgres: &Postgres, name: &str) -> ShortPayloadOutbox {
         Kafka::shared().create_topic(name, 1, &[("max.message.bytes", "2000")]);
-        TextOutbox {
+        ShortPayloadOutbox {
             name: name.to_owned(),
             sql: postgres.sql(name),
             url: postgres.url(name),
@@ -54,7 +54,7 @@ impl TextOutbox {
     }
 
     /// Sets `WALPOST_{name}` for all later commands.
-    pub fn set(&mut self, name: &str, value: &str) -> &mut TextOutbox {
+    pub fn set(&mut self, name: &str, value: &str) -> &mut ShortPayloadOutbox {
         let name = format!("WALPOST_{name}");
         self.settings.retain(|(other, _)| *other != name);
         self.settings.push((name, value.to_owned()));
@@ -62,7 +62,7 @@ impl TextOutbox {
     }
 
     /// Gives all later commands this settings file.
-    pub fn configure(&mut self, toml: &str) -> &mut TextOutbox {
+    pub fn configure(&mut self, toml: &str) -> &mut ShortPayloadOutbox {
         let path = new_dir("settings").join("walpost.toml");
         std::fs::write(&path, toml).expect("a settings file");
         self.set("CONFIG", path.to_str().expect("UTF-8"))

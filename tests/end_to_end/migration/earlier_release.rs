@@ -6,9 +6,9 @@ use crate::kit::*;
 
 const UNMARKED: &str = "published_at is null";
 
-fn uuid_outbox(postgres: &Postgres) -> TextOutbox {
+fn uuid_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
     let id = "id uuid primary key default gen_random_uuid()";
-    TextOutbox::with(
+    ShortPayloadOutbox::with(
         postgres,
         &format!("create table outbox_messages ({id}, {EVENT_COLUMNS}, published_at timestamptz)"),
     )
@@ -18,7 +18,7 @@ fn uuid_outbox(postgres: &Postgres) -> TextOutbox {
 #[test]
 fn a_schema_without_the_added_tables_keeps_marking_by_the_horizon() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     let (role, url) = outbox.role(&postgres);
     outbox.add("earlier");
     outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --grants {role}"));
@@ -45,7 +45,8 @@ fn a_schema_without_the_added_tables_keeps_marking_by_the_horizon() {
 #[test]
 fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "aggregate_type text default 'order', type text default 'Placed'");
+    let mut outbox =
+        ShortPayloadOutbox::new(&postgres, "aggregate_type text default 'order', type text default 'Placed'");
     outbox.set("HEADERS_PROFILE", "cloudevents").run("setup");
     outbox.add("a");
     outbox.catch_up();
@@ -64,8 +65,11 @@ fn both_releases_run_side_by_side_and_the_previous_one_takes_over_again() {
     for (has_uuid, setup) in
         [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]
     {
-        let mut outbox =
-            if has_uuid { uuid_outbox(&postgres) } else { TextOutbox::new(&postgres, "published_at timestamptz") };
+        let mut outbox = if has_uuid {
+            uuid_outbox(&postgres)
+        } else {
+            ShortPayloadOutbox::new(&postgres, "published_at timestamptz")
+        };
         outbox.use_program(previous.clone());
         outbox.add("earlier");
         outbox.run(setup);

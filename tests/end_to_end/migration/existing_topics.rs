@@ -22,14 +22,14 @@ fn write_records(kafka: &Kafka, topic: &str, partitioner: &str, key_form: &str) 
 const ROWS: &str = "insert into outbox_messages (aggregate_id, payload) select 'key-' || n, 'payload-' || n from generate_series(1, 20) n";
 
 /// Creates an outbox whose topic has six partitions.
-fn outbox(postgres: &Postgres, columns: &str) -> TextOutbox {
-    let mut outbox = TextOutbox::new(postgres, columns);
+fn outbox(postgres: &Postgres, columns: &str) -> ShortPayloadOutbox {
+    let mut outbox = ShortPayloadOutbox::new(postgres, columns);
     outbox.name.push_str("_six");
     Kafka::shared().create_topic(&outbox.name, 6, &[]);
     outbox
 }
 
-fn moved_keys(outbox: &TextOutbox) -> usize {
+fn moved_keys(outbox: &ShortPayloadOutbox) -> usize {
     let records = outbox.records();
     let has_moved =
         |record: &&ConsumedRecord| records.iter().any(|it| it.key == record.key && it.partition != record.partition);
@@ -120,7 +120,7 @@ fn tail_shows_the_partition_and_the_first_difference_from_the_old_records() {
     let mut outbox = outbox(&postgres, "");
     write_records(kafka, &outbox.name, "consistent_random", "KEY");
     outbox.run("setup");
-    let tail = |outbox: &TextOutbox, arguments: &str| {
+    let tail = |outbox: &ShortPayloadOutbox, arguments: &str| {
         let tail = outbox.walpost(arguments).spawn();
         let is_reading = "select exists (select from pg_stat_replication where application_name = 'walpost tail' and state <> 'startup')";
         wait_for(seconds(60), "tail to read", || outbox.sql.is_true(is_reading));

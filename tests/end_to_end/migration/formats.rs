@@ -201,7 +201,7 @@ timestamp = "created_at"
 #[test]
 fn streamed_retried_recovered_and_replayed_rows_give_the_same_record() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     kafka.alter_topic(&outbox.name, &[("max.message.bytes", "2000"), ("retention.ms", "-1")]);
     outbox.configure(CONVERTING).run("setup");
     let insert = |payload: &str, at: &str| {
@@ -238,7 +238,7 @@ fn streamed_retried_recovered_and_replayed_rows_give_the_same_record() {
 #[test]
 fn a_row_whose_timestamp_is_refused_is_parked_and_holds_its_key() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     kafka.alter_topic(&outbox.name, &[("message.timestamp.after.max.ms", "3600000"), ("retention.ms", "-1")]);
     outbox.set("CONNECT_KEY", "json").set("CONNECT_TIMESTAMP", "created_at").run("setup");
     outbox.sql.execute(
@@ -256,7 +256,7 @@ fn a_row_whose_timestamp_is_refused_is_parked_and_holds_its_key() {
 #[test]
 fn a_row_that_is_parked_without_a_record_gets_the_schema_of_a_streamed_one() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.configure("[connect]\nvalue = \"json_with_schema\"\nenvelope = [\"created_at\"]").run("setup");
     outbox.sql.execute("insert into outbox_messages (payload) values (null)");
     outbox.catch_up();

@@ -5,7 +5,7 @@ use crate::kit::*;
 #[test]
 fn a_missing_topic_does_not_stop_other_topics() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "topic text");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "topic text");
     let missing = format!("{}.missing", outbox.name);
     outbox.set("TOPICS_CREATE", "never").run("setup");
     let relay = outbox.walpost("run").spawn();
@@ -35,7 +35,7 @@ fn a_missing_topic_does_not_stop_other_topics() {
 #[test]
 fn other_keys_continue_while_a_long_queue_drains() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     Kafka::shared().alter_topic(&outbox.name, &[]);
     outbox.set("PARKED_MAX_ROWS", "20100").run("setup");
     outbox.sql.execute("insert into outbox_messages (payload) select nullif(n, 0) from generate_series(0, 20000) n");
@@ -56,7 +56,7 @@ fn other_keys_continue_while_a_long_queue_drains() {
 #[test]
 fn a_large_value_from_a_path_is_parked_by_reference_and_retried() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("COLUMNS_PAYLOAD", "payload->>'v'").run("setup");
     outbox.sql.execute(r#"insert into outbox_messages (payload) values ('{"v": "' || repeat('x', 33 << 20) || '"}')"#);
     outbox.walpost("run --until-caught-up -X compression.type=none").succeeds(seconds(60));

@@ -118,14 +118,14 @@ impl SchemaChange {
 }
 
 /// The number of a committed row, and a WAL position after its commit.
-struct CommittedRow {
+struct RowNumberAndLsn {
     number: u64,
     behind: String,
 }
 
-fn commit(outbox: &NumberedOutbox, sql: &Sql, number: u64) -> Option<CommittedRow> {
+fn commit(outbox: &NumberedOutbox, sql: &Sql, number: u64) -> Option<RowNumberAndLsn> {
     sql.try_execute(&outbox.row("k", [number])).ok()?;
-    Some(CommittedRow { number, behind: sql.value("select pg_current_wal_insert_lsn()") })
+    Some(RowNumberAndLsn { number, behind: sql.value("select pg_current_wal_insert_lsn()") })
 }
 
 fn set_up<'a>(postgres: &Postgres, change: &SchemaChange) -> NumberedOutbox<'a> {
@@ -190,7 +190,7 @@ fn run_case(postgres: &Postgres, change: &SchemaChange, phase: RelayActivity) {
         outbox.sql.execute(change.apply);
         if let Some(writer) = &writer {
             writer.execute("commit");
-            rows.push(CommittedRow { number: 3, behind: outbox.end_of_wal() });
+            rows.push(RowNumberAndLsn { number: 3, behind: outbox.end_of_wal() });
         }
         rows.extend((4..=5).filter_map(|number| commit(&outbox, &outbox.sql, number)));
         outbox.sql.execute(change.revert);

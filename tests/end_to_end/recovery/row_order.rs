@@ -4,7 +4,7 @@
 use crate::kit::*;
 
 /// Two instances of an application write one key in turn, each with its own block of ids.
-fn insert_with_pooled_ids(outbox: &TextOutbox) {
+fn insert_with_pooled_ids(outbox: &ShortPayloadOutbox) {
     for (id, payload) in [(51, "a"), (1, "b"), (52, "c"), (2, "d")] {
         outbox.sql.execute(&format!("insert into outbox_messages (id, payload) values ({id}, '{payload}')"));
     }
@@ -16,7 +16,7 @@ fn ids_from_blocks_do_not_decide_the_order() {
     for ids in
         ["alter sequence outbox_messages_id_seq increment 50", "alter table outbox_messages alter id drop default"]
     {
-        let outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+        let outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
         outbox.sql.execute(ids);
         insert_with_pooled_ids(&outbox);
         outbox.run("setup");
@@ -32,7 +32,7 @@ fn ids_from_blocks_do_not_decide_the_order() {
 #[test]
 fn a_backfill_warns_of_rows_that_are_not_due_and_exposes_no_marked_row_to_pruning() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::new(
+    let outbox = ShortPayloadOutbox::new(
         &postgres,
         "available_at timestamptz default now() + interval '30 days', published_at timestamptz",
     );
@@ -53,7 +53,7 @@ fn a_backfill_warns_of_rows_that_are_not_due_and_exposes_no_marked_row_to_prunin
 #[test]
 fn a_row_that_reuses_the_id_of_a_parked_message_is_recovered() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::new(&postgres, "");
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
     outbox.add_too_large();
     outbox.catch_up();

@@ -2,7 +2,7 @@
 
 use crate::kit::*;
 
-fn keys(outbox: &TextOutbox) -> Vec<String> {
+fn keys(outbox: &ShortPayloadOutbox) -> Vec<String> {
     outbox
         .records()
         .into_iter()
@@ -20,7 +20,7 @@ fn columns_can_be_widened_unless_the_publication_needs_a_column_list() {
     };
     let widen = "alter table outbox_messages alter id type bigint, alter aggregate_id type text";
     for (more, has_list) in [("last_error text", false), ("snapshot jsonb", true)] {
-        let outbox = TextOutbox::with(&postgres, &table(more));
+        let outbox = ShortPayloadOutbox::with(&postgres, &table(more));
         outbox.run("setup");
         let _relay = outbox.walpost("run").spawn();
         outbox.add("a");
@@ -39,7 +39,7 @@ fn columns_can_be_widened_unless_the_publication_needs_a_column_list() {
 #[test]
 fn a_row_whose_receipt_a_migration_has_outdated_is_still_marked_in_a_plain_table() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "published_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.set("AFTER_PUBLISH", "mark").run("setup");
     let relay = outbox.walpost("run").spawn();
     outbox.add("a");
@@ -54,7 +54,7 @@ fn a_row_whose_receipt_a_migration_has_outdated_is_still_marked_in_a_plain_table
 #[test]
 fn a_new_column_changes_no_record_until_a_setting_names_it() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::with(
+    let mut outbox = ShortPayloadOutbox::with(
         &postgres,
         "create table outbox_messages (id bigserial primary key, partition_key text default 'k', payload text)",
     );
@@ -90,7 +90,7 @@ fn the_mapping_survives_a_teardown_only_if_it_is_kept() {
     let postgres = Postgres::start_major(MAJOR);
     let table = "create table outbox_messages (id bigserial primary key, partition_key text default 'k', payload text)";
     for shards in ["", " --shards 2"] {
-        let outbox = TextOutbox::with(&postgres, table);
+        let outbox = ShortPayloadOutbox::with(&postgres, table);
         outbox.run(&format!("setup{shards}"));
         outbox.sql.execute("alter table outbox_messages add type text default 'Placed'");
         for (teardown, event_type) in [("teardown --yes --keep-mapping", None), ("teardown --yes", Some("Placed"))] {
@@ -107,7 +107,7 @@ fn the_mapping_survives_a_teardown_only_if_it_is_kept() {
 #[test]
 fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.sql.execute("create publication walpost for table outbox_messages (id, aggregate_id, payload, created_at) with (publish = 'insert')");
     outbox.set("COLUMNS_PAYLOAD", "*").run("run --setup --until-caught-up");
     outbox.sql.execute("alter table outbox_messages add discount int");
@@ -117,7 +117,7 @@ fn a_column_list_that_omits_part_of_the_whole_row_is_reported() {
 #[test]
 fn a_payload_that_moves_to_a_new_column_is_read_from_the_table_as_it_was_streamed() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("ON_NULL_PAYLOAD", "tombstone").run("setup");
     outbox.add("old");
     outbox.sql.execute(
@@ -133,7 +133,7 @@ fn a_payload_that_moves_to_a_new_column_is_read_from_the_table_as_it_was_streame
 #[test]
 fn the_key_changes_only_if_no_record_can_be_overtaken() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut sharded = TextOutbox::new(&postgres, "customer text default 'c'");
+    let mut sharded = ShortPayloadOutbox::new(&postgres, "customer text default 'c'");
     sharded.run("setup --shards 2");
     sharded.set("COLUMNS_AGGREGATE_ID", "customer");
     for command in ["setup", "setup --shards 3", "run --until-caught-up"] {
@@ -141,7 +141,7 @@ fn the_key_changes_only_if_no_record_can_be_overtaken() {
     }
     sharded.refuses("doctor", 1);
 
-    let mut outbox = TextOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
     outbox.add_too_large();
     outbox.catch_up();
@@ -160,7 +160,7 @@ fn the_key_changes_only_if_no_record_can_be_overtaken() {
 #[test]
 fn a_table_that_replaces_the_outbox_works_after_the_printed_statement() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::new(&postgres, "");
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.run("setup");
     outbox.add("a");
     outbox.catch_up();
@@ -185,7 +185,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
             "create schema {name}; create table {name}.outbox (message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS});"
         )
     };
-    let mut outbox = TextOutbox::with(&postgres, &["a", "b", "c", "d"].map(tenant).concat());
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "b", "c", "d"].map(tenant).concat());
     let settings = "[postgres]\ntable = \"a.outbox\"\n[tables.\"b.outbox\"]\n[tables.\"c.outbox\"]\n";
     outbox.configure(settings).run("setup");
     outbox.sql.execute("insert into d.outbox (payload) values ('early')");
@@ -214,7 +214,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
 #[test]
 fn updated_rows_and_default_or_foreign_partitions_are_warned_of() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = TextOutbox::with(
+    let outbox = ShortPayloadOutbox::with(
         &postgres,
         &format!(
             "create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS}) partition by range (id);
@@ -222,7 +222,7 @@ fn updated_rows_and_default_or_foreign_partitions_are_warned_of() {
         ),
     );
     assert!(outbox.run("setup").stdout.contains("has a default partition, rest"));
-    let foreign = TextOutbox::with(
+    let foreign = ShortPayloadOutbox::with(
         &postgres,
         &format!(
             "create table outbox_messages (id bigserial, {EVENT_COLUMNS}) partition by range (id);
@@ -250,7 +250,7 @@ fn rows_before_one_that_cannot_be_converted_arrive() {
     postgres
         .sql("postgres")
         .execute(&format!("create database {name} encoding 'WIN1252' locale 'C' template template0"));
-    let outbox = TextOutbox::in_database(&postgres, &name);
+    let outbox = ShortPayloadOutbox::in_database(&postgres, &name);
     outbox.sql.execute(&format!("create table outbox_messages (id bigserial primary key, {EVENT_COLUMNS})"));
     outbox.run("setup");
     assert_eq!(outbox.run("doctor --json").check("server.encoding").outcome, "warn");

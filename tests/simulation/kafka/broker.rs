@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::producer::ProduceRequest;
 use super::{KafkaEvent, keep_newest};
-use crate::ledger::RecordOrigin;
+use crate::ledger::ProducerIdentity;
 use crate::log::{RowId, RowKind, topic_name};
 use crate::plan::{Fault, SeedPlan};
 use crate::world::WorldState;
@@ -170,7 +170,7 @@ impl WorldState {
         }
         let letters = self.is_dead_letter_topic(request.topic);
         let invalid =
-            |record: &super::producer::SentRecord| !letters && self.log.rows[record.row].kind == RowKind::Invalid;
+            |record: &super::producer::RecordInRequest| !letters && self.log.rows[record.row].kind == RowKind::Invalid;
         if let Some(culprit) = request.records.iter().position(invalid) {
             let named = self.plan.broker_names_culprit;
             if alone || named {
@@ -231,7 +231,7 @@ impl WorldState {
             let producer = request.producer as u32;
             let epoch = record.epoch;
             let streamed = record.streamed;
-            let by = RecordOrigin { process, producer, epoch, streamed };
+            let by = ProducerIdentity { process, producer, epoch, streamed };
             if let Err(text) = self.ledger.stored(&mut self.log, record.row, by, request.abandoned || !record.streamed)
             {
                 self.violated(text);

@@ -13,7 +13,7 @@ use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataRespons
 use walpost::kafka::properties::ProducerKind;
 use walpost::kafka::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
-use walpost::message::router::{Record, Token};
+use walpost::message::router::{PositionToken, Record};
 
 use super::KafkaEvent;
 use super::producer::{PartitionQueue, Producer, QueuedRecord};
@@ -184,13 +184,13 @@ impl WorldState {
     }
 
     /// Checks that the record is the one that its row produces, and returns the row and the token.
-    fn check_record(&mut self, process: u32, topic: usize, record: &Record) -> Option<(usize, Token)> {
+    fn check_record(&mut self, process: u32, topic: usize, record: &Record) -> Option<(usize, PositionToken)> {
         let header = |name: &str| {
             let header = record.headers.iter().find(|header| &*header.name == name)?;
             std::str::from_utf8(header.value.as_deref()?).ok()
         };
         let row: Option<usize> = header("id").and_then(|id| id.parse().ok());
-        let token: Option<Token> = header("token").and_then(|token| token.parse().ok());
+        let token: Option<PositionToken> = header("token").and_then(|token| token.parse().ok());
         let (Some(row), Some(token)) = (row, token) else {
             self.violated(format!("relay {process} publishes a record that belongs to no row: {record:?}"));
             return None;

@@ -99,7 +99,7 @@ pub struct QueuedRecord {
 
 /// A record within a produce request, reduced to the fields that the simulated broker uses.
 #[derive(Clone, Copy, Debug)]
-pub struct SentRecord {
+pub struct RecordInRequest {
     pub row: RowId,
     pub bytes: usize,
     /// The epoch in the record's token.
@@ -117,7 +117,7 @@ pub struct ProduceRequest {
     pub epoch: u16,
     /// The sequence number of the first record.
     pub first: u64,
-    pub records: Vec<SentRecord>,
+    pub records: Vec<RecordInRequest>,
     /// This is empty once the producer no longer waits for the response.
     pub messages: Vec<QueuedRecord>,
     pub answer: Option<ProduceResponse>,
@@ -275,7 +275,7 @@ impl WorldState {
             bytes += message.bytes;
             messages.extend(part.queue.pop_front());
         }
-        let sent = |message: &QueuedRecord| SentRecord {
+        let sent = |message: &QueuedRecord| RecordInRequest {
             row: message.row,
             bytes: message.bytes,
             epoch: message.epoch,

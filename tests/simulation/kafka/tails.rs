@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::read_back::{PartitionTail, TailError, TailRequest, TailResponse, TailTruncation};
+use walpost::kafka::read_back::{PartitionTailHashes, TailError, TailRequest, TailResponse, TailTruncation};
 use walpost::units::Lsn;
 
 use super::KafkaEvent;
@@ -89,10 +89,12 @@ impl WorldState {
         }
     }
 
-    fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> PartitionTail {
+    fn tail(&mut self, process: usize, at: (usize, usize), from: Lsn, asked: u64, cut: bool) -> PartitionTailHashes {
         let log = &self.log;
         let rng = &mut self.rng;
-        let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else { return PartitionTail::default() };
+        let Some(partition) = self.kafka.topics[at.0].partitions.get(at.1) else {
+            return PartitionTailHashes::default();
+        };
         let streamed = partition.records.iter().filter(|(_, streamed)| *streamed).map(|(row, _)| *row);
         let mut rows: Vec<RowId> = streamed.filter(|row| log.rows[*row].commit_lsn >= from).collect();
         if cut {
@@ -108,7 +110,10 @@ impl WorldState {
             self.relays[process].window.elsewhere(*row);
         }
         let ids: Vec<(String, Lsn)> = rows.iter().map(|row| (row.to_string(), log.rows[*row].commit_lsn)).collect();
-        PartitionTail::of(ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)), cut.then_some(TailTruncation::Records))
+        PartitionTailHashes::of(
+            ids.iter().map(|(id, lsn)| (id.as_bytes(), *lsn)),
+            cut.then_some(TailTruncation::Records),
+        )
     }
 
     /// Checks that the first row produced to a partition is not one that the read-back found there.

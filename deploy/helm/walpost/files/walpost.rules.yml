@@ -318,6 +318,7 @@ groups:
         annotations:
           summary: "The clocks of {{ $labels.instance }} and its database differ by {{ $value | humanizeDuration }}"
           description: >-
-            The reported latencies from commit to Kafka are wrong by the same amount. Delivery is not affected.
+            The reported latencies from commit to Kafka are wrong by the same amount. If the relay's clock is wrong,
+            Kafka may also reject the timestamps of its records.
           runbook: docs/alerts.md#walpostclockskew
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostclockskew'

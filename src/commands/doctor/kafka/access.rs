@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::commands::doctor::{Check, Outcome};
+use crate::commands::doctor::{CheckResult, CheckSeverity};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_commands::AdminCommands;
 use crate::kafka::refusal::{TopicProblem, is_denied};
@@ -17,7 +17,7 @@ pub const SAMPLE: &str = "walpost-doctor";
 struct RequiredAcl {
     operation: &'static str,
     has: fn(&TopicPermissions) -> bool,
-    outcome: Outcome,
+    outcome: CheckSeverity,
     why: &'static str,
 }
 
@@ -25,19 +25,19 @@ const REQUIRED_ACLS: [RequiredAcl; 3] = [
     RequiredAcl {
         operation: "Write",
         has: |rights| rights.write,
-        outcome: Outcome::Fail,
+        outcome: CheckSeverity::Fail,
         why: "the rows for these topics are blocked, and eventually block all later rows",
     },
     RequiredAcl {
         operation: "Read",
         has: |rights| rights.read,
-        outcome: Outcome::Warn,
+        outcome: CheckSeverity::Warn,
         why: "after a crash, walpost cannot detect which rows are already published, so it publishes duplicates",
     },
     RequiredAcl {
         operation: "DescribeConfigs",
         has: |rights| rights.describe_configs,
-        outcome: Outcome::Warn,
+        outcome: CheckSeverity::Warn,
         why: "walpost cannot read the topics' limits, so it detects an oversized batch only when the broker rejects \
             it, and cannot warn about too few replicas",
     },
@@ -52,14 +52,14 @@ pub struct TopicPattern<'a> {
 }
 
 /// Checks the ACLs on existing topics.
-pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<Check> {
+pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>, TopicAccess)]) -> Vec<CheckResult> {
     let commands = AdminCommands::new(config);
     let lacks = |right: &RequiredAcl| {
         let lacking =
             topics.iter().filter(|(_, access)| matches!(access, TopicAccess::Exists(rights) if !(right.has)(rights)));
         let lacking: Vec<&str> = lacking.map(|(topic, _)| &**topic).collect();
         let needed = right.operation != "Read" || config.read_back;
-        (needed && !lacking.is_empty()).then(|| Check {
+        (needed && !lacking.is_empty()).then(|| CheckResult {
             name: NAME,
             outcome: right.outcome,
             saw: format!("walpost's principal lacks the ACL {} on {}", right.operation, lacking.join(", ")),
@@ -72,10 +72,10 @@ pub fn of_topics(config: &Config, names: &TopicPattern<'_>, topics: &[(Arc<str>,
 
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
 /// access to a topic that does not exist.
-pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<Check> {
+pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
     let template = &config.route.topic;
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
-        Check::fail(
+        CheckResult::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },
             format!(
                 "walpost's principal lacks the ACL Describe on every topic of {template}, so it cannot see whether any \
@@ -88,11 +88,11 @@ pub fn of_none(config: &Config, names: &TopicPattern<'_>, sample: TopicAccess) -
 }
 
 /// Returns the check for the case that the brokers would refuse to create a future topic.
-pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<Check> {
+pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProblem) -> Option<CheckResult> {
     let why = "a row for a topic that does not exist is blocked until the topic is created, and eventually blocks all \
         later rows";
     let asked = matches!(config.topics.create, TopicsCreate::Create { .. });
-    let outcome = if asked { Outcome::Fail } else { Outcome::Warn };
+    let outcome = if asked { CheckSeverity::Fail } else { CheckSeverity::Warn };
     let (saw, remedy) = match is_denied(problem.code) {
         true => (
             "walpost's principal lacks the ACL Create for new topics".to_owned(),
@@ -104,5 +104,5 @@ pub fn to_create(config: &Config, names: &TopicPattern<'_>, problem: &TopicProbl
         ),
         false => return None,
     };
-    Some(Check { name: NAME, outcome, saw, why: why.to_owned(), remedy })
+    Some(CheckResult { name: NAME, outcome, saw, why: why.to_owned(), remedy })
 }

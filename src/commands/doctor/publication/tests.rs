@@ -1,4 +1,4 @@
-use super::super::Outcome::{self, Fail, Ok, Skip, Warn};
+use super::super::CheckSeverity::{self, Fail, Ok, Skip, Warn};
 use super::*;
 use crate::catalog::setup_plan::{self, CurrentState, DesiredState};
 use crate::catalog::{PublishedTable, RelationName};
@@ -32,7 +32,10 @@ fn publication() -> PublicationFacts {
 }
 
 /// Returns the checks that did not pass.
-fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Vec<(&'static str, Outcome, String)> {
+fn odd(
+    publication: Option<&PublicationFacts>,
+    table: Option<&TableFacts>,
+) -> Vec<(&'static str, CheckSeverity, String)> {
     let name = TableName { schema: None, name: "outbox_messages".into() };
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
     let wanted = DesiredState {
@@ -78,14 +81,14 @@ fn odd(publication: Option<&PublicationFacts>, table: Option<&TableFacts>) -> Ve
     .collect()
 }
 
-fn changed(change: impl FnOnce(&mut PublicationFacts, &mut TableFacts)) -> Vec<(&'static str, Outcome, String)> {
+fn changed(change: impl FnOnce(&mut PublicationFacts, &mut TableFacts)) -> Vec<(&'static str, CheckSeverity, String)> {
     let mut publication = publication();
     let mut table = table();
     change(&mut publication, &mut table);
     odd(Some(&publication), Some(&table))
 }
 
-fn names(odd: &[(&'static str, Outcome, String)]) -> Vec<(&'static str, Outcome)> {
+fn names(odd: &[(&'static str, CheckSeverity, String)]) -> Vec<(&'static str, CheckSeverity)> {
     odd.iter().map(|(name, outcome, _)| (*name, *outcome)).collect()
 }
 
@@ -116,7 +119,7 @@ fn an_unpublished_table_fails_with_a_locking_transaction_as_the_remedy() {
 #[test]
 fn missing_columns_and_missing_inserts_fail() {
     let columns = changed(|p, _| (p.published[0].columns, p.has_column_list) = (Some(vec!["payload".into()]), true));
-    assert_eq!(names(&columns), [("publication.columns", Fail), ("publication.migrations", Outcome::Warn)]);
+    assert_eq!(names(&columns), [("publication.columns", Fail), ("publication.migrations", CheckSeverity::Warn)]);
     assert!(columns[0].2.contains("aggregate_id"), "{}", columns[0].2);
     let inserts = changed(|p, _| p.inserts = false);
     assert_eq!(names(&inserts), [("publication.inserts", Fail)]);

@@ -1,4 +1,4 @@
-use super::super::Outcome::{self, Fail, Ok, Warn};
+use super::super::CheckSeverity::{self, Fail, Ok, Warn};
 use super::*;
 use crate::catalog::DatabaseIdentity;
 use crate::catalog::checkpoint::Checkpoint;
@@ -8,7 +8,7 @@ use crate::units::Lsn;
 
 const HISTORY: &str = "7300000000000000001";
 
-struct Case {
+struct SlotCheckFixture {
     config: Config,
     server: ServerFacts,
     slot: Option<SlotFacts>,
@@ -41,14 +41,14 @@ fn record() -> Checkpoint {
         confirmed_lsn: Lsn(0x1000),
         horizon: None,
         pending: None,
-        state: CheckpointState::SignedOff,
+        state: RecordedRelayState::SignedOff,
         holder: None,
         age_seconds: 2.0,
     }
 }
 
 /// Applies a change to a healthy state, and returns the checks that did not pass.
-fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
+fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSeverity, String)> {
     let cap = ServerSetting { setting: "102400".into(), unit: Some("MB".into()), pending_restart: false };
     let server = ServerFacts {
         version: 170_000,
@@ -65,7 +65,7 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
         slots: Vec::new(),
         synchronous: Default::default(),
     };
-    let mut case = Case {
+    let mut case = SlotCheckFixture {
         config: Config::default(),
         server,
         slot: Some(slot()),
@@ -82,7 +82,7 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
         database_oid: 5,
     };
     let checks = checks(
-        &SlotHistory {
+        &ResumeFacts {
             relay: &case.config.name,
             slot_name: &case.config.postgres.slot,
             memory: None,
@@ -103,12 +103,12 @@ fn odd(change: impl FnOnce(&mut Case)) -> Vec<(&'static str, Outcome, String)> {
     .collect()
 }
 
-fn with_slot(change: impl FnOnce(&mut SlotFacts)) -> Vec<(&'static str, Outcome, String)> {
+fn with_slot(change: impl FnOnce(&mut SlotFacts)) -> Vec<(&'static str, CheckSeverity, String)> {
     odd(|case| change(case.slot.as_mut().unwrap()))
 }
 
 #[track_caller]
-fn only(odd: Vec<(&'static str, Outcome, String)>, name: &str, outcome: Outcome, text: &str) {
+fn only(odd: Vec<(&'static str, CheckSeverity, String)>, name: &str, outcome: CheckSeverity, text: &str) {
     assert_eq!(odd.len(), 1, "{odd:?}");
     assert_eq!((odd[0].0, odd[0].1), (name, outcome));
     assert!(odd[0].2.contains(text), "{}", odd[0].2);

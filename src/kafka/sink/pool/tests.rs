@@ -3,7 +3,7 @@
 use super::super::component_tests::{AcceptAll, record};
 use super::*;
 
-const TOPIC: TopicId = TopicId(0);
+const TOPIC: TopicIndex = TopicIndex(0);
 const REQUESTS: usize = 3;
 const LIMITS: BatchLimits = BatchLimits { linger: Duration::from_millis(1), bytes: 10_000 };
 

@@ -17,7 +17,7 @@ use crate::names::TableName;
 use crate::pgoutput::{IgnoredChange, Relation, Row, Value};
 use crate::relay::publisher::{PoisonRow, PublishObserver as _};
 use crate::relay::session::StreamPublisher;
-use crate::store::parked_queues::{OrderingScope, ParkedState, StreamPosition};
+use crate::store::parked_queues::{OrderingScope, ParkingCause, StreamPosition};
 
 /// The maximum number of cached mappings. Rows can alternate between this many relations without a mapping being
 /// rebuilt.
@@ -56,7 +56,7 @@ impl RowMapper {
         if publisher.parking().queues.has_tables() {
             let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
             if publisher.parking().queues.holds(&topic, Some(&key), position) {
-                return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkedState::Waiting);
+                return publisher.park_with_table(row, position, id_of(row, config).as_deref(), ParkingCause::Waiting);
             }
         }
         if !self.is_current(row)
@@ -120,7 +120,7 @@ impl RowMapper {
         let reason = PoisonReason::BadTable.as_str();
         match (self.known.contains(&row.relation), publisher.policy()) {
             (true, OnPoison::Park) if !publisher.config().additional_tables.is_empty() => {
-                let state = ParkedState::because(reason, &problem.to_string());
+                let state = ParkingCause::because(reason, &problem.to_string());
                 publisher.park_with_table(row, position, id_of(row, publisher.config()).as_deref(), state);
             }
             (false, OnPoison::Skip) => {
