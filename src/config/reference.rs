@@ -16,8 +16,8 @@ Postgres connection string and the Kafka brokers, and no configuration file.
 
 `walpost config template --markdown` prints this page, and `walpost config template` prints the same information as a
 [configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
-setting. `walpost config check` lists the errors in the settings, except those in column expressions and conditions,
-which `walpost doctor` checks against the table.
+setting. `walpost config check` lists the errors in the settings. It does not check column expressions or SQL
+conditions, which `walpost doctor` checks against the table.
 
 ## Sources and syntax
 
@@ -39,8 +39,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - A setting that is marked with † can be overridden for [each table](operations.md#several-outboxes), in the section
   `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
-  row, walpost uses the first entry of the list that exists and is not NULL. The exception is `columns.published_at`,
-  which takes a [column or a condition](tables.md#the-published-mark).
+  row, walpost uses the first entry that has a value, and skips missing columns and NULLs. `columns.published_at` is
+  different: it takes a [column or a condition](tables.md#the-published-mark).
 - A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
   or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can

@@ -103,8 +103,8 @@ pub static SETTINGS: &[Setting] = &[
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
         "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. To find these \
-         rows, it reads the newest records of each topic after every connection to Postgres. It cannot find them if \
-         headers.id or headers.token is empty",
+         rows, it reads the newest records of each topic whenever it has connected to Postgres. It cannot recognize \
+         the rows if headers.id or headers.token is empty",
     )
     .default("true"),
     Setting::new(
@@ -112,8 +112,8 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.on_poison, OnPoison {
             "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
         }),
-        "What the relay does with a message that can never be sent. `park` stores the message in a table, and queues \
-         later messages with the same topic and key behind it. `stop` stops publishing until you fix the cause and \
+        "What the relay does with a message that can never be sent. `park` stores the message in a table. Later \
+         messages with the same topic and key wait behind it. `stop` stops publishing until you fix the cause and \
          restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs the message and \
          continues",
     )
@@ -133,7 +133,7 @@ pub static SETTINGS: &[Setting] = &[
         }),
         "What the relay does with a row whose payload is NULL. `error` treats the row as unsendable (see on_poison). \
          `tombstone` publishes a record without a value. `skip` counts the row in a metric without publishing it. \
-         `convert` passes the NULL to the converter in connect.value, and publishes the result",
+         `convert` passes the NULL to the converter that connect.value names, and publishes the result",
     )
     .default("error"),
     Setting::new(
@@ -223,8 +223,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.streaming",
         Kind::Switch(|c, on| c.postgres.streaming = on),
-        "Whether Postgres sends large transactions while they are still in progress, which reduces the delay that they \
-         cause for other events. Regardless of this setting, rows are published only after their transaction has \
+        "Whether Postgres sends large transactions while they are still in progress. If it does, a large transaction \
+         delays other events less. Regardless of this setting, rows are published only after their transaction has \
          committed",
     )
     .default("true"),
@@ -269,7 +269,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of Kafka producers. Each producer opens one connection to each broker",
+        "The maximum number of Kafka producers. walpost adds producers while its requests to Kafka are queuing. Each \
+         producer opens one connection to each broker",
     )
     .default("8"),
     Setting::new(
@@ -295,7 +296,7 @@ pub static SETTINGS: &[Setting] = &[
         "route.topic",
         text!(printable, route.topic),
         "The template for the topic of a row. A name in braces stands for a column, and `{env:NAME}` stands for an \
-         environment variable. A value in the row's topic column takes precedence",
+         environment variable. If a row names its own topic (see columns.topic), walpost uses that topic instead",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")
@@ -310,9 +311,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
-        "What walpost does if a key's existing records are in one partition, and its new records would go to a \
-         different one. `stop` refuses to publish, and `continue` publishes anyway. The check applies to the first run \
-         of a slot, to a `walpost backfill` before that run, and to `walpost take-over`",
+        "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
+         `stop` refuses to publish, and `continue` publishes anyway. walpost checks this when the relay first runs on \
+         a slot. `walpost take-over` also checks it, and so does `walpost backfill` before that first run",
     )
     .default("stop"),
     Setting::new(
@@ -351,13 +352,13 @@ pub static SETTINGS: &[Setting] = &[
     .empty("values have no prefix"),
     column!(
         partition,
-        "The column that contains the record's partition. If the value is NULL, the key determines the partition. \
-         Detection finds this column only in a few table layouts, so you usually have to name it"
+        "The column that contains the record's partition. If the value is NULL, the key determines the partition. You \
+         usually have to name this column, because walpost detects it only in a few table layouts"
     ),
     column!(
         published_at,
-        "The column or condition that identifies a row as published. This setting is used by after_publish, \
-         `backfill`, `recover`, `hand-back` and `tail --compare`"
+        "The column or condition that identifies a row as published. It is used by the setting after_publish, and by \
+         the commands `backfill`, `recover`, `hand-back` and `tail --compare`"
     )
     .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
     .empty("walpost uses the column published_at"),
@@ -371,7 +372,7 @@ pub static SETTINGS: &[Setting] = &[
         ]),
         "The set of default header names. `debezium` uses id and eventType. `plain` uses message_id and event_type. \
          `cloudevents` uses ce_id and ce_type, as in the binary content mode of CloudEvents. The defaults that are \
-         listed for the individual headers are those of `debezium`",
+         shown for the next five settings assume `debezium`",
     )
     .default("debezium"),
     header!(id, "The name of the header that contains the message id"),
@@ -391,8 +392,8 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Map(|c, map| c.headers.fixed = map),
         "Additional headers with constant values, as pairs of a name and a value",
     )
-    .unset("only the constant headers of headers.profile are written", "{ ce_source = \"/shop/orders\" }")
-    .empty("only the constant headers of headers.profile are written"),
+    .unset("only the profile `cloudevents` adds constant headers", "{ ce_source = \"/shop/orders\" }")
+    .empty("only the profile `cloudevents` adds constant headers"),
     connect::KEY,
     connect::VALUE,
     connect::HEADERS,
@@ -408,8 +409,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.messages",
         Kind::Integer { min: 1, max: 10_000_000, set: |c, value| c.window.messages = to_usize(value) },
-        "The maximum number of rows in the window, which extends from the oldest row that Kafka has not acknowledged \
-         to the newest row that walpost has read. At this limit, walpost pauses reading from Postgres",
+        "The maximum number of rows in the window. The window extends from the oldest row that Kafka has not \
+         acknowledged to the newest row that walpost has read. At this limit, walpost pauses reading from Postgres",
     )
     .default("50000"),
     Setting::new(

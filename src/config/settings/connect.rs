@@ -36,7 +36,8 @@ pub(super) const HEADERS: Setting = Setting::new(
 pub(super) const KEEP_BYTEA: Setting = Setting::new(
     "connect.keep_bytea",
     Kind::Switch(|c, on| c.connect.keep_bytea = on),
-    "Whether a bytea payload is published unchanged despite connect.value, as with Debezium's BinaryDataConverter",
+    "Whether a bytea payload bypasses the converter of connect.value, as with Debezium's BinaryDataConverter. This \
+     setting has no effect if connect.envelope is set",
 )
 .default("false");
 
@@ -59,8 +60,8 @@ pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
 pub(super) const ENVELOPE: Setting = Setting::new(
     "connect.envelope",
     Kind::List(|c, members| c.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
-    "The columns that are written next to the payload in the record's value, in this order. Each entry is a column, or \
-     has the form `name=column`",
+    "The columns that are written next to the payload in the record's value, in the order listed. Each entry is a \
+     column, or has the form `name=column`",
 )
 .unset("the value contains only the payload", "[\"event_id=id\", \"created_at\"]")
 .empty("the value contains only the payload");
@@ -68,10 +69,10 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
     text!(printable, connect.schema_prefix),
-    "The prefix of the schema name that the converter `json_with_schema` writes if connect.envelope is set. The prefix \
-     corresponds to the Debezium connector's topic.prefix",
+    "The prefix of the envelope's schema name. The converter `json_with_schema` writes this name if connect.envelope \
+     is set. The prefix corresponds to the Debezium connector's topic.prefix",
 )
-.unset("the name begins with the table's schema", "\"shop\"");
+.unset("the name begins with the table's Postgres schema", "\"shop\"");
 
 pub(super) const TIMESTAMP: Setting = Setting::new(
     "connect.timestamp",

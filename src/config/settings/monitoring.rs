@@ -19,9 +19,8 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. If the server listens on loopback, that header \
-     may also contain localhost or a loopback address. If it listens elsewhere, the header may also contain any IP \
-     address",
+    "The host names that the admin server accepts in the Host header. A server that listens on loopback also accepts \
+     localhost and loopback addresses. Any other server also accepts every IP address",
 )
 .unset("a server that does not listen on loopback accepts any name", "[\"walpost.example\"]")
 .empty("a server that does not listen on loopback accepts any name");
