@@ -263,7 +263,8 @@ mod tests {
                 let topic = TopicIndex(ticket as u32 % 3);
                 match step {
                     0..3 => {
-                        let queues = [HoldQueueId::Main, HoldQueueId::Topic(topic), HoldQueueId::Partition(topic, number)];
+                        let queues =
+                            [HoldQueueId::Main, HoldQueueId::Topic(topic), HoldQueueId::Partition(topic, number)];
                         held.push(queues[usize::from(step)], ticket, topic, record(ticket));
                         expected.insert(ticket);
                     }
