@@ -341,7 +341,7 @@ pub static SETTINGS: &[Setting] = &[
     column!(
         available_at,
         "The column that contains the earliest time of delivery. walpost does not delay a row whose time is in the \
-         future, but counts it in a metric"
+         future, but counts it in a metric if that time is more than a minute away"
     ),
     column!(
         schema_id,

@@ -20,7 +20,7 @@ pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
     "The host names that the admin server accepts in the Host header. A server that listens on loopback also accepts \
-     localhost and loopback addresses. Any other server also accepts every IP address",
+     localhost and loopback addresses. A server that listens elsewhere also accepts every IP address",
 )
 .unset("a server that does not listen on loopback accepts any name", "[\"walpost.example\"]")
 .empty("a server that does not listen on loopback accepts any name");
