@@ -145,8 +145,8 @@ pub enum Command {
     /// Return the outbox to a polling relay
     ///
     /// The table needs a published mark, such as the column published_at. Stop `walpost run` first; the application can
-    /// keep writing. The command publishes and marks every row that was committed before one WAL position, so that the
-    /// polling relay continues exactly after it. It then drops the slot, the checkpoint and the publication, as
+    /// keep writing. The command publishes the remaining rows that were committed before one WAL position, and marks
+    /// the rows that are known to be in Kafka. It then drops the slot, the checkpoint and the publication, as
     /// `walpost teardown` does. Start the polling relay after the command has finished.
     HandBack(hand_back::HandBackArgs),
     /// Run a demonstration on temporary Postgres and Kafka servers

@@ -21,7 +21,7 @@ mod files;
 mod rotation;
 
 use bearer::{BearerTokens, Subscription};
-pub(super) use files::CredentialFiles;
+pub(crate) use files::CredentialFiles;
 
 /// The current passwords, certificates and tokens for one set of Kafka settings.
 pub struct Credentials {
@@ -132,12 +132,7 @@ impl Credentials {
     }
 
     fn note_certificate(&self) {
-        let mut settings = ClientConfig::new();
-        for (name, value) in &self.settings.properties {
-            settings.set(name, value.expose());
-        }
-        self.files().apply(&mut settings);
-        let pem = settings.get("ssl.certificate.pem").unwrap_or_default().to_owned();
+        let pem = self.files().certificate(&self.settings).unwrap_or_default();
         *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 

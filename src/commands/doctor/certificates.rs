@@ -1,7 +1,7 @@
 //! Checks for certificates that have expired or will expire soon.
 
 use super::CheckResult;
-use crate::commands::certificates::shown;
+use crate::commands::certificates::configured;
 use crate::config::Config;
 use crate::postgres::Connector;
 use crate::status::certificates::{Certificate, CertificatePeer, PemSource};
@@ -13,22 +13,31 @@ pub(super) fn checks(config: &Config) -> Vec<CheckResult> {
     // Another check reports an invalid connection string.
     let Ok(connector) = Connector::new(&config.postgres) else { return Vec::new() };
     let name = "certificates";
-    let shown = shown(config, &connector);
+    let configured = configured(config, &connector);
     let known: Vec<_> =
-        shown.iter().filter_map(|certificate| Some((certificate, certificate.validity()?.ends_soon()))).collect();
+        configured.iter().filter_map(|certificate| Some((certificate, certificate.validity()?.ends_soon()))).collect();
     let late: Vec<CheckResult> =
-        known.iter().filter_map(|(certificate, left)| Some(late(name, certificate, (*left)?))).collect();
+        known.iter().filter_map(|(certificate, left)| Some(late(name, config, certificate, (*left)?))).collect();
     if late.is_empty() && !known.is_empty() {
         return vec![CheckResult::ok(name, format!("{} configured, and none expires soon", known.len()))];
     }
     late
 }
 
-fn late(name: &'static str, certificate: &Certificate, left: f64) -> CheckResult {
-    let place = match &certificate.pem {
-        PemSource::File(path) => path.display().to_string(),
-        PemSource::Text(_) | PemSource::InUse(_) => "ssl.certificate.pem".to_owned(),
+/// Returns the file of the Kafka certificate, or `None` if the certificate is given as text. As in librdkafka, a key
+/// store takes precedence over the text, and the text over a PEM file.
+fn kafka_file(config: &Config) -> Option<String> {
+    let property = |name: &str| config.kafka.properties.get(name).map(|value| value.expose().to_owned());
+    let pem_file = property("ssl.certificate.location").filter(|_| property("ssl.certificate.pem").is_none());
+    property("ssl.keystore.location").or(pem_file)
+}
+
+fn late(name: &'static str, config: &Config, certificate: &Certificate, left: f64) -> CheckResult {
+    let file = match &certificate.pem {
+        PemSource::File(path) => Some(path.display().to_string()),
+        PemSource::Text(_) | PemSource::InUse(_) => kafka_file(config),
     };
+    let place = file.as_deref().unwrap_or("ssl.certificate.pem");
     let in_place = "replace the certificate; the next connection uses the new one";
     let (whom, why, remedy) = match certificate.shown_to {
         CertificatePeer::Http => (
@@ -44,9 +53,9 @@ fn late(name: &'static str, certificate: &Certificate, left: f64) -> CheckResult
         CertificatePeer::Kafka => (
             "Kafka",
             "the brokers reject new connections with an expired certificate, so no rows can be published",
-            match certificate.pem {
-                PemSource::File(_) => "replace the certificate; the relay reloads the file automatically",
-                _ => "replace the certificate, and restart the relay",
+            match file {
+                Some(_) => "replace the certificate; the relay reloads the file automatically",
+                None => "replace the certificate, and restart the relay",
             },
         ),
     };

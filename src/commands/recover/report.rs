@@ -168,10 +168,14 @@ impl Recovery<'_> {
                  stay in the table until you delete them with `walpost prune --include-earlier`"
             )?;
         }
-        if let Some(filter) =
-            plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish))
-        {
-            writeln!(out, "note: like the publication, this command skips every row for which {filter} is not true")?;
+        for rows in plan.tables().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish)) {
+            if let Some(filter) = &rows.row_filter {
+                let table = rows.table.sql();
+                writeln!(
+                    out,
+                    "note: like the publication, this command skips every row of {table} for which {filter} is not true"
+                )?;
+            }
         }
         if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(

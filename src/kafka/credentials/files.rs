@@ -63,6 +63,16 @@ impl CredentialFiles {
         secrets.map(|(name, _)| name.as_str()).chain(tls.map(|(name, _)| name.as_str())).collect()
     }
 
+    /// Returns the client certificate that these files and `settings` result in, in PEM format.
+    pub fn certificate(&self, settings: &config::Kafka) -> Option<String> {
+        let mut client = ClientConfig::new();
+        for (name, value) in &settings.properties {
+            client.set(name, value.expose());
+        }
+        self.apply(&mut client);
+        client.get("ssl.certificate.pem").map(str::to_owned)
+    }
+
     /// Puts the contents of the files into `settings`. A file that cannot be decoded here keeps its path, so that
     /// librdkafka either decodes it or names the right property in its error.
     pub fn apply(&self, settings: &mut ClientConfig) {

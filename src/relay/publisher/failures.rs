@@ -181,7 +181,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let problem = &blocked.problem;
         if policy == OnRouteError::Stop || !self.parking.enabled {
             self.sink.freeze_all();
-            self.stop(blocked.diagnosis_with(&format!("then {}, because on_route_error is \"stop\"", self.restart())));
+            let cause = match policy {
+                OnRouteError::Stop => "on_route_error is \"stop\"",
+                _ => "messages cannot be parked (`walpost doctor` explains why)",
+            };
+            self.stop(blocked.diagnosis_with(&format!("then {}, because {cause}", self.restart())));
         } else if !self.park_topics(&refused) && !self.park_topics(&refused[..1]) {
             self.sink.freeze_all();
             self.stop_full(&format!("a row for the topic {topic:?}, which does not accept records: {problem}"));

@@ -109,6 +109,8 @@ fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall() {
             .env_path("WALPOST_KAFKA_SSL_KEYSTORE_PASSWORD_FILE", &dir.join("user.password"))
     };
     let expected = load.stop();
+    let check = with_store("doctor --json").output(seconds(60)).check("certificates");
+    assert!(check.outcome == "fail" && check.saw.contains("user.p12, which walpost presents to Kafka"), "{check:?}");
     let relay = with_store("run").spawn();
     wait_refused_certificate(&relay);
     write_store(&renewed, "second");
