@@ -26,7 +26,10 @@ impl Recovery<'_> {
     ) -> CommandResult {
         let (plan, tally) = rows.unzip();
         let first = plan.map(|plan| &plan.first);
-        let has_mark = first.is_some_and(|rows| rows.mapping.mark().is_some());
+        let has_mark = plan.is_some_and(|plan| plan.tables().any(|rows| rows.mapping.mark().is_some()));
+        let tables = plan.into_iter().flat_map(RecoveryPlan::tables).map(
+            |rows| serde_json::json!({"table": rows.table.sql(), "select": rows.select, "row_filter": rows.row_filter}),
+        );
         let report = serde_json::json!({
             "slot": self.config.postgres.slot,
             "dry_run": self.args.dry_run,
@@ -49,6 +52,7 @@ impl Recovery<'_> {
             "topics": tally.map(topics),
             "select": first.map(|rows| &rows.select),
             "row_filter": first.map(|rows| &rows.row_filter),
+            "tables": tables.collect::<Vec<_>>(),
             "epoch": new_epoch.map(|new| new.epoch),
             "streams_from": new_epoch.map(|new| new.confirmed_lsn.to_string()),
         });

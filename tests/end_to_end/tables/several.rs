@@ -271,7 +271,10 @@ fn tables_in_one_slot_are_recovered_together() {
     let summary = preview.lines().find(|line| line.starts_with("rows of ")).expect("a summary");
     assert!(summary.contains("public.odd") && !summary.contains("from id"), "{preview}");
     assert_eq!(preview.lines().filter(|line| line.trim_start().starts_with("SELECT")).count(), 3, "{preview}");
-    assert_eq!(walpost("recover --yes --json").succeeds(seconds(60)).json()["healed"], true);
+    let result = walpost("recover --yes --json").succeeds(seconds(60)).json();
+    assert_eq!(result["healed"], true);
+    let tables: Vec<_> = result["tables"].as_array().expect("a list").iter().map(|entry| &entry["table"]).collect();
+    assert!(tables.len() == 3 && tables.iter().any(|name| *name == "public.odd"), "{result}");
     shared.insert(5, "payload");
     shared.set("payload,body");
     let relay = walpost("run").spawn();
