@@ -14,14 +14,14 @@ use rdkafka::error::KafkaResult;
 
 use crate::config::{self, Config};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::ffi::NativeClient;
+use crate::kafka::ffi::AsNativeClient;
 
 mod bearer;
 mod files;
 mod rotation;
 
 use bearer::{BearerTokens, Subscription};
-pub(super) use files::CredentialFiles;
+pub(crate) use files::CredentialFiles;
 
 /// The current passwords, certificates and tokens for one set of Kafka settings.
 pub struct Credentials {
@@ -87,7 +87,7 @@ impl Credentials {
     }
 
     /// Calls `create` with the settings and the current credentials. This does not wait for a token.
-    pub(super) fn open<T: NativeClient>(
+    pub(super) fn open<T: AsNativeClient>(
         self: &Arc<Self>,
         settings: ClientConfig,
         create: impl FnOnce(&ClientConfig) -> KafkaResult<T>,
@@ -98,7 +98,7 @@ impl Credentials {
     }
 
     /// Like [`Credentials::open`], but with files that are not in use yet.
-    pub(super) fn open_with<T: NativeClient>(
+    pub(super) fn open_with<T: AsNativeClient>(
         self: &Arc<Self>,
         files: &CredentialFiles,
         mut settings: ClientConfig,
@@ -132,12 +132,7 @@ impl Credentials {
     }
 
     fn note_certificate(&self) {
-        let mut settings = ClientConfig::new();
-        for (name, value) in &self.settings.properties {
-            settings.set(name, value.expose());
-        }
-        self.files().apply(&mut settings);
-        let pem = settings.get("ssl.certificate.pem").unwrap_or_default().to_owned();
+        let pem = self.files().certificate(&self.settings).unwrap_or_default();
         *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 

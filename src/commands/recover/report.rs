@@ -26,7 +26,10 @@ impl Recovery<'_> {
     ) -> CommandResult {
         let (plan, tally) = rows.unzip();
         let first = plan.map(|plan| &plan.first);
-        let has_mark = first.is_some_and(|rows| rows.mapping.mark().is_some());
+        let has_mark = plan.is_some_and(|plan| plan.tables().any(|rows| rows.mapping.mark().is_some()));
+        let tables = plan.into_iter().flat_map(RecoveryPlan::tables).map(
+            |rows| serde_json::json!({"table": rows.table.sql(), "select": rows.select, "row_filter": rows.row_filter}),
+        );
         let report = serde_json::json!({
             "slot": self.config.postgres.slot,
             "dry_run": self.args.dry_run,
@@ -49,6 +52,7 @@ impl Recovery<'_> {
             "topics": tally.map(topics),
             "select": first.map(|rows| &rows.select),
             "row_filter": first.map(|rows| &rows.row_filter),
+            "tables": tables.collect::<Vec<_>>(),
             "epoch": new_epoch.map(|new| new.epoch),
             "streams_from": new_epoch.map(|new| new.confirmed_lsn.to_string()),
         });
@@ -168,10 +172,14 @@ impl Recovery<'_> {
                  stay in the table until you delete them with `walpost prune --include-earlier`"
             )?;
         }
-        if let Some(filter) =
-            plan.first.row_filter.as_ref().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish))
-        {
-            writeln!(out, "note: like the publication, this command skips every row for which {filter} is not true")?;
+        for rows in plan.tables().filter(|_| self.args.filtered_rows != Some(FilteredRowsPolicy::Publish)) {
+            if let Some(filter) = &rows.row_filter {
+                let table = rows.table.sql();
+                writeln!(
+                    out,
+                    "note: like the publication, this command skips every row of {table} for which {filter} is not true"
+                )?;
+            }
         }
         if plan.at_risk != RowsAtRisk::All && plan.publication_changed() {
             writeln!(

@@ -12,7 +12,7 @@ use openssl::x509::X509;
 use rdkafka::ClientConfig;
 
 use crate::config::{self, SecretSource, redact};
-use crate::diagnosis::ErrorText as _;
+use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 const CERTIFICATE: &str = "ssl.certificate.location";
@@ -61,6 +61,16 @@ impl CredentialFiles {
         let secrets = self.secrets.iter().filter(|(name, secret)| earlier.secrets.get(*name) != Some(secret));
         let tls = self.tls.iter().filter(|(name, bytes)| earlier.tls.get(*name) != Some(bytes));
         secrets.map(|(name, _)| name.as_str()).chain(tls.map(|(name, _)| name.as_str())).collect()
+    }
+
+    /// Returns the client certificate that these files and `settings` result in, in PEM format.
+    pub fn certificate(&self, settings: &config::Kafka) -> Option<String> {
+        let mut client = ClientConfig::new();
+        for (name, value) in &settings.properties {
+            client.set(name, value.expose());
+        }
+        self.apply(&mut client);
+        client.get("ssl.certificate.pem").map(str::to_owned)
     }
 
     /// Puts the contents of the files into `settings`. A file that cannot be decoded here keeps its path, so that
