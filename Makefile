@@ -59,6 +59,8 @@ test-deps: ## install the additional programs that `make test` needs
 	@scripts/deps browser
 	@scripts/deps nextest >/dev/null
 
+postgres on-servers end-to-end: export TMPDIR := $(shell scripts/scratch-dir)
+
 # Outside CI, a test that lacks a program or a privilege is skipped, and is listed at the end.
 test end-to-end: export WALPOST_TEST_SKIPPED = $(target)/skipped-tests.txt
 test: test-deps programs ## all tests except the longer forms, on real servers

@@ -175,7 +175,9 @@ impl Postgres {
     }
 
     pub fn create_database(&self, name: &str) -> Sql {
-        self.sql("postgres").execute(&format!("create database {name}"));
+        // Copying the files is three times as fast as the default of newer versions, which writes them to the WAL.
+        let strategy = if self.major >= 15 { "strategy file_copy" } else { "" };
+        self.sql("postgres").execute(&format!("create database {name} {strategy}"));
         self.sql(name)
     }
 
@@ -337,7 +339,8 @@ fn copy_template(major: u32, to: &Path) {
             "--no-sync",
         ]));
     });
-    checked(Command::new("cp").arg("-a").arg(template.join("data")).arg(to));
+    // Most of the first WAL segment is zeros.
+    checked(Command::new("cp").args(["-a", "--sparse=always"]).arg(template.join("data")).arg(to));
 }
 
 /// Postgres refuses to run as root. If the tests run as root, the servers run as `postgres` or as `nobody`.
