@@ -352,9 +352,10 @@ pub static SETTINGS: &[Setting] = &[
     .empty("values have no prefix"),
     column!(
         partition,
-        "The column that contains the record's partition. If the value is NULL, the key determines the partition. You \
-         usually have to name this column, because walpost detects it only in a few table layouts"
-    ),
+        "The column that contains the record's partition. If the value is NULL, the key determines the partition"
+    )
+    .unset("walpost detects the column only in a few table layouts, so you usually have to name it", "[\"partition\"]")
+    .empty("walpost detects the column only in a few table layouts, so you usually have to name it"),
     column!(
         published_at,
         "The column or condition that identifies a row as published. It is used by the setting after_publish, and by \
@@ -431,8 +432,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the payloads and rows that are stored for parked messages. If parking another \
-         message would exceed this limit, the relay stops publishing until messages are retried or discarded",
+        "The maximum total size of the parked messages. For each message, walpost counts the payload that it stores, \
+         or the whole row if it stores that instead. If parking another message would exceed this limit, the relay \
+         stops publishing until messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
