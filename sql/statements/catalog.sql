@@ -12,7 +12,7 @@ SELECT jsonb_build_object(
     'kind', c.relkind,
     'persistence', c.relpersistence,
     'replica_identity', c.relreplident,
-    'row_security', c.relrowsecurity,
+    'row_security', row_security_active(c.oid),
     'estimated_rows', c.reltuples::int8,
     'has_primary_key', EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary),
     'ancestors', (
@@ -171,15 +171,6 @@ SELECT (SELECT system_identifier::text FROM pg_control_system()),
        CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END,
        current_database()::text,
        (SELECT oid FROM pg_database WHERE datname = current_database())
-
--- name: rows_at_risk
--- Counts the rows that may be unpublished, because their xmin is at or after the horizon. It compares ages, because
--- 32-bit ids wrap around. {table} is the table. $1 horizon.
---
--- A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions. Old rows therefore have ages
--- far below zero. The newest rows can have slightly negative ages, if this session took its own id before they were
--- written.
-SELECT count(*)::int8 FROM {table} WHERE age(xmin) BETWEEN -100000000 AND age($1::text::xid8::xid)
 
 -- name: estimated_rows
 -- Returns the planner's estimate of the rows in a table and its partitions, or null if none has been analyzed. $1 the

@@ -47,7 +47,6 @@ SELECT jsonb_build_object(
     'name', r.rolname,
     'superuser', r.rolsuper,
     'replication', r.rolreplication,
-    'bypass_row_security', r.rolsuper OR r.rolbypassrls,
     'replication_member', EXISTS (
         SELECT FROM pg_roles m
         WHERE m.rolname IN ('rds_replication', 'rds_superuser')
@@ -55,7 +54,6 @@ SELECT jsonb_build_object(
     'table_schema_usage', (
         SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = $1::text),
     'table_select', (SELECT has_table_privilege(r.oid, c.oid, 'SELECT') FROM pg_class c WHERE c.oid = $2::oid),
-    'table_owner', (SELECT pg_has_role(r.oid, c.relowner, 'USAGE') FROM pg_class c WHERE c.oid = $2::oid),
     'checkpoint_missing', (
         SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
                 FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)

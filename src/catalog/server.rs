@@ -121,12 +121,10 @@ pub struct RoleFacts {
     pub superuser: bool,
     /// The role's own REPLICATION attribute.
     pub replication: bool,
-    pub bypass_row_security: bool,
     /// Whether it is a member of a role through which a provider grants the replication privilege.
     pub replication_member: bool,
     pub table_schema_usage: Option<bool>,
     pub table_select: Option<bool>,
-    pub table_owner: Option<bool>,
     /// The missing privileges on `walpost.checkpoint`.
     pub checkpoint_missing: Option<Vec<String>>,
     /// The missing privileges on `walpost.parked_messages`.

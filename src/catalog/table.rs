@@ -21,6 +21,7 @@ pub struct TableFacts {
     pub persistence: Persistence,
     /// `d` for the primary key, `i` for an index, `f` for the whole row, or `n` for nothing.
     pub replica_identity: String,
+    /// Whether row security applies to the session's role, whatever the policies allow.
     pub row_security: bool,
     /// The planner's estimate, or -1 if the table has never been analyzed.
     pub estimated_rows: i64,
@@ -237,14 +238,14 @@ pub async fn current_schema(client: &Client) -> Result<String, QueryError> {
     query::read(client, "the current schema").one("SELECT coalesce(current_schema(), 'public')::text", &[]).await
 }
 
-/// Counts the rows that may be unpublished, because their `xmin` is at or after the horizon. The count fails after a
-/// minute, and also if row security would hide rows from it.
+/// Counts the rows that meet an SQL condition. The count fails after a minute, and also if row security would hide rows
+/// from it.
 ///
 /// This opens its own transaction, so the client must not be in one.
-pub async fn rows_at_risk(client: &Client, table: &TableFacts, horizon: u64) -> Result<i64, QueryError> {
+pub async fn count_rows(client: &Client, table: &TableFacts, condition: &str) -> Result<i64, QueryError> {
     let settings = "SET LOCAL statement_timeout = '60s'; SET LOCAL row_security = off";
-    let statement = statement!(catalog, rows_at_risk).replace("{table}", &table.sql());
-    query::read(client, "the rows at risk").one_with(settings, &statement, &[&horizon.to_string()]).await
+    let statement = format!("SELECT count(*) FROM {} WHERE {condition}", table.sql());
+    query::read(client, "the table's rows").one_with(settings, &statement, &[]).await
 }
 
 /// Returns the planner's estimate of a table's rows, or `None` if it has never been analyzed.

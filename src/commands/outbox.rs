@@ -56,7 +56,7 @@ pub(super) fn require_id_header(config: &Config) -> CommandResult {
     Ok(())
 }
 
-pub(super) async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccessKind) -> CommandResult {
+async fn require_all_rows(session: &SqlSession, table: &TableFacts, access: RowAccessKind) -> CommandResult {
     let hidden = catalog::hidden_rows(session, table, access).await?;
     hidden.map_or(Ok(()), |diagnosis| Err(CommandError::diagnosed(exit::NOT_PERMITTED, diagnosis)))
 }

@@ -13,7 +13,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use crate::catalog;
-use crate::catalog::RowAccessKind;
 use crate::commands::error::exit_code_for_sqlstate;
 use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
@@ -128,7 +127,11 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
     outbox::require_id_header(config)?;
     let outbox = outbox::find(&session, config).await?;
     let table = &outbox.table;
-    outbox::require_all_rows(&session, table, RowAccessKind::Select).await?;
+    // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
+    if table.row_security {
+        let reason = format!("row security may hide rows of {} from this role", table.sql());
+        return Err(CommandError::new(exit::NOT_PERMITTED, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
+    }
     let to_own_topics = args.to.is_none();
     let mut rows = choose(args, &session, &outbox).await?;
     if args.dry_run || !args.yes {

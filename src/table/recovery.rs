@@ -28,11 +28,15 @@ pub(crate) const COMPARABLE: u64 = 2_000_000_000;
 
 /// An ORDER BY list that puts the oldest transaction first. The rows of a transaction are stored in roughly the order
 /// of their insertion. A row that is older than 2^31 transactions has a negative age, as explained at
-/// `statement!(catalog, rows_at_risk)`.
+/// [`written_since`].
 pub const BY_AGE: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, ctid";
 
-/// Returns the condition for rows that this transaction or a later one has written. `statement!(catalog, rows_at_risk)`
-/// uses the same condition.
+/// Returns the condition for rows that this transaction or a later one has written. It compares ages, because 32-bit
+/// ids wrap around.
+///
+/// A frozen row keeps its xmin, whose age becomes negative after 2^31 later transactions. Old rows therefore have ages
+/// far below zero. The newest rows can have slightly negative ages, if the session took its own id before they were
+/// written.
 pub fn written_since(horizon: u64) -> String {
     format!("age(xmin) BETWEEN -100000000 AND age('{horizon}'::xid8::xid)")
 }

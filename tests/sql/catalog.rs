@@ -72,7 +72,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
     let role = server::role(&relay, Some(&table)).await.unwrap();
     assert!(role.replication && !role.superuser);
     assert_eq!((role.table_select, role.table_schema_usage), (Some(true), Some(true)));
-    assert_eq!((role.table_owner, role.checkpoint_missing), (Some(false), Some(vec![])));
+    assert_eq!(role.checkpoint_missing, Some(vec![]));
     // These privileges allow the relay's role to create and update its checkpoint.
     let identity = catalog::identity(&relay).await.unwrap();
     let fingerprint =

@@ -285,9 +285,8 @@ async fn a_slot_that_is_taken_over_late_gets_a_horizon_before_its_unsent_rows() 
     }
     database.begin().await;
     let horizon = database.record().await.horizon.unwrap();
-    let at_risk = walpost::statement!(catalog, rows_at_risk).replace("{table}", "outbox_messages");
-    let row = database.client.query_one(at_risk.as_str(), &[&horizon.to_string()]).await.unwrap();
-    assert_eq!(row.get::<_, i64>(0), 1);
+    let at_risk = walpost::table::recovery::written_since(horizon);
+    assert_eq!(walpost::catalog::count_rows(&database.client, &database.table().await, &at_risk).await.unwrap(), 1);
     database.clean_up().await;
 }
 

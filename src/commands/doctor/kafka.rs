@@ -76,7 +76,12 @@ fn check_cluster(config: &Config) -> CheckGroup {
             "correct advertised.listeners on these brokers, or make them reachable from this host",
         ));
     }
-    checks.extend(topics(config, &cluster.topics, &admin));
+    if cluster.unreachable.len() < cluster.identity.brokers {
+        checks.extend(topics(config, &cluster.topics, &admin));
+    } else {
+        // Each request would time out, and librdkafka would reconnect without a pause until then.
+        checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
+    }
     // Some compatible brokers have no id.
     CheckGroup { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
 }

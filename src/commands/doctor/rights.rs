@@ -140,11 +140,9 @@ mod tests {
             name: "Relay".into(),
             superuser: false,
             replication: true,
-            bypass_row_security: false,
             replication_member: false,
             table_schema_usage: Some(true),
             table_select: Some(true),
-            table_owner: Some(false),
             checkpoint_missing: Some(Vec::new()),
             parked_missing: Some(Vec::new()),
         }

@@ -97,15 +97,14 @@ fn generated(table: &TableFacts, mapped: &[String], version: u32) -> Option<Chec
 
 /// Checks for row security. It does not affect streaming, but it makes a SELECT silently omit rows.
 fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<CheckResult> {
-    let hidden = table.row_security && !role.bypass_row_security && role.table_owner != Some(true);
-    hidden.then(|| {
+    table.row_security.then(|| {
         CheckResult::warn(
             "table.row_security",
-            format!("row security is enabled for {}", table.sql()),
-            "streaming is not affected, but recover and backfill refuse to read the table, as do replay and cleanup \
+            format!("row security on {} applies to the role {}", table.sql(), role.name),
+            "streaming is not affected, but recover, backfill and replay refuse to read the table, and so does cleanup \
              unless a policy allows every row",
             format!(
-                "run ALTER ROLE {} BYPASSRLS, or run these commands as the owner of the table",
+                "run ALTER ROLE {} BYPASSRLS, or run these commands as a role that has this attribute",
                 quote_ident(&role.name)
             ),
         )
@@ -120,9 +119,9 @@ mod tests {
 
     fn role() -> RoleFacts {
         serde_json::from_str(
-            r#"{"name":"relay","superuser":false,"replication":true,"bypass_row_security":false,
+            r#"{"name":"relay","superuser":false,"replication":true,
                 "replication_member":false,"table_schema_usage":true,"table_select":true,
-                "table_owner":false,"checkpoint_missing":[],"parked_missing":[]}"#,
+                "checkpoint_missing":[],"parked_missing":[]}"#,
         )
         .unwrap()
     }

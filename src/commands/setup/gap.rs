@@ -72,7 +72,7 @@ impl Setup<'_> {
             require_free(database.slot.as_ref())?;
         }
         writeln!(self.out, "accepted: {}", diagnosis.reason)?;
-        self.print_rows_at_risk(database).await?;
+        self.print_rows_at_risk(config, database).await?;
         writeln!(
             self.out,
             "  after_publish and `walpost prune` skip the rows that are in the table now, unless they have a receipt"
@@ -83,10 +83,10 @@ impl Setup<'_> {
         Ok(if keeps_slot { GapDecision::KeepSlot } else { GapDecision::RecreateSlot })
     }
 
-    async fn print_rows_at_risk(&mut self, database: &Inspection) -> std::io::Result<()> {
+    async fn print_rows_at_risk(&mut self, config: &Config, database: &Inspection) -> CommandResult {
         let out = &mut self.out;
         let Some(checkpoint) = &database.checkpoint else {
-            return writeln!(out, "  there is no checkpoint, so it is unknown which rows may be missing");
+            return Ok(writeln!(out, "  there is no checkpoint, so it is unknown which rows may be missing")?);
         };
         writeln!(out, "  rows that committed after {} may be missing in Kafka", checkpoint.confirmed_lsn)?;
         let Some(table) = database.table() else { return Ok(()) };
@@ -95,16 +95,29 @@ impl Setup<'_> {
             && checkpoint.database_oid == database.identity.database_oid
             && checkpoint.table_oid == table.oid;
         let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
-            return writeln!(
+            return Ok(writeln!(
                 out,
                 "  these rows cannot be identified in {name}, because the checkpoint belongs to another table or \
                  database"
-            );
+            )?);
         };
-        let select = format!("SELECT * FROM {name} WHERE {}", recovery::written_since(horizon));
-        match catalog::rows_at_risk(self.client, table, horizon).await {
-            Ok(count) => writeln!(out, "  at most {count} of the rows that are in {name} now are affected: {select}"),
-            Err(error) => writeln!(out, "  these rows could not be counted in {name}: {}", error.text()),
+        let mut tables = vec![table.clone()];
+        for additional in &config.additional_tables {
+            tables.extend(self.find_table(&config.for_table(additional)).await?);
         }
+        for table in &tables {
+            let name = table.sql();
+            let condition = match &database.publication {
+                Some(publication) => recovery::at_risk_condition(table, publication, horizon),
+                None => recovery::written_since(horizon),
+            };
+            let select = format!("SELECT * FROM {name} WHERE {condition}");
+            let line = match catalog::count_rows(self.client, table, &condition).await {
+                Ok(count) => format!("at most {count} of the rows that are in {name} now are affected: {select}"),
+                Err(error) => format!("these rows could not be counted in {name} ({}): {select}", error.text()),
+            };
+            writeln!(self.out, "  {line}")?;
+        }
+        Ok(())
     }
 }

@@ -81,6 +81,12 @@ fn row_security_that_hides_rows_is_reported_and_loses_no_receipt() {
     }
     outbox.sql.execute(&format!("create policy relay on outbox_messages to {role} using (true)"));
     outbox.wait_in_table(UNMARKED, "");
+
+    // Such a policy does not suffice for a replay. With FORCE, neither does owning the table.
+    outbox.sql.execute(&format!("alter table outbox_messages force row level security, owner to {role}"));
+    assert!(outbox.refuses("replay --all --dry-run", 77).contains("BYPASSRLS"));
+    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.row_security");
+    assert!(check.outcome == "warn" && check.remedy.contains("BYPASSRLS"), "{check:?}");
 }
 
 #[test]

@@ -97,6 +97,27 @@ fn a_new_child_table_stops_the_relay_and_its_rows_are_recovered() {
     assert!(outbox.published().ends_with(" late"));
 }
 
+/// The child's row is older than the horizon, but it was never streamed.
+#[test]
+fn accepting_a_gap_lists_the_rows_of_a_new_child_and_of_every_table() {
+    let postgres = Postgres::start_major(MAJOR);
+    let columns = format!("message_id uuid not null default gen_random_uuid(), {EVENT_COLUMNS}");
+    let tables = ["outbox_messages", "second", "child"].map(|name| format!("create table {name} ({columns});"));
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &tables.concat());
+    outbox.sql.execute("insert into child (payload) values ('old')");
+    outbox.configure("[tables.\"public.second\"]").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.sql.execute("alter table child inherit outbox_messages; alter publication walpost add table child");
+    outbox.sql.execute("insert into second (payload) values ('new')");
+    let printed = outbox.run("setup --accept-gap").stdout;
+    let statements = printed.lines().filter_map(|line| Some(line.split_once("are affected: ")?.1));
+    let payloads = |select| outbox.sql.value(&format!("select string_agg(payload, ' ') from ({select}) at_risk"));
+    assert_eq!(statements.map(payloads).collect::<Vec<_>>(), ["old", "new"], "{printed}");
+    assert_eq!(printed.matches("at most 1 of the rows").count(), 2, "{printed}");
+}
+
 const BACKFILL: &str = "backfill --where-unpublished --yes";
 
 #[test]

@@ -130,6 +130,8 @@ fn a_wrong_advertised_listener_is_named() {
         doctor.stderr
     );
 
+    assert!(doctor.stdout.contains("no advertised address is reachable"), "{}", doctor.stdout);
+
     let path = kafka.brokers()[0].properties_path();
     let properties = std::fs::read_to_string(&path).expect("the broker's properties");
     let corrected = properties.replace(&format!("advertised.listeners=PLAINTEXT://{wrong}"), "");
