@@ -14,6 +14,10 @@ use super::wait::pace;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(400);
 
+/// librdkafka's connection threads poll without sleeping while a broker does not respond. They do not count as working,
+/// because they would stop the clock exactly when nothing progresses.
+const SPINNING_THREAD: &str = "(rdk:broker";
+
 /// The times of the samples that found nothing working.
 static IDLE_SAMPLES: Mutex<Vec<SystemTime>> = Mutex::new(Vec::new());
 
@@ -73,7 +77,9 @@ fn is_working(pid: i32, except: i32) -> bool {
     threads.any(|thread| {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/task/{thread}/{file}")).unwrap_or_default();
         // The state follows the name, which is in parentheses and may contain any character.
-        let is_busy = read("stat").rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D']));
+        let is_busy = read("stat")
+            .rsplit_once(") ")
+            .is_some_and(|(name, rest)| rest.starts_with(['R', 'D']) && !name.contains(SPINNING_THREAD));
         // Of the programs that tests start, only the main thread has children.
         let has_children = thread == pid || pid == std::process::id() as i32;
         let child_works = |child: &str| child.parse().is_ok_and(|child| is_working(child, except));
