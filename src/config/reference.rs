@@ -14,7 +14,7 @@ const INTRODUCTION: &str = r#"# Configuration
 This page lists every setting with its default, its environment variables and its flag. Most installations need only a
 Postgres connection string and the Kafka brokers, and no configuration file.
 
-`walpost config template --markdown` prints this page, and `walpost config template` prints the same information as a
+`walpost config template --markdown` prints this page, and `walpost config template` prints a commented
 [configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
 setting. `walpost config check` lists the errors in the settings. It does not check column expressions or SQL
 conditions, which `walpost doctor` checks against the table.
@@ -36,8 +36,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - A setting that is marked with 🔑 is a [secret](security.md#secrets). walpost never prints it. To read it from a file,
   append `_FILE` to its `WALPOST_` variable or `_file` to its key. You can [replace that file](security.md#rotation)
   while the relay is running.
-- A setting that is marked with † can be overridden for [each table](operations.md#several-outboxes), in the section
-  `[tables."schema.name"]`.
+- A setting that is marked with † can be overridden for [each additional table](operations.md#several-outboxes), in the
+  section `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
   row, walpost uses the first entry that has a value, and skips missing columns and NULLs. `columns.published_at` is
   different: it takes a [column or a condition](tables.md#the-published-mark).

@@ -103,8 +103,8 @@ pub static SETTINGS: &[Setting] = &[
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
         "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. To find these \
-         rows, it reads the newest records of each topic whenever it has connected to Postgres. It cannot recognize \
-         the rows if headers.id or headers.token is empty",
+         rows, it reads the newest records of a topic before it first sends to that topic, and does so again after it \
+         reconnects to Postgres. It cannot recognize the rows if headers.id or headers.token is empty",
     )
     .default("true"),
     Setting::new(
@@ -295,8 +295,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.topic",
         text!(printable, route.topic),
-        "The template for the topic of a row. A name in braces stands for a column, and `{env:NAME}` stands for an \
-         environment variable. If a row names its own topic (see columns.topic), walpost uses that topic instead",
+        "The template for the topic of a row. A name in braces stands for the column that is mapped to that name, as \
+         with columns.aggregate_type, or else for the column of that name. `{env:NAME}` stands for an environment \
+         variable. If a row names its own topic (see columns.topic), walpost uses that topic instead",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")
@@ -432,9 +433,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the parked messages. For each message, walpost counts the payload that it stores, \
-         or the whole row if it stores that instead. If parking another message would exceed this limit, the relay \
-         stops publishing until messages are retried or discarded",
+        "The maximum total size of the parked messages. walpost counts the size of each stored copy, which is either \
+         the message's payload or its whole row. If parking another message would exceed this limit, the relay stops \
+         publishing until messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
