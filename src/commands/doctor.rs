@@ -186,7 +186,13 @@ async fn inspect(
     }
     // This applies the same check as `run`, so that doctor never passes a configuration that `run` rejects.
     if config.postgres.first_table.is_none() && checks.iter().all(|check| check.outcome != CheckSeverity::Fail) {
-        let conflict = store::shards::conflict(config).filter(|_| is_shard);
+        let shard_count = match is_shard {
+            true => {
+                store::shard_layout::read(session, config.postgres.outbox()).await?.shard_count(&config.postgres.slot)
+            }
+            false => 1,
+        };
+        let conflict = store::shards::conflict(config, shard_count);
         let problem = conflict.or(inspection.all_tables(session, config).await?.err());
         let why = "`walpost run` will not start streaming";
         checks.extend(problem.map(|problem| CheckResult::of(CheckSeverity::Fail, "publication.table", why, problem)));

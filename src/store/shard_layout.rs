@@ -91,6 +91,11 @@ impl ShardLayout {
         }
     }
 
+    /// Returns the number of shards in the generation of `slot`, which is 1 for the slot of an unsharded outbox.
+    pub fn shard_count(&self, slot: &str) -> u32 {
+        self.places.iter().find(|place| place.slot == slot).map_or(1, |place| place.count)
+    }
+
     pub fn in_state(&self, state: ShardState) -> impl Iterator<Item = &ShardSlot> {
         self.places.iter().filter(move |place| place.state == state)
     }

@@ -118,12 +118,13 @@ impl Shard {
     }
 }
 
-/// Returns a diagnosis if a relay with these settings cannot serve a sharded outbox.
-pub fn conflict(config: &Config) -> Option<Diagnosis> {
-    config.messages.prefix.as_ref()?;
+/// Returns a diagnosis if a relay with these settings cannot serve one of `count` shards.
+pub fn conflict(config: &Config, count: u32) -> Option<Diagnosis> {
+    config.messages.prefix.as_ref().filter(|_| count > 1)?;
     Some(Diagnosis::new(
-        "logical messages are sent to every slot, so each shard would publish them",
-        "write events to the table and unset messages.prefix, or merge the shards with `walpost setup --shards 1`",
+        "messages.prefix is set, but logical messages are sent to every slot, so each shard would publish them",
+        "write the events to the table and unset messages.prefix. To use logical messages later, merge the shards with \
+         `walpost setup --shards 1`, and wait until the relay has dropped their slots",
     ))
 }
 

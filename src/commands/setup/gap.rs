@@ -95,11 +95,8 @@ impl Setup<'_> {
             && checkpoint.database_oid == database.identity.database_oid
             && checkpoint.table_oid == table.oid;
         let Some(horizon) = checkpoint.horizon.filter(|_| is_comparable) else {
-            return Ok(writeln!(
-                out,
-                "  these rows cannot be identified in {name}, because the checkpoint belongs to another table or \
-                 database"
-            )?);
+            let cause = if is_comparable { "has no horizon" } else { "belongs to another table or database" };
+            return Ok(writeln!(out, "  these rows cannot be identified in {name}, because the checkpoint {cause}")?);
         };
         let mut tables = vec![table.clone()];
         for additional in &config.additional_tables {

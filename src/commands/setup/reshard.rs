@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::message::outbox::Field;
 use crate::postgres::Client;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
-use crate::store::shards::{Shard, closed_filter};
+use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
 use crate::store::{checkpoint, parked};
 use crate::table::recovery;
@@ -72,6 +72,7 @@ impl Setup<'_> {
     pub(super) async fn reshard(&mut self, config: &Config, count: u32) -> CommandResult {
         let client = self.client;
         let outbox = &config.postgres.slot;
+        refuse_if(shards::conflict(config, count))?;
         let table = self.prepare_schema(config).await?;
         lock(client, outbox, "resharded or recovered").await?;
         let layout = shard_layout::read(client, outbox).await?;

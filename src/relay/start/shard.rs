@@ -45,9 +45,9 @@ pub(super) async fn closes_at(
             _ => return Err(StartBlocked::Closed),
         },
     };
-    match shards::conflict(config) {
-        Some(conflict) if division.is_divided() => Err(StartBlocked::Misconfigured(conflict)),
-        _ => Ok(end),
+    match shards::conflict(config, division.shard_count(slot)) {
+        Some(conflict) => Err(StartBlocked::Misconfigured(conflict)),
+        None => Ok(end),
     }
 }
 

@@ -53,3 +53,35 @@ fn committed_logical_messages_arrive_in_order_among_the_rows() {
     sql.execute("select pg_logical_emit_message(true, 'app.outbox', 'no json')");
     wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
 }
+
+#[test]
+fn logical_messages_prevent_sharding_and_arrive_again_after_a_merge() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+    let topic = format!("outbox.event.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    let with = |arguments: &str| fixture.walpost(arguments).env("WALPOST_MESSAGES_PREFIX", "app.outbox");
+    let sql = fixture.sql();
+    let emit = |value: u32| sql.execute(&format!("select walpost.emit('{}', 'key', 'E', '{value}')", fixture.name));
+    let slots = || sql.number("select count(*) from pg_replication_slots");
+    with("setup --install emit").succeeds(seconds(30));
+    emit(1);
+    let refused = with("setup --shards 2").output(seconds(30));
+    assert!(refused.code == 78 && refused.stderr.contains("messages.prefix is set"), "{refused:?}");
+    assert_eq!(slots(), 1);
+
+    // A `setup` that lacks the setting divides the outbox. The old slot still publishes its messages.
+    fixture.walpost("setup --shards 2").succeeds(seconds(60));
+    let stopped = with("run --until-caught-up").output(seconds(60));
+    assert!(stopped.code == 78 && stopped.stderr.contains("messages.prefix is set"), "{stopped:?}");
+    assert_eq!((slots(), kafka.count(&[&topic])), (2, 1));
+
+    fixture.walpost("setup --shards 1").succeeds(seconds(60));
+    fixture.catch_up(seconds(60));
+    emit(2);
+    with("doctor").succeeds(seconds(60));
+    with("run --until-caught-up").succeeds(seconds(60));
+    let values: Vec<_> = kafka.read(&[&topic]).into_iter().filter_map(|record| record.value).collect();
+    assert_eq!(values, [b"1", b"2"]);
+    assert_eq!(slots(), 1);
+}
