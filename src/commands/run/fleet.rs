@@ -47,7 +47,9 @@ async fn shards(
     shutdown: &Shutdown,
     traces: Option<Arc<TraceExporter>>,
 ) -> CommandResult<bool> {
-    let places = layout.served_by(config.shard);
+    let mut places = layout.served_by(config.shard);
+    // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed.
+    places.retain(|place| place.slot != config.postgres.slot);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is sharded; this process relays the slots {}", names.join(", "));
     // A relay that fails stops the others.

@@ -18,7 +18,13 @@ pub(super) async fn closes_at(
 ) -> Result<Option<Lsn>, StartBlocked> {
     let slot = config.postgres.slot.as_str();
     let count = division.in_state(ShardState::Open).count().max(1) as u64;
-    let end = match (division.duty(slot), config.shard) {
+    let duty = match division.duty(slot) {
+        // After a merge, the configured slot follows the old shards. This process must relay those first, because no
+        // other process may be running.
+        RequiredShardAction::Wait { .. } if config.postgres.sharded_slot.is_none() => RequiredShardAction::Gone,
+        duty => duty,
+    };
+    let end = match (duty, config.shard) {
         (RequiredShardAction::Stream | RequiredShardAction::Gone, Some(shard)) if u64::from(shard) >= count => {
             let reason = format!(
                 "the outbox has {}, numbered from 0, but this relay is configured for shard {shard}, so it waits until \

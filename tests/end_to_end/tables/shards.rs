@@ -85,6 +85,33 @@ fn resharding_under_load_publishes_each_row_once_and_in_order() {
 
 /// Each shard has its own process, like the pods of a StatefulSet. A process finds its shard by its number in any shard
 /// layout.
+/// No relay runs during the merge, so the next one must drain the old shards before it reads the merged slot.
+#[test]
+fn a_relay_that_starts_during_a_merge_drains_the_old_shards() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    for is_numbered in [false, true] {
+        let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+        fixture.walpost("setup --shards 2").succeeds(seconds(30));
+        let workload = fixture.workload().rows(200);
+        let mut expected = workload.run();
+        fixture.walpost("setup --shards 1").succeeds(seconds(30));
+        expected.extend(workload.run());
+        let run = fixture.walpost("run");
+        let relay = if is_numbered {
+            let surplus = run.clone().env("WALPOST_SHARD", "1").spawn();
+            surplus.wait_state("standby", seconds(30));
+            run.env("WALPOST_SHARD", "0").spawn()
+        } else {
+            run.spawn()
+        };
+        kafka.wait_arrived(&workload, &expected, seconds(40));
+        assert_eq!(slots(&fixture), [fixture.name.as_str()]);
+        assert!(relay.status()["shards"].as_array().is_none_or(Vec::is_empty), "{}", relay.status());
+        relay.stop();
+        kafka.verify_shards(2, &workload, &expected).assert_exactly_once();
+    }
+}
+
 #[test]
 fn numbered_processes_find_their_shards_after_resharding() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
