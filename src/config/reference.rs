@@ -16,8 +16,8 @@ Postgres connection string and the Kafka brokers, and no configuration file.
 
 `walpost config template --markdown` prints this page, and `walpost config template` prints a commented
 [configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
-setting. `walpost config check` lists the errors in the settings. It does not check column expressions or SQL
-conditions, which `walpost doctor` checks against the table.
+setting. `walpost config check` lists the errors in the settings. To also check column expressions and SQL conditions
+against the table, run `walpost doctor`.
 
 ## Sources and syntax
 
@@ -33,14 +33,15 @@ Each entry on this page gives a setting's key and its default, followed in paren
 [Concepts](concepts.md#terms) explains the terms. The following rules apply:
 
 - In the file, the part of a key before the dot is the section. For example, `window.bytes` is `bytes` in `[window]`.
-- A setting that is marked with 🔑 is a [secret](security.md#secrets). walpost never prints it. To read it from a file,
-  append `_FILE` to its `WALPOST_` variable or `_file` to its key. You can [replace that file](security.md#rotation)
-  while the relay is running.
+- A setting that is marked with 🔑 is a [secret](security.md#secrets). walpost never prints it. To read the secret from
+  a file, append `_file` to the key, as in `postgres.password_file`. In the environment, append `_FILE` to the
+  `WALPOST_` variable instead. You can [replace the secret's file](security.md#rotation) while the relay is running.
 - A setting that is marked with † can be overridden for [each additional table](operations.md#several-outboxes), in the
   section `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
-  row, walpost uses the first entry that has a value, and skips missing columns and NULLs. `columns.published_at` is
-  different: it takes a [column or a condition](tables.md#the-published-mark).
+  row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if
+  the column `body` is missing or NULL. The exception is `columns.published_at`, which takes a
+  [column or a condition](tables.md#the-published-mark).
 - A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
   or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can

@@ -102,9 +102,10 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "read_back",
         Kind::Switch(|c, on| c.read_back = on),
-        "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. To find these \
-         rows, it reads the newest records of a topic before it first sends to that topic, and does so again after it \
-         reconnects to Postgres. It cannot recognize the rows if headers.id or headers.token is empty",
+        "Whether the relay avoids duplicates after a crash by skipping the rows that Kafka already has. Before the \
+         relay first sends to a topic, it reads the topic's newest records to find out which rows are already there. \
+         It repeats the check after it reconnects to Postgres. The relay recognizes a row by two headers, so \
+         headers.id and headers.token must both name a header",
     )
     .default("true"),
     Setting::new(
@@ -112,10 +113,10 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.on_poison, OnPoison {
             "park" => Park, "stop" => Stop, "dead_letter" => DeadLetter, "skip" => Skip
         }),
-        "What the relay does with a message that can never be sent. `park` stores the message in a table. Later \
-         messages with the same topic and key wait behind it. `stop` stops publishing until you fix the cause and \
-         restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs the message and \
-         continues",
+        "What the relay does with a message that can never be sent. `park` stores the message in a table until you \
+         retry or discard it. Later messages with the same topic and key wait behind the parked message. `stop` stops \
+         publishing until you fix the cause and restart the relay. `dead_letter` sends the message to \
+         dead_letter.topic. `skip` logs the message and continues",
     )
     .default("park"),
     Setting::new(
@@ -143,8 +144,8 @@ pub static SETTINGS: &[Setting] = &[
             ("allow", |c| (c.on_null_key, c.columns.key_optional) = (OnNullKey::Allow, true)),
         ]),
         "What the relay does with a row whose key is NULL or empty. `error` treats the row as unsendable (see \
-         on_poison). `allow` publishes the row to a partition that is derived from its message id, and also permits a \
-         table without a key column",
+         on_poison). `allow` publishes the row, and derives the partition from the row's message id. With `allow`, the \
+         table does not need a key column",
     )
     .default("error"),
     Setting::new(
@@ -223,9 +224,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "postgres.streaming",
         Kind::Switch(|c, on| c.postgres.streaming = on),
-        "Whether Postgres sends large transactions while they are still in progress. If it does, a large transaction \
-         delays other events less. Regardless of this setting, rows are published only after their transaction has \
-         committed",
+        "Whether Postgres sends large transactions while they are still in progress. walpost then receives most of a \
+         large transaction before its commit, so the events that are committed after it are delayed less. Regardless \
+         of this setting, rows are published only after their transaction has committed",
     )
     .default("true"),
     Setting::new(
@@ -269,8 +270,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of Kafka producers. walpost adds producers while its requests to Kafka are queuing. Each \
-         producer opens one connection to each broker",
+        "The maximum number of Kafka producers. walpost adds producers when its requests to Kafka have to wait for \
+         each other. Each producer opens one connection to each broker",
     )
     .default("8"),
     Setting::new(
@@ -280,8 +281,9 @@ pub static SETTINGS: &[Setting] = &[
             Ok(c.topics.create.to_string())
         }),
         "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
-         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates them. In \
-         such a value, `replication=-1` selects the broker's default replication factor",
+         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates the \
+         topics with that number of partitions and that replication factor. To use the broker's default replication \
+         factor, write `replication=-1`",
     )
     .flag("topics-create")
     .default("broker"),
@@ -295,9 +297,11 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "route.topic",
         text!(printable, route.topic),
-        "The template for the topic of a row. A name in braces stands for the column that is mapped to that name, as \
-         with columns.aggregate_type, or else for the column of that name. `{env:NAME}` stands for an environment \
-         variable. If a row names its own topic (see columns.topic), walpost uses that topic instead",
+        "The template for the topic of a row. A name in braces is replaced with a value from the row. For example, \
+         `{aggregate_type}` stands for the column that columns.aggregate_type selects. If the section `[columns]` maps \
+         no column to the name, as with `{region}`, walpost uses the table's column of that name. `{env:NAME}` stands \
+         for an environment variable. If a row names its own topic (see columns.topic), walpost uses that topic \
+         instead",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")
@@ -313,8 +317,9 @@ pub static SETTINGS: &[Setting] = &[
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
         "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
-         `stop` refuses to publish, and `continue` publishes anyway. walpost checks this when the relay first runs on \
-         a slot. `walpost take-over` also checks it, and so does `walpost backfill` before that first run",
+         `stop` refuses to publish, and `continue` publishes anyway. The relay compares the partitions when it runs on \
+         a slot for the first time. The migration commands `walpost take-over` and `walpost backfill` also compare \
+         them. `walpost backfill` skips the comparison once the relay has streamed from the slot",
     )
     .default("stop"),
     Setting::new(
@@ -341,8 +346,9 @@ pub static SETTINGS: &[Setting] = &[
     column!(created_at, "The column that contains the row's creation time"),
     column!(
         available_at,
-        "The column that contains the earliest time of delivery. walpost does not delay a row whose time is in the \
-         future, but counts it in a metric if that time is more than a minute away"
+        "The column that contains the earliest time at which the application wants the row to be delivered. walpost \
+         does not wait for that time. It only counts the rows that it publishes more than a minute early, in the \
+         metric walpost_messages_early_total"
     ),
     column!(
         schema_id,
@@ -359,8 +365,9 @@ pub static SETTINGS: &[Setting] = &[
     .empty("walpost detects the column only in a few table layouts, so you usually have to name it"),
     column!(
         published_at,
-        "The column or condition that identifies a row as published. It is used by the setting after_publish, and by \
-         the commands `backfill`, `recover`, `hand-back` and `tail --compare`"
+        "The column or condition that identifies a row as published. Examples are the column `processed_at` and the \
+         condition `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each row that it has \
+         published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the mark"
     )
     .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
     .empty("walpost uses the column published_at"),
@@ -372,9 +379,10 @@ pub static SETTINGS: &[Setting] = &[
             // These are the names of the binary content mode in version 1.0.2 of the CloudEvents binding for Kafka.
             ("cloudevents", |c| set_header_names(c, ["ce_id", "ce_type", "ce_token", "ce_time", "ce_origin"], true)),
         ]),
-        "The set of default header names. `debezium` uses id and eventType. `plain` uses message_id and event_type. \
-         `cloudevents` uses ce_id and ce_type, as in the binary content mode of CloudEvents. The defaults that are \
-         shown for the next five settings assume `debezium`",
+        "The set of default header names. With `debezium`, the headers for the message id and the event type are named \
+         id and eventType. With `plain`, they are named message_id and event_type. With `cloudevents`, they are named \
+         ce_id and ce_type, as in the binary content mode of CloudEvents. Each of the next five settings overrides the \
+         name of one header, and is shown with its default for `debezium`",
     )
     .default("debezium"),
     header!(id, "The name of the header that contains the message id"),
@@ -418,9 +426,10 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
-        "The maximum total size of the rows in the window (see window.messages). The window also includes acknowledged \
-         rows that follow an unacknowledged one. walpost pauses reading when the window reaches this size, or when the \
-         unacknowledged rows alone reach half of this size",
+        "The maximum total size of the rows in the window (see window.messages). walpost pauses reading when the \
+         window reaches this size. A row that Kafka has acknowledged still counts toward the size until all older rows \
+         are acknowledged too. A second limit applies to the unacknowledged rows alone: walpost also pauses when they \
+         reach half of window.bytes",
     )
     .default("32MiB"),
     Setting::new(
@@ -433,9 +442,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the parked messages. walpost counts the size of each stored copy, which is either \
-         the message's payload or its whole row. If parking another message would exceed this limit, the relay stops \
-         publishing until messages are retried or discarded",
+        "The maximum total size of the parked messages. Normally walpost stores and counts a message's payload. If it \
+         could not build a record from a row, it stores and counts the whole row instead. If parking another message \
+         would exceed this limit, the relay stops publishing until messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
@@ -480,8 +489,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "messages.prefix",
         text!(printable, messages.prefix),
-        "The prefix of the logical messages that walpost publishes as events. An application writes such an event, \
-         without a table row, with `pg_logical_emit_message(true, prefix, json)`",
+        "The prefix of the logical messages that walpost publishes as events. An application writes a logical message \
+         directly to the WAL by calling `pg_logical_emit_message(true, prefix, json)`, so the event needs no row in \
+         the outbox table",
     )
     .unset("logical messages are ignored", "\"outbox\""),
     monitoring::HTTP_LISTEN,

@@ -79,7 +79,7 @@ pub(super) fn description(setting: &Setting) -> String {
         }
         Kind::Choice(choices) if !choices.iter().all(|(name, _)| setting.help.contains(name)) => {
             let names = Vec::from_iter(choices.iter().map(|(name, _)| format!("`{name}`")));
-            text.push_str(&format!(" The value is {}.", alternatives(names.iter().map(String::as_str))));
+            text.push_str(&format!(" This setting accepts {}.", alternatives(names.iter().map(String::as_str))));
         }
         Kind::Path(_) => {
             text.push_str(" A relative path in the configuration file starts at the configuration file's directory.");

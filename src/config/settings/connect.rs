@@ -20,7 +20,8 @@ pub(super) const VALUE: Setting = Setting::new(
     "The Kafka Connect converter that walpost emulates for the record's value",
 )
 .unset(
-    "the payload is not converted. However, connect.expand_json and connect.envelope change the default to `json`",
+    "the converter is `json` if you use connect.expand_json or connect.envelope. Otherwise, the payload is not \
+     converted",
     "\"json\"",
 );
 
@@ -60,8 +61,9 @@ pub(super) const KEEP_JSON_NULLS: Setting = Setting::new(
 pub(super) const ENVELOPE: Setting = Setting::new(
     "connect.envelope",
     Kind::List(|c, members| c.connect.envelope = members.iter().map(|member| name_and_column(member)).collect()),
-    "The columns that are written next to the payload in the record's value, in the order listed. Each entry is a \
-     column, or has the form `name=column`",
+    "The columns that are written next to the payload in the record's value, in the order listed. The resulting \
+     structure is called the envelope. Each entry is the name of a column. To write a column under another name, use \
+     the form `name=column`, as in `event_id=id`",
 )
 .unset("the value contains only the payload", "[\"event_id=id\", \"created_at\"]")
 .empty("the value contains only the payload");
@@ -69,10 +71,12 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
     text!(printable, connect.schema_prefix),
-    "The prefix of the envelope's schema name. The converter `json_with_schema` writes this name if connect.envelope \
-     is set. The prefix corresponds to the Debezium connector's topic.prefix",
+    "The prefix of the envelope's schema name. It corresponds to the Debezium connector's topic.prefix. If \
+     connect.envelope is set and connect.value is `json_with_schema`, each record contains a Kafka Connect schema with \
+     a name such as `shop.public.outbox.order.Value`. In this example, `shop` is the prefix, `public.outbox` is the \
+     table, and `order` is the aggregate type",
 )
-.unset("the name begins with the table's Postgres schema", "\"shop\"");
+.unset("the schema name has no prefix", "\"shop\"");
 
 pub(super) const TIMESTAMP: Setting = Setting::new(
     "connect.timestamp",

@@ -19,11 +19,12 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. A server that listens on loopback also accepts \
-     localhost and loopback addresses. A server that listens elsewhere also accepts every IP address",
+    "The host names that the admin server accepts in the Host header. If http.listen is a loopback address, the server \
+     accepts the listed names, localhost and all loopback addresses. If http.listen is any other address, the server \
+     accepts the listed names and all IP addresses",
 )
-.unset("a server that does not listen on loopback accepts any name", "[\"walpost.example\"]")
-.empty("a server that does not listen on loopback accepts any name");
+.unset("no names are listed, and a server on a non-loopback address accepts any name", "[\"walpost.example\"]")
+.empty("no names are listed, and a server on a non-loopback address accepts any name");
 
 pub(super) const HTTP_TOKEN: Setting = Setting::new(
     "http.token",
@@ -52,8 +53,9 @@ pub(super) const TRACES_ENDPOINT: Setting = Setting::new(
     "traces.endpoint",
     text!(web_address, traces.endpoint),
     "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each row that has a sampled traceparent \
-     header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The variables \
-     OTEL_EXPORTER_OTLP_HEADERS and OTEL_SERVICE_NAME also apply",
+     header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The variable \
+     OTEL_EXPORTER_OTLP_HEADERS adds HTTP headers to the requests to the collector, and OTEL_SERVICE_NAME sets the \
+     service name of the spans",
 )
 .unset("no spans are exported", "\"http://localhost:4318\"");
 
