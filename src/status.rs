@@ -50,7 +50,7 @@ pub use leader::LeaderStatus;
 pub use metrics::{Activity, Metrics, Target, TopicMetrics};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
-pub use recent::{EventStatus, History, RecentActivity, TopicStatus};
+pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
 pub use summary::{KeyFigure, Severity, outbox_title, readiness, severity, state_title, summaries};
 pub use traces::{TraceExporter, TracesError};
 

@@ -122,9 +122,9 @@ pub enum Command {
     Replay(replay::ReplayArgs),
     /// Delete old rows that have been published
     ///
-    /// The command deletes a few thousand rows at a time, and only rows that are known to be in Kafka. It keeps parked
-    /// rows, rows that are not confirmed yet, and rows from before the slot. If prune.older_than is set, a running
-    /// relay does the same once a minute.
+    /// The command deletes a few thousand rows at a time, and only rows that are known to be in Kafka. For example, it
+    /// keeps the rows of parked messages and the rows from before the slot. If prune.older_than is set, a running relay
+    /// does the same once a minute.
     Prune(prune::PruneArgs),
     /// Continue from the position of a Debezium connector's slot
     ///

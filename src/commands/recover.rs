@@ -58,7 +58,7 @@ pub struct RecoverArgs {
     /// comparable
     #[arg(long)]
     pub after_pg_upgrade: bool,
-    /// Skip rows whose published_at is set; use this only if nothing but a relay sets that column
+    /// Skip rows that have the published mark (columns.published_at); use this only if nothing but a relay sets it
     #[arg(long)]
     pub unmarked_only: bool,
     /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE

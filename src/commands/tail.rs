@@ -29,7 +29,7 @@ mod print;
 mod records;
 mod view;
 
-use compare::{MarkComparison, MarkReport};
+use compare::{MarkComparison, MarkComparisonReport};
 use print::Printer;
 use records::RecordComparison;
 use view::{Previewer, RowPosition};
@@ -319,7 +319,11 @@ impl TailSession {
     }
 
     /// Reads the polling relay's marks, reads the WAL up to that moment, and compares the two.
-    async fn compare_marks(&mut self, control: &SqlSession, args: &TailArgs) -> CommandResult<Option<MarkReport>> {
+    async fn compare_marks(
+        &mut self,
+        control: &SqlSession,
+        args: &TailArgs,
+    ) -> CommandResult<Option<MarkComparisonReport>> {
         let Some(comparison) = &mut self.comparison else { return Ok(None) };
         let ended = Instant::now();
         let reached = comparison.read_marks(control).await?;

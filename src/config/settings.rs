@@ -44,15 +44,6 @@ macro_rules! choice {
     };
 }
 
-/// Defines the setting `columns.<field>`.
-macro_rules! column {
-    ($field:ident, $help:literal) => {
-        Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
-            .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
-            .empty("walpost tries to detect the column")
-    };
-}
-
 /// Defines the setting `headers.<field>`.
 macro_rules! header {
     ($field:ident, $help:literal) => {
@@ -63,6 +54,7 @@ macro_rules! header {
 }
 
 // These modules use the macros above, so they must be declared after them.
+mod columns;
 mod connect;
 mod monitoring;
 
@@ -329,48 +321,19 @@ pub static SETTINGS: &[Setting] = &[
          this requires Postgres 15 or later",
     )
     .unset("every row is published", "\"destination = 'kafka'\""),
-    column!(id, "The column by which walpost identifies rows and reads the table in batches, usually the primary key"),
-    column!(message_id, "The column that contains the message id, which consumers use to discard duplicates"),
-    column!(aggregate_type, "The column that contains the kind of entity, such as `order`, for the default topic name"),
-    column!(aggregate_id, "The column that contains the record's key"),
-    column!(event_type, "The column that contains the event type"),
-    column!(
-        topic,
-        "The column that contains the row's topic. A value that is neither NULL nor empty overrides route.topic"
-    ),
-    column!(payload, "The column that contains the record's value"),
-    column!(
-        headers,
-        "The column that contains the row's own headers, as a JSON object or an array of names and values"
-    ),
-    column!(created_at, "The column that contains the row's creation time"),
-    column!(
-        available_at,
-        "The column that contains the earliest time at which the application wants the row to be delivered. walpost \
-         does not wait for that time. It only counts the rows that it publishes more than a minute early, in the \
-         metric walpost_messages_early_total"
-    ),
-    column!(
-        schema_id,
-        "The column that contains the id of the payload's schema in a schema registry. walpost prefixes the record's \
-         value with a zero byte and this id"
-    )
-    .unset("values have no prefix", "[\"schema_id\"]")
-    .empty("values have no prefix"),
-    column!(
-        partition,
-        "The column that contains the record's partition. If the value is NULL, the key determines the partition"
-    )
-    .unset("walpost detects the column only in a few table layouts, so you usually have to name it", "[\"partition\"]")
-    .empty("walpost detects the column only in a few table layouts, so you usually have to name it"),
-    column!(
-        published_at,
-        "The column or condition that identifies a row as published. Examples are the column `processed_at` and the \
-         condition `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each row that it has \
-         published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the mark"
-    )
-    .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
-    .empty("walpost uses the column published_at"),
+    columns::ID,
+    columns::MESSAGE_ID,
+    columns::AGGREGATE_TYPE,
+    columns::AGGREGATE_ID,
+    columns::EVENT_TYPE,
+    columns::TOPIC,
+    columns::PAYLOAD,
+    columns::HEADERS,
+    columns::CREATED_AT,
+    columns::AVAILABLE_AT,
+    columns::SCHEMA_ID,
+    columns::PARTITION,
+    columns::PUBLISHED_AT,
     Setting::new(
         "headers.profile",
         Kind::Choice(&[

@@ -48,7 +48,7 @@ pub struct RecentActivity {
     /// The same for the time from the producer to the broker's acknowledgement.
     pub acknowledgement_p50_seconds: Option<f64>,
     pub acknowledgement_p99_seconds: Option<f64>,
-    pub history: History,
+    pub history: LagAndRateHistory,
     /// The number of topics that the relay has published to.
     pub topic_count: usize,
     /// At most ten topics: those with failures first, then those with the highest rates.
@@ -60,7 +60,7 @@ pub struct RecentActivity {
 /// Time series with one value per interval and the newest last. An unknown value is null.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct History {
+pub struct LagAndRateHistory {
     pub interval_seconds: u64,
     pub lag_bytes: Vec<Option<u64>>,
     pub published_per_second: Vec<Option<f64>>,
@@ -180,13 +180,13 @@ impl Samples {
         per_second(of(last)? - of(first)?, last.at.saturating_duration_since(first.at))
     }
 
-    fn history(&self) -> History {
+    fn history(&self) -> LagAndRateHistory {
         let pairs = || self.samples.iter().zip(self.samples.iter().skip(1));
         let rate = |(before, after): (&Sample, &Sample)| {
             let grown = after.published as f64 - before.published as f64;
             per_second(grown, after.at.saturating_duration_since(before.at)).map(at_least_zero)
         };
-        History {
+        LagAndRateHistory {
             interval_seconds: SAMPLE_EVERY.as_secs(),
             lag_bytes: pairs().map(|(_, after)| after.lag_bytes).collect(),
             published_per_second: pairs().map(rate).collect(),
@@ -309,7 +309,7 @@ mod tests {
             }
             samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
         }
-        let History { lag_bytes, .. } = samples.recent(HashMap::new(), &BTreeMap::new()).history;
+        let LagAndRateHistory { lag_bytes, .. } = samples.recent(HashMap::new(), &BTreeMap::new()).history;
         assert_eq!((lag_bytes.len(), lag_bytes[118], lag_bytes[119]), (120, Some(7), None));
     }
 

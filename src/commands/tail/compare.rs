@@ -32,13 +32,13 @@ pub(super) struct MarkComparison {
     last_id: Option<i64>,
     seen: HashMap<String, Instant>,
     /// The counts that are known while reading.
-    report: MarkReport,
+    report: MarkComparisonReport,
     marked: Vec<String>,
 }
 
 /// The result of comparing the WAL with the marks.
 #[derive(Debug, Default, Serialize, PartialEq, Eq)]
-pub(super) struct MarkReport {
+pub(super) struct MarkComparisonReport {
     /// The number of messages that were read from the WAL.
     in_the_log: u64,
     /// The number of those messages that the polling relay has marked.
@@ -79,7 +79,7 @@ impl MarkComparison {
             last_id,
             seen: HashMap::new(),
             marked: Vec::new(),
-            report: MarkReport::default(),
+            report: MarkComparisonReport::default(),
         }))
     }
 
@@ -104,7 +104,7 @@ impl MarkComparison {
     }
 
     /// Returns the result. A row that was read within the grace period before `ended` may still be unmarked.
-    pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<MarkReport> {
+    pub async fn report(self, client: &Client, ended: Instant) -> CommandResult<MarkComparisonReport> {
         let mut unmarked = Vec::new();
         let ids: Vec<&String> = self.seen.keys().collect();
         for ids in ids.chunks(IDS_PER_QUERY) {
@@ -115,7 +115,7 @@ impl MarkComparison {
         late.sort();
         let mut missed: Vec<String> = self.marked.iter().filter(|id| !self.seen.contains_key(*id)).cloned().collect();
         let in_the_log = self.seen.len() as u64;
-        Ok(MarkReport {
+        Ok(MarkComparisonReport {
             in_the_log: in_the_log + self.report.not_looked_at,
             marked: in_the_log - late.len() as u64 - recent.len() as u64,
             unmarked: late.len() as u64,
@@ -129,7 +129,7 @@ impl MarkComparison {
     }
 }
 
-impl MarkReport {
+impl MarkComparisonReport {
     /// Returns whether the two sides agree. A comparison in which every message was too recent has not passed.
     pub fn is_equal(&self) -> bool {
         let compared = self.marked > 0 || self.too_recent == 0;

@@ -207,7 +207,7 @@ fn bars(values: &[Option<f64>], width: usize, most: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::{EventStatus, History, State, TopicStatus};
+    use crate::status::{EventStatus, LagAndRateHistory, State, TopicStatus};
 
     fn answer() -> StatusResult {
         let mut status = Status::of(State::Stalled);
@@ -217,7 +217,7 @@ mod tests {
         status.parked.messages = Some(3);
         let lag_bytes = (0..120).map(|step| Some(step << 20)).collect();
         status.recent = Some(RecentActivity {
-            history: History { interval_seconds: 5, lag_bytes, published_per_second: vec![None, Some(0.0)] },
+            history: LagAndRateHistory { interval_seconds: 5, lag_bytes, published_per_second: vec![None, Some(0.0)] },
             topics: vec![TopicStatus { name: "outbox.event.order".into(), failed: 2, ..TopicStatus::default() }],
             events: vec![EventStatus { text: "stalled: why".into(), times: 7, ..EventStatus::default() }],
             ..RecentActivity::default()

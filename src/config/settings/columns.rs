@@ -1,0 +1,70 @@
+//! Defines the settings of the section `[columns]`.
+
+use super::{Kind, Setting};
+
+/// Defines the setting `columns.<field>`.
+macro_rules! column {
+    ($field:ident, $help:literal) => {
+        Setting::new(concat!("columns.", stringify!($field)), Kind::List(|c, names| c.columns.$field = names), $help)
+            .unset("walpost tries to detect the column", concat!("[\"", stringify!($field), "\"]"))
+            .empty("walpost tries to detect the column")
+    };
+}
+
+pub(super) const ID: Setting =
+    column!(id, "The column by which walpost identifies rows and reads the table in batches, usually the primary key");
+
+pub(super) const MESSAGE_ID: Setting =
+    column!(message_id, "The column that contains the message id, which consumers use to discard duplicates");
+
+pub(super) const AGGREGATE_TYPE: Setting =
+    column!(aggregate_type, "The column that contains the kind of entity, such as `order`, for the default topic name");
+
+pub(super) const AGGREGATE_ID: Setting = column!(aggregate_id, "The column that contains the record's key");
+
+pub(super) const EVENT_TYPE: Setting = column!(event_type, "The column that contains the event type");
+
+pub(super) const TOPIC: Setting = column!(
+    topic,
+    "The column that contains the row's topic. A value that is neither NULL nor empty overrides route.topic"
+);
+
+pub(super) const PAYLOAD: Setting = column!(payload, "The column that contains the record's value");
+
+pub(super) const HEADERS: Setting = column!(
+    headers,
+    "The column that contains the row's own headers, as a JSON object or an array of names and values"
+);
+
+pub(super) const CREATED_AT: Setting = column!(created_at, "The column that contains the row's creation time");
+
+pub(super) const AVAILABLE_AT: Setting = column!(
+    available_at,
+    "The column that contains the earliest time at which the application wants the row to be delivered. walpost \
+     does not wait for that time. It only counts the rows that it publishes more than a minute early, in the \
+     metric walpost_messages_early_total"
+);
+
+pub(super) const SCHEMA_ID: Setting = column!(
+    schema_id,
+    "The column that contains the id of the payload's schema in a schema registry. walpost prefixes the record's \
+     value with a zero byte and this id"
+)
+.unset("values have no prefix", "[\"schema_id\"]")
+.empty("values have no prefix");
+
+pub(super) const PARTITION: Setting = column!(
+    partition,
+    "The column that contains the record's partition. If the value is NULL, the key determines the partition"
+)
+.unset("walpost detects the column only in a few table layouts, so you usually have to name it", "[\"partition\"]")
+.empty("walpost detects the column only in a few table layouts, so you usually have to name it");
+
+pub(super) const PUBLISHED_AT: Setting = column!(
+    published_at,
+    "The column or condition that identifies a row as published. Examples are the column `processed_at` and the \
+     condition `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each row that it has \
+     published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the mark"
+)
+.unset("walpost uses the column published_at", "\"status = 'SENT'\"")
+.empty("walpost uses the column published_at");
