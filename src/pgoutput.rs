@@ -87,12 +87,12 @@ impl Row {
 }
 
 /// The name, type OID and value of a column in a row that is stored as JSON.
-type StoredColumn = (String, u32, SerializedValue);
+type StoredColumn = (String, u32, JsonColumnValue);
 
 /// A row that is stored as JSON, such as a parked one.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum SerializedRow {
+enum JsonRow {
     Columns(Vec<StoredColumn>),
     OfTable { oid: u32, schema: String, table: String, columns: Vec<StoredColumn> },
 }
@@ -100,7 +100,7 @@ enum SerializedRow {
 /// A column value in a form that JSON can represent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum SerializedValue {
+pub enum JsonColumnValue {
     Text(Option<String>),
     /// Bytes that are not valid UTF-8, which a SQL_ASCII database may contain, as in `{"hex": "ff78"}`.
     Bytes {
@@ -108,27 +108,27 @@ pub enum SerializedValue {
     },
 }
 
-impl SerializedValue {
-    pub fn of(bytes: Option<&[u8]>) -> SerializedValue {
-        let Some(bytes) = bytes else { return SerializedValue::Text(None) };
+impl JsonColumnValue {
+    pub fn of(bytes: Option<&[u8]>) -> JsonColumnValue {
+        let Some(bytes) = bytes else { return JsonColumnValue::Text(None) };
         match std::str::from_utf8(bytes) {
-            Ok(text) => SerializedValue::Text(Some(text.to_owned())),
-            Err(_) => SerializedValue::Bytes { hex: hex::encode(bytes) },
+            Ok(text) => JsonColumnValue::Text(Some(text.to_owned())),
+            Err(_) => JsonColumnValue::Bytes { hex: hex::encode(bytes) },
         }
     }
 
     /// Returns the bytes of the value. The outer option is None if the hexadecimal text is invalid.
     pub fn bytes(self) -> Option<Option<Bytes>> {
         match self {
-            SerializedValue::Text(text) => Some(text.map(Bytes::from)),
-            SerializedValue::Bytes { hex } => hex::decode(hex).ok().map(|bytes| Some(bytes.into())),
+            JsonColumnValue::Text(text) => Some(text.map(Bytes::from)),
+            JsonColumnValue::Bytes { hex } => hex::decode(hex).ok().map(|bytes| Some(bytes.into())),
         }
     }
 }
 
 impl Row {
     /// Returns the columns as JSON, in the form `[[name, type oid, text or null], ...]`, from which the row can be
-    /// restored. A value that is not valid UTF-8 is written as [`SerializedValue::Bytes`].
+    /// restored. A value that is not valid UTF-8 is written as [`JsonColumnValue::Bytes`].
     pub fn to_json(&self) -> String {
         self.to_json_replacing(|_, _| None)
     }
@@ -140,7 +140,7 @@ impl Row {
             .map(|(index, column)| {
                 let text = self.text(index);
                 let kept = text.as_deref().and_then(|text| instead(index, text));
-                let kept = kept.unwrap_or_else(|| serde_json::json!(SerializedValue::of(text.as_deref())));
+                let kept = kept.unwrap_or_else(|| serde_json::json!(JsonColumnValue::of(text.as_deref())));
                 (column.name.as_str(), column.type_oid, kept)
             })
             .collect();
@@ -151,8 +151,8 @@ impl Row {
     /// Returns None for any other text.
     pub fn from_json(json: &str) -> Option<Row> {
         let (oid, schema, name, kept) = match serde_json::from_str(json).ok()? {
-            SerializedRow::Columns(columns) => (0, String::new(), String::new(), columns),
-            SerializedRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
+            JsonRow::Columns(columns) => (0, String::new(), String::new(), columns),
+            JsonRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
         };
         let mut columns = Vec::new();
         let mut values = Vec::new();

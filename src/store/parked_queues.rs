@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 pub use crate::config::ParkedLimits;
 use crate::message::router::{Header, PositionToken, Record};
-use crate::pgoutput::SerializedValue;
+use crate::pgoutput::JsonColumnValue;
 use crate::units::Lsn;
 
 pub mod reroute;
@@ -157,15 +157,15 @@ pub fn kept_bytes(value: Option<&Bytes>) -> u64 {
 
 /// Serializes headers as `[[name, value], ...]`, because names may repeat and their order matters.
 pub fn headers_to_json(headers: &[Header]) -> String {
-    let pairs: Vec<(&str, SerializedValue)> =
-        headers.iter().map(|header| (&*header.name, SerializedValue::of(header.value.as_deref()))).collect();
+    let pairs: Vec<(&str, JsonColumnValue)> =
+        headers.iter().map(|header| (&*header.name, JsonColumnValue::of(header.value.as_deref()))).collect();
     serde_json::json!(pairs).to_string()
 }
 
 /// Parses the output of [`headers_to_json`]. Returns `None` for any other text.
 pub fn headers_from_json(json: &str) -> Option<Vec<Header>> {
-    let pairs: Vec<(String, SerializedValue)> = serde_json::from_str(json).ok()?;
-    let header = |(name, value): (String, SerializedValue)| Some(Header { name: name.into(), value: value.bytes()? });
+    let pairs: Vec<(String, JsonColumnValue)> = serde_json::from_str(json).ok()?;
+    let header = |(name, value): (String, JsonColumnValue)| Some(Header { name: name.into(), value: value.bytes()? });
     pairs.into_iter().map(header).collect()
 }
 

@@ -54,7 +54,7 @@ fn record() -> Checkpoint {
 }
 
 /// The inputs of the decision. They describe a healthy slot until a test changes them.
-struct ResumeFixture {
+struct ResumeVerdictInputs {
     slot: Option<SlotFacts>,
     record: Option<Checkpoint>,
     identity: DatabaseIdentity,
@@ -63,8 +63,8 @@ struct ResumeFixture {
     kafka: Option<&'static str>,
 }
 
-fn case(change: impl FnOnce(&mut ResumeFixture)) -> ResumeVerdict {
-    let mut case = ResumeFixture {
+fn case(change: impl FnOnce(&mut ResumeVerdictInputs)) -> ResumeVerdict {
+    let mut case = ResumeVerdictInputs {
         slot: Some(slot()),
         record: Some(record()),
         identity: identity(),
@@ -242,7 +242,7 @@ fn a_checkpoint_that_moved_back_indicates_an_older_copy_of_the_disk() {
 /// In a history that has replaced another one, only the checkpoint applies.
 #[test]
 fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
-    let gap = |change: fn(&mut ResumeFixture)| {
+    let gap = |change: fn(&mut ResumeVerdictInputs)| {
         kind(&case(|c| {
             c.record.as_mut().unwrap().confirmed_lsn = Lsn(0x0fff);
             c.memory = remembered(0x1800);
@@ -254,7 +254,7 @@ fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
     assert_eq!(gap(|c| c.identity.flush_lsn = Lsn(0x17ff)), "gap");
     assert_eq!(gap(|c| c.memory.as_mut().unwrap().recorded = Lsn(0x1000)), "gap");
     // A synchronized slot is at the position that was confirmed to the old primary.
-    let copied = |c: &mut ResumeFixture| {
+    let copied = |c: &mut ResumeVerdictInputs| {
         c.identity.timeline = Some(4);
         c.slot.as_mut().unwrap().flags.synced = true;
     };
@@ -351,14 +351,14 @@ fn a_foreign_slot_is_refused_and_its_owner_is_named() {
 
 #[test]
 fn ownership_is_checked_first() {
-    let foreign = |change: fn(&mut ResumeFixture)| {
+    let foreign = |change: fn(&mut ResumeVerdictInputs)| {
         case(|c| {
             change(c);
             c.record.as_mut().unwrap().relay_name = "staging".into();
         })
     };
     for change in [
-        (|c| c.slot = None) as fn(&mut ResumeFixture),
+        (|c| c.slot = None) as fn(&mut ResumeVerdictInputs),
         |c| c.slot.as_mut().unwrap().wal_status = Some(WalStatus::Lost),
         |c| c.record.as_mut().unwrap().state = RecordedRelayState::Recovering,
         |c| c.fingerprint = Some("another"),

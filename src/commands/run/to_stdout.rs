@@ -12,7 +12,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reader::{self, ConsumedRecord};
-use crate::pgoutput::SerializedValue;
+use crate::pgoutput::JsonColumnValue;
 use crate::relay::RunOptions;
 use crate::status::Events;
 
@@ -49,7 +49,7 @@ pub async fn run(mut config: Config, options: RunOptions, out: &mut (dyn Write +
 
 /// Formats a record in the same way as `tail --json`.
 fn json(record: &ConsumedRecord) -> serde_json::Value {
-    let text = |bytes: Option<&Vec<u8>>| json!(SerializedValue::of(bytes.map(Vec::as_slice)));
+    let text = |bytes: Option<&Vec<u8>>| json!(JsonColumnValue::of(bytes.map(Vec::as_slice)));
     let headers: Map<_, _> = record.headers.iter().map(|(name, value)| (name.clone(), text(value.as_ref()))).collect();
     json!({
         "topic": record.topic,

@@ -11,7 +11,7 @@ use serde_json::{Map, json};
 use crate::config::Config;
 use crate::message::outbox::{EscapedText, Mapping, MappingError, PoisonError, row_json};
 use crate::message::router::{PositionToken, Record, RouteResult, Router, TemplateError};
-use crate::pgoutput::{Relation, Row, SerializedValue};
+use crate::pgoutput::{JsonColumnValue, Relation, Row};
 use crate::units::Lsn;
 
 /// The number of characters of a payload that the text output shows. The JSON output is not truncated.
@@ -130,7 +130,7 @@ impl RowPreview {
         let raw = |row: &str| RawValue::from_string(row.to_owned()).ok();
         let mut object = match &self.outcome {
             RoutingOutcome::Publish(Record { topic, key, value, headers, .. }) => {
-                let text = |bytes: &Option<Bytes>| json!(SerializedValue::of(bytes.as_deref()));
+                let text = |bytes: &Option<Bytes>| json!(JsonColumnValue::of(bytes.as_deref()));
                 let headers: Map<_, _> =
                     headers.iter().map(|header| (header.name.to_string(), text(&header.value))).collect();
                 json!({
