@@ -164,7 +164,7 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Secret(|c, secret| c.postgres.password = Some(secret)),
         "The password of the database role. It takes precedence over a password in the connection string",
     )
-    .unset("walpost uses the connection string, PGPASSWORD or the password file", "\"...\""),
+    .unset("walpost uses the connection string, PGPASSWORD or ~/.pgpass", "\"...\""),
     Setting::new(
         "postgres.token_file",
         Kind::Path(|c, path| c.postgres.token.file = Some(path)),
@@ -290,10 +290,9 @@ pub static SETTINGS: &[Setting] = &[
         "route.topic",
         text!(printable, route.topic),
         "The template for the topic of a row. A name in braces is replaced with a value from the row. For example, \
-         `{aggregate_type}` stands for the column that columns.aggregate_type selects. If the section `[columns]` maps \
-         no column to the name, as with `{region}`, walpost uses the table's column of that name. `{env:NAME}` stands \
-         for an environment variable. If a row names its own topic (see columns.topic), walpost uses that topic \
-         instead",
+         `{aggregate_type}` stands for the column that columns.aggregate_type selects. You can also name a column \
+         directly, as in `{region}`. `{env:NAME}` stands for an environment variable. If a row names its own topic \
+         (see columns.topic), walpost uses that topic instead",
     )
     .flag("topic")
     .variable_is("WALPOST_TOPIC")

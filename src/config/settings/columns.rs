@@ -41,8 +41,8 @@ pub(super) const CREATED_AT: Setting = column!(created_at, "The column that cont
 pub(super) const AVAILABLE_AT: Setting = column!(
     available_at,
     "The column that contains the earliest time at which the application wants the row to be delivered. walpost \
-     does not wait for that time. It only counts the rows that it publishes more than a minute early, in the \
-     metric walpost_messages_early_total"
+     does not wait for that time. If it publishes a row more than a minute early, it logs a warning and counts \
+     the row in the metric walpost_messages_early_total"
 );
 
 pub(super) const SCHEMA_ID: Setting = column!(
