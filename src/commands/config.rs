@@ -6,10 +6,10 @@ use crate::commands::cli::{self, ParsedArguments};
 use crate::commands::import::ImportArgs;
 use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::kafka::PROPERTIES;
-use crate::config::{ConfigErrors, Environment, LoadedConfig, Problem, reference, schema, show, template};
+use crate::config::{ConfigErrors, Environment, LoadedConfig, OnPoison, Problem, reference, schema, show, template};
 use crate::diagnosis::ErrorChainText as _;
 use crate::kafka::properties::{self, InvalidKafkaSettings};
-use crate::message::router::Router;
+use crate::message::router::{Router, check_topic_name};
 use crate::postgres::Connector;
 
 /// The subcommands of `walpost config`.
@@ -111,16 +111,20 @@ pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedCo
     }
 }
 
-/// Returns the problems that only the component that uses a value can detect: an invalid topic template, connection
-/// string or combination of Kafka properties.
+/// Returns the problems that only the component that uses a value can detect: an invalid topic template, dead-letter
+/// topic, connection string or combination of Kafka properties.
 fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
     let template = Router::new(&loaded.config).err().map(|error| problem(loaded, "route.topic", error.text()));
+    let dead_letter = check_topic_name(loaded.config.dead_letter.topic.as_bytes())
+        .err()
+        .filter(|_| loaded.config.on_poison == OnPoison::DeadLetter)
+        .map(|why| problem(loaded, "dead_letter.topic", format!("this is not a valid topic name: {why}")));
     let address = Connector::new(&loaded.config.postgres).err().map(|error| {
         let text = format!("{}: {}", error.text(), error.remedy());
         problem(loaded, "postgres.url", text)
     });
     let properties = properties::check(&loaded.config).err().map(|refused| kafka_problem(loaded, refused));
-    template.into_iter().chain(address).chain(properties).collect()
+    template.into_iter().chain(dead_letter).chain(address).chain(properties).collect()
 }
 
 fn kafka_problem(loaded: &LoadedConfig, refused: InvalidKafkaSettings) -> Problem {
@@ -186,6 +190,18 @@ mod tests {
         );
         let (_, out, _) = run_line("walpost config check --database-url postgres://u:p@h/d --brokers h", &good);
         assert!(out.starts_with("warning: --database-url") && out.ends_with("OK\n"), "{out}");
+    }
+
+    #[test]
+    fn check_rejects_an_invalid_dead_letter_topic_if_it_is_used() {
+        let check = |policy| {
+            let servers = [("DATABASE_URL", "postgres://h/d"), ("KAFKA_BROKERS", "h:9092")];
+            let dead_letter = [("WALPOST_ON_POISON", policy), ("WALPOST_DEAD_LETTER_TOPIC", "dead letters")];
+            run_line("walpost config check", &servers.into_iter().chain(dead_letter).collect())
+        };
+        let (code, out, _) = check("dead_letter");
+        assert!(code == exit::CONFIGURATION && out.contains("WALPOST_DEAD_LETTER_TOPIC: this is not a valid"), "{out}");
+        assert_eq!(check("park").0, exit::DONE);
     }
 
     #[test]

@@ -224,10 +224,8 @@ impl Setup<'_> {
             writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
         }
         if !has_schema {
-            let problem = match database.is_forbidden() {
-                true => "read the schema walpost, so its relay will not start",
-                false => "create the schema walpost, so gap detection is off",
-            };
+            let action = if database.is_forbidden() { "read" } else { "create" };
+            let problem = format!("{action} the schema walpost, so gap detection is off");
             let remedy = "run `walpost setup` as the owner of the database, with --grants for the relay's role";
             return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
         }
