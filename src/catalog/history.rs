@@ -255,6 +255,11 @@ fn positions(seen: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
         format!(
             "the checkpoint went back from {was} to {at}: the server is running on an older copy of its disk, {reuses}"
         )
+    } else if slot_at < confirmed && seen.record.is_some_and(|record| record.confirmed_lsn < confirmed) {
+        format!(
+            "neither the slot nor the checkpoint has reached the confirmed position {confirmed}, so the server may be \
+             running on an older copy of its disk"
+        )
     } else {
         return ResumeVerdict::Resume { start_lsn: confirmed };
     };

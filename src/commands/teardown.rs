@@ -1,6 +1,6 @@
 //! `walpost teardown` removes a relay from the database. It drops the slot first, so that no more WAL is retained, and
-//! then the checkpoint and the publication. It fails while the slot is in use, and never drops objects that do not
-//! belong to walpost.
+//! then the checkpoint and the publication. It fails while the slot is in use. It keeps a publication that has other
+//! tables, or that another slot of walpost uses.
 
 use std::io::Write;
 

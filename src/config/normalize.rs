@@ -29,13 +29,18 @@ fn quoted(text: &str) -> Option<&str> {
     QUOTES.into_iter().find_map(between)
 }
 
-/// Removes a trailing comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted value is left intact.
+/// Removes a trailing comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted value is left intact,
+/// and so are SQL's operators `#>`, `#>>` and `#-` and its string constants.
 pub fn without_comment(text: &str) -> &str {
     let text = trim(text);
     if quoted(text).is_some() {
         return text;
     }
-    let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(is_blank));
+    let comment = text.match_indices('#').find(|(at, _)| {
+        let (before, after) = (&text[..*at], &text[at + 1..]);
+        let is_in_constant = before.matches('\'').count() % 2 == 1 && after.contains('\'');
+        before.ends_with(is_blank) && !after.starts_with(['>', '-']) && !is_in_constant
+    });
     comment.map_or(text, |(at, _)| trim(&text[..at]))
 }
 
@@ -190,6 +195,10 @@ mod tests {
             assert_eq!(clean(without_comment(written)), "shop", "{written:?}");
         }
         assert_eq!(clean(without_comment("a#b")), "a#b");
+        for sql in ["payload #>> '{a}' = 'x'", "payload #- '{a}'", "kind = 'order #1'"] {
+            assert_eq!(without_comment(sql), sql);
+            assert_eq!(without_comment(&format!("{sql} # note")), sql);
+        }
         assert_eq!(clean(without_comment("\"a # b\"")), "a # b");
     }
 

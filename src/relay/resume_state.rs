@@ -116,6 +116,9 @@ impl ResumeState {
     /// Stores the result of a session. At most `most` delivered rows and transactions are remembered.
     pub fn keep(&mut self, left: SessionCarryover, most: usize) {
         self.makes_room = left.makes_room;
+        if left.history_changed {
+            self.changed_in = self.epoch;
+        }
         self.fallback_until = left.fallback_until.or(self.fallback_until);
         if let Some(memory) = &mut self.memory {
             memory.confirmed = memory.confirmed.max(left.confirmed);
@@ -273,6 +276,7 @@ mod tests {
         let remembered = Some(DeliveredRows::default());
         resume_state.keep(
             SessionCarryover {
+                history_changed: false,
                 confirmed,
                 received,
                 recorded,

@@ -150,6 +150,7 @@ impl<'a, S: Transport> Session<'a, S> {
             received,
             recorded,
             remembered,
+            history_changed: matches!(end, SessionEnd::Failed(SessionError::OtherHistory(_))),
             progressed: checkpointer.has_progressed(),
             makes_room: matches!(end, SessionEnd::RoomAgain),
             fallback_until: gate.switching.and_then(|(switch, _)| switch.fallback_until()),

@@ -65,8 +65,8 @@ label_enum! {
         WaitingForPostgres = "waiting_for_postgres",
         /// The window is full, or the producer cannot accept a record.
         WaitingForKafka = "waiting_for_kafka",
-        /// Reading is paused because the relay has stopped, is shutting down, has just taken over, or is parking a
-        /// message.
+        /// Reading is paused because the relay has stopped, is shutting down or has just taken over, or because another
+        /// step must finish first.
         Paused = "paused",
     }
 }

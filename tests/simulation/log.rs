@@ -53,6 +53,8 @@ pub struct CommittedTransaction {
     pub end_lsn: Lsn,
     /// If this is empty, the walsender sends only Begin and Commit, as older Postgres versions do.
     pub rows: Range<RowId>,
+    /// The commit time, which is chosen when the transaction is first sent.
+    pub commit_micros: Option<i64>,
 }
 
 /// The outbox rows that share a topic and a key, in commit order. The ledger uses them to check the ordering guarantee.
@@ -121,7 +123,12 @@ impl SimulatedWal {
 
     fn close(&mut self, commit_lsn: Lsn, first: RowId) {
         let end_lsn = Lsn(commit_lsn.0 + 48);
-        self.transactions.push(CommittedTransaction { commit_lsn, end_lsn, rows: first..self.rows.len() });
+        self.transactions.push(CommittedTransaction {
+            commit_lsn,
+            end_lsn,
+            rows: first..self.rows.len(),
+            commit_micros: None,
+        });
         self.end = end_lsn;
     }
 

@@ -251,6 +251,10 @@ impl RelayProcess {
                 SessionEnd::Failed(SessionError::Decode(error)) => {
                     state.violated(format!("relay {number} cannot decode the stream: {error}"))
                 }
+                // Every loss of WAL in the simulation is visible when the relay connects.
+                SessionEnd::Failed(error @ SessionError::OtherHistory(_)) => {
+                    state.violated(format!("relay {number} sees a change of history that did not happen: {error}"))
+                }
                 SessionEnd::SwitchesProtocol(ProtocolSwitchRequest::FallBack { cause, .. }) => {
                     state.check_fallback(number, epoch, cause)
                 }

@@ -190,7 +190,7 @@ impl Walsender {
             let says = grown && state.rng.percent(30);
             return says.then(|| (self.keepalive(state, false), Duration::ZERO));
         };
-        let CommittedTransaction { commit_lsn, end_lsn, rows } = transaction.clone();
+        let CommittedTransaction { commit_lsn, end_lsn, rows, .. } = transaction.clone();
         let now = clock_micros(state);
         if self.streamer.as_mut().is_some_and(|streamer| streamer.send_block(state, *next, now, &mut out)) {
             // This position can be confirmed while the streamed transaction is still open.
@@ -207,6 +207,7 @@ impl Walsender {
         let xid = *next as u32;
         // Every eighth transaction is recent, so the backlog ends and begins again.
         let committed = if state.backlog && !xid.is_multiple_of(8) { now - BACKLOG_MICROS } else { now };
+        let committed = *state.log.transactions[index].commit_micros.get_or_insert(committed);
         if self.streamer.as_mut().is_some_and(|streamer| streamer.send_commit(state, index, now, committed, &mut out)) {
             return Some(self.transaction_sent(state, end_lsn, out));
         }

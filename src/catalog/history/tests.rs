@@ -123,8 +123,12 @@ fn an_unchanged_history_resumes_at_the_confirmed_position() {
     assert_eq!(with_record(|r| r.state = RecordedRelayState::SignedOff), resume(0x1000));
     // Up to Postgres 16, the slot can move back in a clean restart, so the relay requests its own position.
     assert_eq!(with_record(|r| r.confirmed_lsn = Lsn(0x1800)), resume(0x1800));
-    // Within a process, a position that was confirmed but not checkpointed also applies.
-    assert_eq!(case(|c| c.memory = remembered(0x1800)), resume(0x1800));
+    // Within a process, a position that was confirmed but not checkpointed also applies if the slot has it.
+    let ahead = case(|c| {
+        c.memory = remembered(0x1800);
+        c.slot.as_mut().unwrap().confirmed_flush_lsn = Some(Lsn(0x1800));
+    });
+    assert_eq!(ahead, resume(0x1800));
     assert_eq!(case(|c| c.memory = remembered(0x0800)), resume(0x1000));
     // A server whose WAL ends exactly at the confirmed position has lost nothing.
     assert_eq!(case(|c| c.identity.flush_lsn = Lsn(0x1000)), resume(0x1000));
@@ -234,9 +238,15 @@ fn a_server_that_has_lost_wal_that_was_read_begins_a_new_epoch() {
 #[test]
 fn a_checkpoint_that_moved_back_indicates_an_older_copy_of_the_disk() {
     let committed =
-        |recorded| case(|c| c.memory = remembered(0x1800).map(|memory| StreamProgress { recorded, ..memory }));
-    assert_eq!(committed(Lsn(0x1000)), ResumeVerdict::Resume { start_lsn: Lsn(0x1800) });
+        |recorded| case(|c| c.memory = remembered(0x1000).map(|memory| StreamProgress { recorded, ..memory }));
+    assert_eq!(committed(Lsn(0x1000)), ResumeVerdict::Resume { start_lsn: Lsn(0x1000) });
     assert_eq!(kind(&committed(Lsn(0x1001))), "new epoch");
+}
+
+/// On a restored disk, other rows may lie between the slot's position and the remembered one.
+#[test]
+fn a_confirmed_position_that_the_server_does_not_know_is_not_skipped_to() {
+    assert_eq!(kind(&case(|c| c.memory = remembered(0x1800))), "new epoch");
 }
 
 /// In a history that has replaced another one, only the checkpoint applies.
@@ -249,7 +259,7 @@ fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
             change(c);
         }))
     };
-    assert_eq!(gap(|_| ()), "resume");
+    assert_eq!(gap(|_| ()), "new epoch");
     assert_eq!(gap(|c| c.identity.timeline = Some(4)), "gap");
     assert_eq!(gap(|c| c.identity.flush_lsn = Lsn(0x17ff)), "gap");
     assert_eq!(gap(|c| c.memory.as_mut().unwrap().recorded = Lsn(0x1000)), "gap");

@@ -108,6 +108,11 @@ pub enum SessionError {
     Sink(String),
     #[error("the row in walpost.checkpoint was deleted or belongs to another epoch: {0}")]
     CheckpointLost(String),
+    #[error(
+        "Postgres sent a new transaction at {0}, a position that was already read: the server is running on an older \
+         copy of its disk"
+    )]
+    OtherHistory(Lsn),
 }
 
 /// The state that a session leaves to the next one.
@@ -119,6 +124,8 @@ pub struct SessionCarryover {
     pub recorded: Lsn,
     /// The delivered rows that the next session may skip, or None if it must not skip any.
     pub remembered: Option<DeliveredRows>,
+    /// Whether the session ended with [`SessionError::OtherHistory`].
+    pub history_changed: bool,
     /// Whether the confirmed position has advanced.
     pub progressed: bool,
     /// Whether the session ended with [`SessionEnd::RoomAgain`].

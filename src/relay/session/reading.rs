@@ -40,7 +40,7 @@ impl<S: Transport> Session<'_, S> {
                 return Ok(if self.publisher.can_send() { Activity::Paused } else { Activity::WaitingForKafka });
             }
             if let Some(event) = self.decoder.next_released() {
-                self.on_event(event, now);
+                self.on_event(event, now)?;
                 continue;
             }
             match self.stream.next() {
@@ -79,7 +79,7 @@ impl<S: Transport> Session<'_, S> {
         Ok(())
     }
 
-    fn on_data(&mut self, data: Bytes, sent: SystemTime, now: Instant) -> Result<(), DecodeError> {
+    fn on_data(&mut self, data: Bytes, sent: SystemTime, now: Instant) -> Result<(), SessionError> {
         let event = match self.decoder.decode(data) {
             Err(error) if self.decoder.is_in_block() || matches!(error, DecodeError::Hold(_)) => {
                 self.fall_back(FallbackCause::Decode(error), now);
@@ -100,25 +100,31 @@ impl<S: Transport> Session<'_, S> {
         let is_committed = self.gate.next_row.is_some() || matches!(event, Some(SourceEvent::Begin { .. }));
         self.server.on_data(sent, is_committed, now);
         if let Some(event) = event {
-            self.on_event(event, now);
+            self.on_event(event, now)?;
         }
         Ok(())
     }
 
-    fn on_event(&mut self, event: SourceEvent, now: Instant) {
+    fn on_event(&mut self, event: SourceEvent, now: Instant) -> Result<(), SessionError> {
         match event {
             SourceEvent::Begin { final_lsn, commit_time, .. } => {
                 if let Some(end) = self.gate.ends_before.filter(|end| final_lsn >= *end) {
                     // Transactions arrive in commit order, so everything before the end has been read.
                     self.gate.advance(end);
-                    return self.publisher.keepalive(end);
+                    self.publisher.keepalive(end);
+                    return Ok(());
                 }
                 self.publisher.begin(final_lsn, commit_time);
                 self.server.commit_time = Some(commit_time);
                 self.gate.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => {
-                let Some(position) = self.gate.next_row else { return };
+                let Some(position) = self.gate.next_row else { return Ok(()) };
+                if let Some(commit_time) = self.server.commit_time.filter(|_| position.ordinal == 0)
+                    && !self.gate.remembered.note_transaction(position.commit_lsn, commit_time)
+                {
+                    return Err(SessionError::OtherHistory(position.commit_lsn));
+                }
                 self.gate.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
                 if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
                     self.telemetry.metrics.messages_skipped.inc();
@@ -145,5 +151,6 @@ impl<S: Transport> Session<'_, S> {
                 }
             }
         }
+        Ok(())
     }
 }

@@ -46,6 +46,18 @@ impl Postgres {
         kept
     }
 
+    /// Takes a snapshot of the data directory while the server is frozen, as a volume snapshot does.
+    pub fn snapshot_disk(&self) -> PathBuf {
+        let kept = self.home.join(format!("kept-{}", super::run::unique()));
+        self.pause();
+        copy_tree(&self.data, &kept);
+        self.resume();
+        for name in NOT_COPIED {
+            fs::remove_file(kept.join(name)).expect("a file of the running server");
+        }
+        kept
+    }
+
     /// Restores the data directory of a stopped server from a snapshot.
     pub fn put_back(&mut self, kept: &Path) {
         assert!(!self.is_running(), "it is running");

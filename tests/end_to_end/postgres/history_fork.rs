@@ -291,6 +291,32 @@ fn a_running_relay_survives_a_restored_disk_snapshot() {
     }
 }
 
+/// The snapshot has the relay's latest checkpoint, and the WAL has grown again before the relay connects. Only the
+/// transactions in the stream show that the history has forked.
+#[test]
+fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint() {
+    let mut postgres = Postgres::start_major(MAJOR);
+    let mut fork = ForkedHistory::new(&postgres, RelayDuringFork::Late);
+    fork.start(&postgres);
+    fork.shared();
+    let blocker = postgres.sql(&fork.outbox.fixture.name);
+    blocker.execute("begin; select from walpost.checkpoint for update");
+    let kept = postgres.snapshot_disk();
+    // This gives the lost rows larger LSNs than the first new rows.
+    fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 500)");
+    fork.outbox.insert(11..=20);
+    fork.outbox.wait_arrived(&Vec::from_iter(1..=20));
+    fork.old_end = fork.outbox.end_of_wal();
+    fork.proxy.lead_to(free_port());
+    postgres.kill9();
+    postgres.put_back(&kept);
+    postgres.start();
+    let last = fork.outgrow(&postgres, 21);
+    fork.assert_survived(last);
+    fork.assert_tokens_ascend();
+    fork.relay().stop();
+}
+
 #[test]
 fn a_new_relay_continues_on_a_restored_disk_snapshot() {
     for &major in forms(&[18, 14]) {
