@@ -251,7 +251,7 @@ impl AckTracker {
                 transactions.insert(transaction.commit_lsn, (transaction.settled, delivered));
             }
         }
-        DeliveredRows { watermark: self.watermark, transactions, latest_commit: None }
+        DeliveredRows { watermark: self.watermark, transactions, ..DeliveredRows::default() }
     }
 }
 

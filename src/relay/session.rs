@@ -123,6 +123,15 @@ impl<'a, S: Transport> Session<'a, S> {
         let recorded = checkpointer.committed;
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking().flushed);
+        gate.remembered.parked_until = gate.remembered.parked_until.max(publisher.parking().flushed);
+        // A server that went away may return from a snapshot that lacks the messages that were parked since the last
+        // checkpoint. The next session must then park them again instead of skipping them.
+        let may_lose_parked = gate.remembered.parked_until > recorded
+            && matches!(
+                end,
+                SessionEnd::ServerStopping(_)
+                    | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone)
+            );
         let mut reservation = None;
         if matches!(end, SessionEnd::Drained(_) | SessionEnd::Stopped(_) | SessionEnd::Closed) {
             // The next holder must wait for requests in flight from both this relay and the previous holder.
@@ -144,7 +153,8 @@ impl<'a, S: Transport> Session<'a, S> {
         telemetry.oldest_unconfirmed(None);
         gate.remembered.merge(delivered);
         gate.remembered.forget_below(confirmed);
-        let remembered = (!matches!(end, SessionEnd::Failed(SessionError::Sink(_)))).then_some(gate.remembered);
+        let is_in_doubt = may_lose_parked || matches!(end, SessionEnd::Failed(SessionError::Sink(_)));
+        let remembered = (!is_in_doubt).then_some(gate.remembered);
         let result = SessionCarryover {
             confirmed,
             received,

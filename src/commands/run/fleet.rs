@@ -48,8 +48,9 @@ async fn shards(
     traces: Option<Arc<TraceExporter>>,
 ) -> CommandResult<bool> {
     let mut places = layout.served_by(config.shard);
-    // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed.
-    places.retain(|place| place.slot != config.postgres.slot);
+    // The slot into which shards are merged is relayed as an unsharded outbox, once they are closed. A run that
+    // must catch up includes it now, so that the run fails if an old shard cannot be closed.
+    places.retain(|place| until_caught_up || place.slot != config.postgres.slot);
     let names: Vec<&str> = places.iter().map(|place| place.slot.as_str()).collect();
     tracing::info!("the outbox is sharded; this process relays the slots {}", names.join(", "));
     // A relay that fails stops the others.

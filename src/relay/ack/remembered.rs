@@ -15,6 +15,8 @@ pub struct DeliveredRows {
     pub(super) transactions: BTreeMap<Lsn, (u32, BTreeSet<u32>)>,
     /// The latest commit time of all transactions of which a row was read.
     pub(super) latest_commit: Option<SystemTime>,
+    /// The rows that were parked instead of published were stored before this WAL position.
+    pub parked_until: Lsn,
 }
 
 impl DeliveredRows {
@@ -35,6 +37,7 @@ impl DeliveredRows {
     pub fn merge(&mut self, later: DeliveredRows) {
         self.watermark = self.watermark.max(later.watermark);
         self.latest_commit = self.latest_commit.max(later.latest_commit);
+        self.parked_until = self.parked_until.max(later.parked_until);
         for (commit_lsn, (settled, delivered)) in later.transactions {
             let entry = self.transactions.entry(commit_lsn).or_default();
             entry.1.extend(delivered);

@@ -317,6 +317,40 @@ fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint() {
     fork.relay().stop();
 }
 
+/// The snapshot has the row but not its parked copy, and no new row shows that the history has forked.
+#[test]
+fn a_message_that_was_parked_after_a_snapshot_is_parked_again() {
+    let mut postgres = Postgres::start_major(MAJOR);
+    let mut fork = ForkedHistory::new(&postgres, RelayDuringFork::Late);
+    fork.start(&postgres);
+    fork.shared();
+    let wait_parked = |sql: &Sql| {
+        wait_for(seconds(40), "the parked message", || sql.number("select count(*) from walpost.parked_messages") == 1)
+    };
+    fork.outbox.sql.execute(
+        "create function delay() returns trigger language plpgsql as 'begin perform pg_sleep(5); return new; end';
+         create trigger delay before update on walpost.checkpoint for each row execute function delay()",
+    );
+    fork.relay().pause();
+    // This row has no key, so it is parked.
+    fork.outbox.sql.execute(&fork.outbox.row("", [0]));
+    let kept = postgres.snapshot_disk();
+    fork.relay().resume();
+    wait_parked(&fork.outbox.sql);
+    fork.relay()
+        .wait_status(seconds(40), "the parked message", |status| (status["parked"]["messages"] == 1).then_some(()));
+    fork.proxy.lead_to(free_port());
+    postgres.kill9();
+    postgres.put_back(&kept);
+    postgres.start();
+    fork.reconnect(&postgres);
+    fork.outbox.sql.execute("drop trigger delay on walpost.checkpoint");
+    fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
+    fork.proxy.lead_to(postgres.port);
+    wait_parked(&fork.outbox.sql);
+    fork.relay().stop();
+}
+
 #[test]
 fn a_new_relay_continues_on_a_restored_disk_snapshot() {
     for &major in forms(&[18, 14]) {
