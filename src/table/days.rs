@@ -18,6 +18,11 @@ const DAYS_AHEAD: i32 = 7;
 /// Sets a short lock timeout, because writers queue behind a lock request.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '2s'";
 
+/// `DROP TABLE` locks the outbox before the partition, whereas catalog queries about the outbox lock its partitions
+/// first. Postgres can therefore abort a drop with this SQLSTATE while a relay starts, and the drop is then repeated.
+const DEADLOCK: &str = "40P01";
+const DROP_ATTEMPTS: u32 = 5;
+
 /// The result of [`drop_published`].
 #[derive(Debug, Default)]
 pub struct PrunedPartitions {
@@ -75,19 +80,33 @@ pub async fn drop_published(
     let mut pruned = PrunedPartitions::default();
     for partition in partitions {
         let rows = cleaner.rows_without_evidence(client, evidence, &partition).await?;
-        let query = query::to(client, "drop partition", &partition);
-        // No write may occur between the check and the drop, and no policy may hide a row from the check.
-        let begin =
-            format!("BEGIN; {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE");
-        query.batch(&begin).await?;
-        // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
-        if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {
-            query.batch("COMMIT").await?;
-            pruned.kept.push(partition);
-        } else {
-            query.batch(&format!("DROP TABLE {partition}; COMMIT")).await?;
-            pruned.dropped.push(partition);
+        let mut attempt = 1;
+        let is_dropped = loop {
+            match drop_unless(client, &partition, &rows).await {
+                Err(error) if error.sqlstate() == Some(DEADLOCK) && attempt < DROP_ATTEMPTS => {
+                    query::to(client, "drop partition", &partition).batch("ROLLBACK").await?;
+                    attempt += 1;
+                }
+                result => break result?,
+            }
+        };
+        match is_dropped {
+            true => pruned.dropped.push(partition),
+            false => pruned.kept.push(partition),
         }
     }
     Ok(pruned)
+}
+
+/// Drops the partition unless the clause `rows` selects a row, and returns whether it was dropped.
+async fn drop_unless(client: &Client, partition: &str, rows: &str) -> Result<bool, QueryError> {
+    let query = query::to(client, "drop partition", partition);
+    // No write may occur between the check and the drop, and no policy may hide a row from the check.
+    let begin = format!("BEGIN; {LOCK_TIMEOUT}; SET LOCAL row_security = off; LOCK TABLE {partition} IN SHARE MODE");
+    query.batch(&begin).await?;
+    // With EXISTS, the planner would count on an early match and join the receipts in a nested loop.
+    if query.one::<i64>(&format!("SELECT count(*) {rows}"), &[]).await? > 0 {
+        return query.batch("COMMIT").await.map(|()| false);
+    }
+    query.batch(&format!("DROP TABLE {partition}; COMMIT")).await.map(|()| true)
 }
