@@ -46,10 +46,10 @@ Exit codes:
     0  The command succeeded, or the relay was stopped by a signal.
     1  A check failed, or the confirmation was declined.
     2  The command line is invalid, or --yes is needed because there is no terminal.
-   69  Postgres or Kafka is unreachable.
+   69  Postgres or Kafka is unreachable, or Kafka rejected the login.
    70  walpost encountered an internal error.
    75  A temporary failure occurred, and you can try again.
-   77  The login was rejected, or a privilege or an ACL is missing.
+   77  Postgres rejected the login, or a privilege or an ACL is missing.
    78  The configuration is invalid.
   100  An operator must make a decision, for example about a lost slot.";
 
