@@ -23,13 +23,13 @@ pub mod exit {
     pub const CHECK_FAILED: u8 = 1;
     /// The command line is invalid.
     pub const USAGE: u8 = 2;
-    /// Postgres or Kafka is unreachable.
+    /// Postgres or Kafka is unreachable, or Kafka rejected the login.
     pub const UNREACHABLE: u8 = 69;
     /// walpost encountered an internal error.
     pub const BUG: u8 = 70;
     /// A temporary failure occurred, and the command can be retried.
     pub const TEMPORARY: u8 = 75;
-    /// The login was rejected, or a privilege or an ACL is missing.
+    /// Postgres rejected the login, or a privilege or an ACL is missing.
     pub const NOT_PERMITTED: u8 = 77;
     /// The configuration is invalid.
     pub const CONFIGURATION: u8 = 78;
