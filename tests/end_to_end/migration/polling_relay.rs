@@ -252,7 +252,7 @@ fn a_hand_back_interrupted_after_its_last_mark_can_be_completed() {
     );
 }
 
-/// `hand-back` first requires `setup --shards 1`, which leaves the outbox with a slot of another name.
+/// `hand-back` first requires `setup --shards 1`.
 #[test]
 fn a_formerly_sharded_outbox_is_handed_back_with_all_rows_marked() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
