@@ -139,7 +139,11 @@ fn each_missing_acl_is_named_with_the_command_that_grants_it() {
             ));
         }
         let mut remedies = Vec::new();
-        assert_eq!(lacking(&format!("{prefix}{{aggregate_type}}"), &mut remedies), expected, "{prefix}: {remedies:?}");
+        // A broker that is still warming up may not respond within doctor's timeout, and doctor then names no ACL.
+        let found = wait_some(seconds(60), "doctor to name a missing ACL", || {
+            Some(lacking(&format!("{prefix}{{aggregate_type}}"), &mut remedies)).filter(|found| !found.is_empty())
+        });
+        assert_eq!(found, expected, "{prefix}: {remedies:?}");
         assert!(remedies.iter().all(|remedy| remedy.contains(SCRAM_USER) && remedy.contains(prefix)), "{remedies:?}");
     };
     check("none.", "", &["fail Describe"]);
