@@ -46,8 +46,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
   or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
   also use a TOML array or table.
-- In an environment variable, a `#` after a space starts a comment. A `#` in an SQL string or in an SQL operator such as
-  `#>>` does not. If a value needs any other `#` after a space, enclose the whole value in quotes.
+- In an environment variable, a `#` after a space starts a comment. To keep the `#`, enclose the whole value in quotes.
+  SQL strings and SQL operators such as `#>>` need no extra quotes. Comments are not removed from passwords.
 - walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, double quotes are not
   removed, because they are SQL syntax.
 - If a secret begins or ends with a space, enclose it in an extra pair of quotes, as in `"' secret '"`. TOML or the
