@@ -35,6 +35,7 @@ pub mod continuity;
 pub mod control;
 mod condition;
 mod dead_letter;
+pub mod history_check;
 mod repeated_failure;
 mod checkpointer;
 mod parking;

@@ -251,7 +251,7 @@ impl AckTracker {
                 transactions.insert(transaction.commit_lsn, (transaction.settled, delivered));
             }
         }
-        DeliveredRows { watermark: self.watermark, transactions, ..DeliveredRows::default() }
+        DeliveredRows { watermark: self.watermark, transactions, parked_until: Lsn::INVALID }
     }
 }
 
@@ -391,17 +391,6 @@ mod tests {
         remembered.forget_below(Lsn(50));
         assert!(remembered.contains(Lsn(99), 0) && remembered.contains(Lsn(99), 1));
         assert!(!remembered.contains(Lsn(199), 0), "in flight");
-    }
-
-    #[test]
-    fn a_newer_transaction_at_a_remembered_position_belongs_to_another_history() {
-        let at = |seconds| SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
-        let mut remembered = DeliveredRows::default();
-        assert!(remembered.note_transaction(Lsn(50), at(9)) && remembered.note_transaction(Lsn(60), at(8)));
-        remembered.merge(AckTracker::new(Lsn(100)).into_remembered());
-        assert!(remembered.note_transaction(Lsn(50), at(9)) && remembered.note_transaction(Lsn(60), at(8)));
-        assert!(!remembered.clone().note_transaction(Lsn(99), at(10)));
-        assert!(remembered.note_transaction(Lsn(100), at(10)));
     }
 
     #[test]

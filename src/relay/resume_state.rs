@@ -8,6 +8,7 @@ use crate::catalog::DatabaseIdentity;
 use crate::catalog::history::{self, ResumeFacts, ResumeVerdict, StreamProgress};
 use crate::config::Config;
 use crate::relay::ack::DeliveredRows;
+use crate::relay::history_check::HistoryCheck;
 use crate::relay::protocol::{self, Protocol};
 use crate::relay::session::SessionCarryover;
 use crate::store::checkpoint::{Checkpoint, RecordedRelayState as RecordState};
@@ -25,6 +26,7 @@ pub struct ResumeState {
     /// The progress on the history of the WAL that the last session read.
     memory: Option<StreamProgress>,
     remembered: DeliveredRows,
+    history: HistoryCheck,
     epoch: Option<i64>,
     /// The epoch in which the server's history was seen to change. No session may continue in it.
     changed_in: Option<i64>,
@@ -107,6 +109,11 @@ impl ResumeState {
         &self.remembered
     }
 
+    /// Returns what the next session compares its transactions with.
+    pub fn history(&self) -> HistoryCheck {
+        self.history
+    }
+
     /// Returns the position at which a session on the same history resumes. It is ahead of the checkpoint if the
     /// checkpoint could not be written.
     pub fn confirmed(&self, recorded: Lsn) -> Lsn {
@@ -116,6 +123,7 @@ impl ResumeState {
     /// Stores the result of a session. At most `most` delivered rows and transactions are remembered.
     pub fn keep(&mut self, left: SessionCarryover, most: usize) {
         self.makes_room = left.makes_room;
+        self.history = left.history;
         if left.history_changed {
             self.changed_in = self.epoch;
         }
@@ -140,6 +148,9 @@ impl ResumeState {
     pub fn begin(&mut self, taken: &AcquiredSlot<'_>) {
         if self.epoch != Some(taken.epoch) && !injected_bug!(RemembersAnotherHistory) {
             self.remembered = DeliveredRows::default();
+        }
+        if self.epoch != Some(taken.epoch) {
+            self.history = HistoryCheck::default();
         }
         let quiet = match taken.record {
             // A new checkpoint has no previous holder. Without a checkpoint table, a previous holder cannot have signed
@@ -276,6 +287,7 @@ mod tests {
         let remembered = Some(DeliveredRows::default());
         resume_state.keep(
             SessionCarryover {
+                history: HistoryCheck::default(),
                 history_changed: false,
                 confirmed,
                 received,

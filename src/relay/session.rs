@@ -15,6 +15,7 @@ use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::relay::checkpointer::Checkpointer;
 use crate::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
+use crate::relay::history_check::HistoryCheck;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
 use crate::relay::publisher::{Publisher, RowSource};
@@ -56,6 +57,7 @@ pub struct Session<'a, S = Socket> {
     protocol: Protocol,
     control: ControlConnection,
     gate: ReadPauseReasons,
+    history: HistoryCheck,
     coalescer: ReadCoalescer,
     decoder: Decoder,
     mapper: RowMapper,
@@ -100,6 +102,7 @@ impl<'a, S: Transport> Session<'a, S> {
                 ends_before,
                 ..ReadPauseReasons::default()
             },
+            history: start.history,
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
@@ -118,7 +121,8 @@ impl<'a, S: Transport> Session<'a, S> {
         self.report_parked();
         self.publisher.sink_mut().begin(self.checkpointer.confirmed);
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
-        let Session { telemetry, stream, control, mut gate, publisher, checkpointer, .. } = self;
+        let Session { telemetry, stream, control, mut gate, mut history, publisher, checkpointer, .. } = self;
+        history.advance(gate.read_to);
         let confirmed = checkpointer.confirmed;
         let recorded = checkpointer.committed;
         // Parked messages are in the server's WAL, too.
@@ -160,6 +164,7 @@ impl<'a, S: Transport> Session<'a, S> {
             received,
             recorded,
             remembered,
+            history,
             history_changed: matches!(end, SessionEnd::Failed(SessionError::OtherHistory(_))),
             progressed: checkpointer.has_progressed(),
             makes_room: matches!(end, SessionEnd::RoomAgain),

@@ -414,6 +414,7 @@ impl SessionStarter {
             epoch: epoch.unsigned_abs(),
             confirmed,
             remembered: self.resume_state.remembered().clone(),
+            history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             until: self.until,
             ends_before: self.ends_before,

@@ -398,6 +398,7 @@ impl RelayProcess {
             epoch: epoch.unsigned_abs(),
             confirmed,
             remembered: self.resume_state.remembered().clone(),
+            history: self.resume_state.history(),
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             ends_before: None,
             until: None,

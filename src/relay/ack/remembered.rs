@@ -1,7 +1,6 @@
 //! The rows that were delivered but not confirmed when a session ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use crate::units::Lsn;
 
@@ -13,8 +12,6 @@ pub struct DeliveredRows {
     pub(super) watermark: Lsn,
     /// For each commit LSN, the ordinals below the number and those in the set were delivered.
     pub(super) transactions: BTreeMap<Lsn, (u32, BTreeSet<u32>)>,
-    /// The latest commit time of all transactions of which a row was read.
-    pub(super) latest_commit: Option<SystemTime>,
     /// The rows that were parked instead of published were stored before this WAL position.
     pub parked_until: Lsn,
 }
@@ -25,18 +22,9 @@ impl DeliveredRows {
         commit_lsn < self.watermark || self.transactions.get(&commit_lsn).is_some_and(in_part)
     }
 
-    /// Notes that a transaction with rows is being read. Returns false if it cannot belong to the same WAL history as
-    /// the remembered rows: an earlier session has passed its position, but has read only transactions that are older.
-    pub fn note_transaction(&mut self, commit_lsn: Lsn, commit_time: SystemTime) -> bool {
-        let is_newest = self.latest_commit < Some(commit_time);
-        self.latest_commit = self.latest_commit.max(Some(commit_time));
-        !(is_newest && self.awaits(commit_lsn))
-    }
-
     /// Adds the rows that a later session has delivered, which may belong to the same transactions.
     pub fn merge(&mut self, later: DeliveredRows) {
         self.watermark = self.watermark.max(later.watermark);
-        self.latest_commit = self.latest_commit.max(later.latest_commit);
         self.parked_until = self.parked_until.max(later.parked_until);
         for (commit_lsn, (settled, delivered)) in later.transactions {
             let entry = self.transactions.entry(commit_lsn).or_default();

@@ -13,6 +13,7 @@ use crate::postgres::socket::Socket;
 use crate::relay::ack::DeliveredRows;
 use crate::relay::continuity::TopicGate;
 use crate::relay::control::ControlConnection;
+use crate::relay::history_check::HistoryCheck;
 use crate::relay::protocol::{Protocol, ProtocolSwitchRequest};
 use crate::relay::receipts::ReceiptIssuer;
 use crate::relay::shutdown::Shutdown;
@@ -41,6 +42,7 @@ pub struct SessionStart<S = Socket> {
     pub epoch: u64,
     pub confirmed: Lsn,
     pub remembered: DeliveredRows,
+    pub history: HistoryCheck,
     /// The time before which nothing is produced, because the slot's previous holder may still have requests in flight.
     pub quiet_until: Option<tokio::time::Instant>,
     /// The session ends when this position is confirmed.
@@ -124,6 +126,7 @@ pub struct SessionCarryover {
     pub recorded: Lsn,
     /// The delivered rows that the next session may skip, or None if it must not skip any.
     pub remembered: Option<DeliveredRows>,
+    pub history: HistoryCheck,
     /// Whether the session ended with [`SessionError::OtherHistory`].
     pub history_changed: bool,
     /// Whether the confirmed position has advanced.

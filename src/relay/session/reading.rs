@@ -121,7 +121,7 @@ impl<S: Transport> Session<'_, S> {
             SourceEvent::Row(row) => {
                 let Some(position) = self.gate.next_row else { return Ok(()) };
                 if let Some(commit_time) = self.server.commit_time.filter(|_| position.ordinal == 0)
-                    && !self.gate.remembered.note_transaction(position.commit_lsn, commit_time)
+                    && !self.history.note_transaction(position.commit_lsn, commit_time)
                 {
                     return Err(SessionError::OtherHistory(position.commit_lsn));
                 }

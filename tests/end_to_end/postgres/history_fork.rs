@@ -317,9 +317,20 @@ fn a_running_relay_survives_a_snapshot_that_is_newer_than_its_checkpoint() {
     fork.relay().stop();
 }
 
-/// The snapshot has the row but not its parked copy, and no new row shows that the history has forked.
+/// No new row shows that the history has forked.
 #[test]
 fn a_message_that_was_parked_after_a_snapshot_is_parked_again() {
+    assert_survives_parking_after_a_snapshot(false);
+}
+
+/// The relay forgets the delivered rows because of the parked message, but it must still notice the fork.
+#[test]
+fn tokens_ascend_if_a_message_was_parked_after_a_snapshot() {
+    assert_survives_parking_after_a_snapshot(true);
+}
+
+/// Restores a snapshot that has a row and the latest checkpoint, but not the row's parked copy.
+fn assert_survives_parking_after_a_snapshot(has_new_rows: bool) {
     let mut postgres = Postgres::start_major(MAJOR);
     let mut fork = ForkedHistory::new(&postgres, RelayDuringFork::Late);
     fork.start(&postgres);
@@ -339,14 +350,25 @@ fn a_message_that_was_parked_after_a_snapshot_is_parked_again() {
     wait_parked(&fork.outbox.sql);
     fork.relay()
         .wait_status(seconds(40), "the parked message", |status| (status["parked"]["messages"] == 1).then_some(()));
+    fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 500)");
+    fork.outbox.insert(11..=20);
+    fork.outbox.wait_arrived(&Vec::from_iter(1..=20));
+    fork.old_end = fork.outbox.end_of_wal();
     fork.proxy.lead_to(free_port());
     postgres.kill9();
     postgres.put_back(&kept);
     postgres.start();
     fork.reconnect(&postgres);
     fork.outbox.sql.execute("drop trigger delay on walpost.checkpoint");
-    fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
-    fork.proxy.lead_to(postgres.port);
+    if has_new_rows {
+        let last = fork.outgrow(&postgres, 21);
+        fork.assert_survived(last);
+        fork.assert_tokens_ascend();
+    } else {
+        fork.outbox.sql.execute("insert into busy select repeat('x', 1000) from generate_series(1, 2000)");
+        assert!(fork.has_outgrown());
+        fork.proxy.lead_to(postgres.port);
+    }
     wait_parked(&fork.outbox.sql);
     fork.relay().stop();
 }
