@@ -28,6 +28,10 @@ SELECT name FROM (
 WHERE ends <= now() - make_interval(secs => $2::float8)
 ORDER BY ends
 
+-- name: containing
+-- Lists the partitions, at any level, that contain one of the rows of a FROM clause.
+SELECT DISTINCT pg_partition_ancestors(leaf)::text FROM (SELECT DISTINCT tableoid AS leaf selected_rows) leaves
+
 -- name: is_by_day
 -- Returns whether walpost manages the partitions of the table. $1 its oid.
 SELECT coalesce(obj_description($1::oid, 'pg_class') LIKE 'walpost: a partition for each day%', false)

@@ -57,6 +57,15 @@ SELECT p.pubname::text, to_jsonb(p) ->> 'rowfilter',
 FROM pg_publication_tables p
 WHERE p.schemaname = $2::text AND p.tablename = $3::text AND to_jsonb(p) ->> 'rowfilter' IS NOT NULL
 
+-- name: readers_of_publication
+-- Lists the other slots of this database whose WAL sender names the publication in its START_REPLICATION command. A
+-- role sees that command only for its own sessions, unless it has pg_read_all_stats. $1 slot, $2 publication.
+SELECT s.slot_name::text
+FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid
+WHERE s.slot_name <> $1::text AND s.database = current_database() AND NOT s.temporary
+  AND $2::text = ANY (regexp_split_to_array(split_part(a.query, 'publication_names', 2), '[''", )]+'))
+ORDER BY 1
+
 -- name: waiting_rows
 -- Counts the rows that the slot has yet to send, without consuming them. $1 slot, $2 publication, as an identifier.
 SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8

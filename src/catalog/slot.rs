@@ -306,6 +306,13 @@ pub async fn row_filters(
         .await
 }
 
+/// Returns the slots other than `name` that are known to be streaming from `publication`.
+pub async fn readers_of_publication(client: &Client, name: &str, publication: &str) -> Result<Vec<String>, QueryError> {
+    query::read(client, "the replication slots")
+        .all(statement!(slot, readers_of_publication), &[&name, &publication])
+        .await
+}
+
 /// Counts the rows that the slot has yet to send. Returns `None` if that fails or takes more than a few seconds.
 pub async fn waiting_rows(client: &Client, name: &str, publication: &str) -> Option<i64> {
     let limit = "SET LOCAL statement_timeout = '5s'";

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::postgres::{Connector, SqlSession};
 use crate::store::definition;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
-use crate::table::days;
+use crate::table::days::{self, PrunedPartitions};
 use crate::table::evidence::HorizonEvidence;
 use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
@@ -152,18 +152,22 @@ impl PruneArgs {
         let name = table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let old = days::old(session, table, older_than).await?;
-        let is_done = self.dry_run || old.is_empty() && !self.yes;
-        if is_done && self.json {
-            return Ok(writeln!(console, "{:#}", json!({ "table": name, "dropped": [], "would_drop": old }))?);
-        }
         if self.dry_run || !self.yes {
+            let PrunedPartitions { dropped, kept } = days::preview(session, cleaner, evidence, old.clone()).await?;
+            let is_done = self.dry_run || dropped.is_empty();
+            if is_done && self.json {
+                let report = json!({ "table": name, "dropped": [], "would_drop": dropped, "kept": kept });
+                return Ok(writeln!(console, "{report:#}")?);
+            }
             console.dialog(self.json, |console| {
-                writeln!(console, "partitions of {name} older than {age}: {}", old.join(", "))?;
+                let list = if dropped.is_empty() { "none".to_owned() } else { dropped.join(", ") };
+                writeln!(console, "partitions of {name} older than {age} that can be dropped: {list}")?;
+                list_kept(&kept, console)?;
                 if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
             })?;
-        }
-        if is_done {
-            return Ok(writeln!(console, "nothing was dropped")?);
+            if is_done {
+                return Ok(writeln!(console, "nothing was dropped")?);
+            }
         }
         let created = days::create_ahead(session, table).await?;
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;
@@ -178,9 +182,14 @@ impl PruneArgs {
         }
         let dropped = counted(pruned.dropped.len() as u64, "partition");
         writeln!(console, "{dropped} dropped, {} created for the coming days", created.len())?;
-        for partition in &pruned.kept {
-            writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
-        }
+        list_kept(&pruned.kept, console)?;
         if pruned.kept.is_empty() { Ok(()) } else { self.explain(&cleaner.count(session, evidence).await?, console) }
     }
+}
+
+fn list_kept(partitions: &[String], console: &mut Console<'_>) -> CommandResult {
+    for partition in partitions {
+        writeln!(console, "{partition} is kept, because it contains rows that are not known to be in Kafka")?;
+    }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! `walpost teardown` removes a relay from the database. It drops the slot first, so that no more WAL is retained, and
 //! then the checkpoint and the publication. It fails while the slot is in use. It keeps a publication that has other
-//! tables, or that another slot of walpost uses.
+//! tables, or that another slot is known to use.
 
 use std::io::Write;
 
@@ -23,6 +23,9 @@ pub struct TeardownArgs {
     /// Keep the detected column mapping, so that the next setup gives the same records
     #[arg(long)]
     pub keep_mapping: bool,
+    /// Keep the publication, for example because another program also uses it
+    #[arg(long)]
+    pub keep_publication: bool,
     /// Set by `hand-back`: a polling relay publishes the rows that the slot has not sent.
     #[arg(skip)]
     pub handed_back: bool,
@@ -83,8 +86,11 @@ impl TeardownArgs {
             return Ok(());
         }
         let keep_reason = other_use(client, &database, name).await?.or_else(|| {
-            let owner = &database.publication.as_ref().filter(|publication| !publication.owned)?.owner;
-            Some(format!("it belongs to {owner}, who can drop it with DROP PUBLICATION {publication_name}"))
+            let PublicationFacts { owned, owner, .. } = database.publication.as_ref()?;
+            if self.keep_publication {
+                return Some("--keep-publication was given".to_owned());
+            }
+            (!owned).then(|| format!("it belongs to {owner}, who can drop it with DROP PUBLICATION {publication_name}"))
         });
 
         writeln!(out, "This drops:")?;
@@ -160,10 +166,13 @@ async fn other_use(client: &Client, database: &Inspection, slot: &str) -> Comman
     if !publication.is_only_for(&database.table_name) {
         return Ok(Some("it also includes other tables".to_owned()));
     }
-    let slots = match checkpoint::sharing(client, slot, publication.oid).await {
+    let mut slots = match checkpoint::sharing(client, slot, publication.oid).await {
         Err(QueryError::NotSetUp { .. }) => Vec::new(),
         slots => slots?,
     };
+    if slots.is_empty() {
+        slots = slot::readers_of_publication(client, slot, &publication.name).await?;
+    }
     Ok((!slots.is_empty()).then(|| format!("slot {} also uses it", slots.join(", "))))
 }
 

@@ -93,7 +93,7 @@ pub fn fold(name: &str) -> String {
 }
 
 /// Splits a list such as `a,b` or `["a", "b"]`. `separators` are accepted in addition to commas, and empty items are
-/// ignored.
+/// ignored. A separator inside a string constant, as in `status = 'a,b'` or `body->>'a,b'`, belongs to its item.
 pub fn items(text: &str, separators: &[char]) -> Vec<String> {
     if let Ok(items) = serde_json::from_str::<Vec<String>>(text) {
         return items;
@@ -101,8 +101,23 @@ pub fn items(text: &str, separators: &[char]) -> Vec<String> {
     // `[::1]` is an address.
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let text = inside.filter(|inside| !inside.contains(['[', ']', ':']) || inside.contains('"')).unwrap_or(text);
-    let separates = |c: char| matches!(c, ',' | '\n') || separators.contains(&c);
-    text.split(separates).map(clean).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    let mut items = Vec::new();
+    let mut start = 0;
+    for (at, separator) in text.match_indices(|c: char| matches!(c, ',' | '\n') || separators.contains(&c)) {
+        if !(ends_inside_constant(&text[start..at]) && text[at..].contains('\'')) {
+            items.push(&text[start..at]);
+            start = at + separator.len();
+        }
+    }
+    items.push(&text[start..]);
+    items.into_iter().map(clean).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+}
+
+/// Returns whether `text` ends inside a string constant. A constant must follow `=` or an arrow, which distinguishes
+/// its opening quote from an apostrophe.
+fn ends_inside_constant(text: &str) -> bool {
+    let opening = text.match_indices('\'').find(|(at, _)| trim(&text[..*at]).ends_with(['=', '>']));
+    opening.is_some_and(|(at, _)| text[at..].matches('\'').count() % 2 == 1)
 }
 
 /// Splits a map such as `a=b,c=d` or `{"a": "b"}`.
@@ -241,6 +256,17 @@ mod tests {
         assert_eq!(members("type=text/html; charset=utf-8, b='c'").unwrap(), header);
         assert_eq!(members("{\"b\": \"c\"}").unwrap(), header[1..]);
         assert!(members("a=b,hunter2").unwrap_err().contains("item 2"));
+    }
+
+    #[test]
+    fn a_separator_inside_a_string_constant_does_not_split_the_item() {
+        for item in ["status = 'a,b'", "status='it''s, here; now'", "body->'a'->>'b,c'"] {
+            assert_eq!(items(&format!("{item}, {item};x"), &[';']), [item, item, "x"]);
+        }
+        let pairs = |text: &str| Vec::from_iter(members(text).unwrap().into_iter().map(|(_, value)| value));
+        assert_eq!(pairs("accept='a,b',c=d"), ["a,b", "d"]);
+        assert_eq!(pairs("a=it's,b=o'clock"), ["it's", "o'clock"]);
+        assert_eq!(pairs("a='90s,b=c"), ["'90s", "c"]);
     }
 
     #[test]

@@ -70,6 +70,22 @@ pub async fn old(client: &Client, table: &TableFacts, older_than: Duration) -> R
     query::read(client, &table.sql()).all(statement!(days, old), &[&table.oid, &older_than.as_secs_f64()]).await
 }
 
+/// Returns what [`drop_published`] would do. The rows are read through the outbox table, so that the role needs no
+/// privileges on the partitions.
+pub async fn preview(
+    client: &Client,
+    cleaner: &Cleaner,
+    evidence: &HorizonEvidence,
+    partitions: Vec<String>,
+) -> Result<PrunedPartitions, QueryError> {
+    let table = cleaner.outbox.table.sql();
+    let rows = cleaner.rows_without_evidence(client, evidence, &table).await?;
+    let statement = fill(statement!(days, containing), &[("selected_rows", &rows)]);
+    let unpublished: Vec<String> = query::read(client, &table).all(&statement, &[]).await?;
+    let (kept, dropped) = partitions.into_iter().partition(|partition| unpublished.contains(partition));
+    Ok(PrunedPartitions { dropped, kept })
+}
+
 /// Drops those of `partitions` whose rows all have evidence. An error leaves the session in a failed transaction.
 pub async fn drop_published(
     client: &Client,

@@ -161,14 +161,19 @@ fn daily_partitions_are_created_ahead_and_dropped_only_when_fully_published() {
         )
     };
     relay.stop();
-    let dry = walpost("prune --older-than 7d --dry-run --json").succeeds(seconds(30)).json();
-    assert_eq!(dry["would_drop"], serde_json::json!(["outbox_messages_p20260101", "outbox_messages_p20260102"]));
-    // The checkpoint covers the last rows only a moment later.
     let relay = walpost("run").spawn();
-    wait_for(seconds(60), "the old daily partition to be dropped", || {
-        walpost("prune --older-than 7d --yes").succeeds(seconds(30));
-        partitions() == "20260102"
+    // The dry run needs no privileges on the partitions. The checkpoint covers the last rows only a moment later.
+    sql.execute("create role reader login replication");
+    walpost("setup --grants reader").succeeds(seconds(30));
+    wait_for(seconds(60), "the dry run to list only the published partition", || {
+        let dry = walpost("prune --older-than 7d --dry-run --json");
+        let dry = dry.env("WALPOST_DATABASE_URL", postgres.url_as("reader", &name)).succeeds(seconds(30)).json();
+        dry["would_drop"] == serde_json::json!(["outbox_messages_p20260101"])
+            && dry["kept"] == serde_json::json!(["outbox_messages_p20260102"])
     });
+    assert_eq!(partitions(), "20260101 20260102");
+    walpost("prune --older-than 7d --yes").succeeds(seconds(30));
+    assert_eq!(partitions(), "20260102");
     assert!(relay.is_running());
     assert_eq!(sql.value("select count(*) from outbox_messages"), "11");
     relay.stop();
