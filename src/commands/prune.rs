@@ -13,7 +13,6 @@ use crate::postgres::{Connector, SqlSession};
 use crate::store::definition;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::days::{self, PrunedPartitions};
-use crate::table::evidence::HorizonEvidence;
 use crate::table::receipts::ReceiptScan;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
@@ -77,10 +76,10 @@ impl PruneArgs {
         }
         let cleaner = &outbox::cleaner(session, config, CleanupMode::Delete { older_than }).await?;
         let outbox = &cleaner.outbox;
-        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
         if days::is_by_day(session, &outbox.table).await? {
-            return self.prune_days(session, cleaner, evidence, older_than, console).await;
+            return self.prune_days(session, cleaner, older_than, console).await;
         }
+        let evidence = &outbox.horizon(session, self.include_earlier).await??;
         let table = outbox.table.sql();
         let age = human_seconds(older_than.as_secs_f64());
         let mut expected = 0;
@@ -144,13 +143,16 @@ impl PruneArgs {
         &self,
         session: &SqlSession,
         cleaner: &Cleaner,
-        evidence: &HorizonEvidence,
         older_than: Duration,
         console: &mut Console<'_>,
     ) -> CommandResult {
         let table = &cleaner.outbox.table;
         let name = table.sql();
         let age = human_seconds(older_than.as_secs_f64());
+        // Inserts fail without these partitions, so they are created even if nothing can be pruned.
+        let mut created =
+            if self.yes && !self.dry_run { days::create_ahead(session, table).await? } else { Vec::new() };
+        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
         let old = days::old(session, table, older_than).await?;
         if self.dry_run || !self.yes {
             let PrunedPartitions { dropped, kept } = days::preview(session, cleaner, evidence, old.clone()).await?;
@@ -169,7 +171,7 @@ impl PruneArgs {
                 return Ok(writeln!(console, "nothing was dropped")?);
             }
         }
-        let created = days::create_ahead(session, table).await?;
+        created.extend(days::create_ahead(session, table).await?);
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;
         // The receipts of the dropped rows are no longer needed.
         let mut receipts = ReceiptScan::default();

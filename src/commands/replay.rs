@@ -18,7 +18,7 @@ use crate::commands::progress::bar;
 use crate::commands::{CommandError, CommandResult, Console, connect, exit, outbox, shards};
 use crate::config::{Config, OnPoison};
 use crate::kafka::KafkaSink;
-use crate::message::router::{PublishingCommand, check_topic_name};
+use crate::message::router::{PublishingCommand, Router, check_topic_name};
 use crate::postgres::SqlSession;
 use crate::relay::receipts::ReceiptPolicy;
 use crate::relay::shutdown::Shutdown;
@@ -133,7 +133,11 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         return Err(CommandError::new(exit::NOT_PERMITTED, reason, "as a superuser run ALTER ROLE ... BYPASSRLS"));
     }
     let to_own_topics = args.to.is_none();
-    let mut rows = choose(args, &session, &outbox).await?;
+    let scope = match to_own_topics {
+        true => Some(Router::new(config)?.ordering_scope_sql(&table.relation(), &outbox.mapping)?),
+        false => None,
+    };
+    let mut rows = choose(args, &session, &outbox, scope.as_deref()).await?;
     if args.dry_run || !args.yes {
         let is_done = args.dry_run || rows.ids.is_empty();
         if is_done && args.json {
@@ -155,7 +159,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
         let recorded = catalog::recorded_table(&session, &config.postgres, table).await?;
         lock = Some(SlotLock::acquire(config, &connector, &session, &recorded).await?);
         // No relay can publish from now on, but one may have published more rows since they were counted.
-        rows = choose(args, &session, &outbox).await?;
+        rows = choose(args, &session, &outbox, scope.as_deref()).await?;
     }
 
     let version = session.server_version();
@@ -247,8 +251,13 @@ fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, out: &mut Console<'
     Ok(())
 }
 
-async fn choose(args: &ReplayArgs, session: &SqlSession, outbox: &InspectedOutbox) -> CommandResult<RowsToReplay> {
-    let mut rows = replay::rows(session, outbox, &args.choice(), args.to.is_none()).await?;
+async fn choose(
+    args: &ReplayArgs,
+    session: &SqlSession,
+    outbox: &InspectedOutbox,
+    scope: Option<&str>,
+) -> CommandResult<RowsToReplay> {
+    let mut rows = replay::rows(session, outbox, &args.choice(), scope).await?;
     // If the first batch was interrupted, `--after` is the id before the first selected row.
     let is_start = |id: i64| !rows.ids.contains(&id) && rows.ids.first() == Some(&id.saturating_add(1));
     if let Some(id) = args.after.filter(|id| !is_start(*id))

@@ -52,6 +52,12 @@ impl TakeOverArgs {
         let theirs = &self.connector_slot;
         let database = inspect(client, config).await?;
         self.check_slots(client, config, &database).await?;
+        if config.kafka.brokers.is_none() {
+            writeln!(
+                out,
+                "warning: kafka.brokers is not set, so the existing topics are not checked until `walpost run`"
+            )?;
+        }
         check_topics(client, config).await?;
         for table in config.tables().iter().filter(|table| table.route.row_filter.is_empty()) {
             self.check_row_filters(client, table, out).await?;

@@ -22,6 +22,7 @@ mod connect;
 mod event_time;
 mod headers;
 pub(crate) mod intern;
+mod ordering_scope;
 mod own_headers;
 pub mod partition;
 #[cfg(test)]
@@ -163,10 +164,11 @@ impl Router {
             let columns = relation.columns.iter().map(|column| column.name.as_str());
             nearest_name(name, columns).map(str::to_owned)
         };
-        // Only a known field may be absent, not an arbitrary name.
+        // A logical message or an older row may lack any column. The table itself may lack only a known field.
+        let may_lack_columns = relation.oid == MESSAGES_OID || mapping.is_from_wal();
         let may_lack = |name: &str| {
             let field = name.split('|').next().and_then(Field::by_name);
-            field.is_some() && mapping.found(Field::Topic).is_some() || mapping.is_from_wal()
+            field.is_some() && mapping.found(Field::Topic).is_some() || may_lack_columns
         };
         let place = |setting: &str, text: &str| {
             let expression =
@@ -195,8 +197,7 @@ impl Router {
         };
         let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
             Some(found) => Ok(Some(found)),
-            // A logical message or an older row lacks the column, so the header is null.
-            None if relation.oid == MESSAGES_OID || mapping.is_from_wal() => Ok(None),
+            None if may_lack_columns => Ok(None),
             None => Err(MappingError::Header {
                 header: header.to_string(),
                 table: table_name(relation),

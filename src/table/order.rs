@@ -37,7 +37,7 @@ pub async fn of_old_rows(
         let words = [
             ("outbox_messages", &*name),
             ("row_id", &by_id),
-            ("row_key", &ordering_key(mapping)),
+            ("row_key", &aggregate(mapping)),
             ("row_created_at", &time),
             ("conditions", condition),
         ];
@@ -48,8 +48,8 @@ pub async fn of_old_rows(
     Ok(Some(by_id))
 }
 
-/// Returns an SQL expression that is equal for rows whose records are ordered among each other.
-pub(super) fn ordering_key(mapping: &Mapping) -> String {
+/// Returns an SQL expression that is equal for the rows of one aggregate.
+fn aggregate(mapping: &Mapping) -> String {
     let key =
         [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(|field| mapping.sql(field));
     format!("ROW({})::text", key.collect::<Vec<_>>().join(", "))

@@ -95,12 +95,13 @@ pub struct SkippedRowCounts {
     pub filtered: u64,
 }
 
-/// Selects the chosen rows. With `followed`, all later rows of the same keys are included.
+/// Selects the chosen rows. If `ordering_scope` is given, all later rows for which that SQL expression has the same
+/// value are included.
 pub async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
     choice: &ReplayFilter,
-    followed: bool,
+    ordering_scope: Option<&str>,
 ) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
@@ -114,14 +115,14 @@ pub async fn rows(
         ("outbox_messages", &*name),
         ("row_id", &row_id),
         ("row_message_id", &mapping.message_id_sql().unwrap_or_else(|| format!("{row_id}::text"))),
-        ("row_key", &order::ordering_key(mapping)),
+        ("row_key", ordering_scope.unwrap_or("0")),
         ("ordering", &order_by),
         ("chosen", &chosen),
         ("is_passed", &outbox.passes()),
         ("has_no_receipt", &outbox.has_no_receipt(client).await?),
         ("parked_ids", outbox.parked_ids()),
         ("discarded_ids", &outbox.unsent_ids("outcome = 'discarded'")),
-        ("followed", if followed { "true" } else { "false" }),
+        ("followed", if ordering_scope.is_some() { "true" } else { "false" }),
     ];
     let statement = fill(statement!(replay, replayed_rows), &words);
     let mut rows = RowsToReplay { order_by, row_id, ..RowsToReplay::default() };

@@ -2,7 +2,7 @@
 //! not mark or delete them, and `walpost backfill` must be able to find them.
 
 use super::Setup;
-use crate::catalog::columns;
+use crate::catalog::{TableFacts, columns};
 use crate::commands::CommandResult;
 use crate::commands::slot_admin::refuse_if;
 use crate::config::Config;
@@ -82,18 +82,35 @@ impl Setup<'_> {
     /// Saves and prints which rows of one table the slot will never send.
     pub(super) async fn save_backlog(&mut self, config: &Config, backlog: &SlotCreationSnapshot) -> CommandResult {
         let Some(table) = self.find_table(config).await? else { return Ok(()) };
-        let client = self.client;
-        let out = &mut self.out;
+        if let Err(error) = backlog::note(self.client, &config.postgres.slot, table.oid, backlog).await {
+            writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
+        }
+        self.print_backlog(config, &table, backlog).await
+    }
+
+    /// Prints how many rows of the table the new slots will never send.
+    pub(super) async fn print_backlog(
+        &mut self,
+        config: &Config,
+        table: &TableFacts,
+        backlog: &SlotCreationSnapshot,
+    ) -> CommandResult {
         let name = table.sql();
-        if let Err(error) = backlog::note(client, &config.postgres.slot, table.oid, backlog).await {
-            writeln!(out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
-        }
-        let Some(rows @ 1..) = backlog.count(client, config, &table).await else { return Ok(()) };
-        if let Some(mark) = backlog::mark(config, &table) {
-            writeln!(out, "warning: {}; {}", backlog::description(&table, &mark, rows), backlog::REMEDY)?;
-        } else {
-            writeln!(out, "note: rows of {name} that are older than the slot and will not be published: {rows}")?;
-        }
-        Ok(())
+        let line = match (backlog.count(self.client, config, table).await, backlog::mark(config, table)) {
+            (Some(..=0), _) => return Ok(()),
+            (Some(rows), Some(mark)) => {
+                format!("warning: {}; {}", backlog::description(table, &mark, rows), backlog::REMEDY)
+            }
+            (Some(rows), None) => {
+                format!("note: rows of {name} that are older than the slot and will not be published: {rows}")
+            }
+            (None, Some(_)) => format!(
+                "warning: {name} may have unpublished rows that are older than the slot, but they could not be \
+                 counted. `walpost run` does not publish them; {}",
+                backlog::REMEDY
+            ),
+            (None, None) => format!("note: any rows of {name} that are older than the slot will not be published"),
+        };
+        Ok(writeln!(self.out, "{line}")?)
     }
 }

@@ -23,6 +23,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::message::outbox::Field;
 use crate::postgres::Client;
+use crate::store::backlog::SlotCreationSnapshot;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
@@ -105,6 +106,7 @@ impl Setup<'_> {
             filters.push((shard, row_filter(config, &table, shard)?));
             require_unused_names(client, config, shard).await?;
         }
+        let existing_rows = SlotCreationSnapshot::now(client).await?;
         let switched = async {
             let mut kafka_cluster = None;
             for shard in &old {
@@ -133,6 +135,9 @@ impl Setup<'_> {
             return Err(error);
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
+        if old.is_empty() {
+            self.print_backlog(config, &table, &existing_rows).await?;
+        }
         self.wait_until_drained(config, &old).await
     }
 

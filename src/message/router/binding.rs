@@ -39,7 +39,7 @@ pub(super) enum ResolvedTemplatePart {
     Literal(String),
     Field(FieldReader),
     /// A name for which the relation has no column. This is allowed only if a topic column may supply the topic
-    /// instead, or if the rows predate the column.
+    /// instead, if the rows predate the column, or if they are logical messages.
     Absent(String),
 }
 

@@ -4,8 +4,13 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Converts `2026-12-17 13:18:20.5+00`, with or without the zone, to `2026-12-17T13:18:20.5Z`. Returns `None` for
-/// infinity and for years outside 1 to 9999, which RFC 3339 cannot represent.
+/// infinity and for years outside 1 to 9999, which RFC 3339 cannot represent. A time that is already in RFC 3339, as
+/// in a logical message, is converted to UTC.
 pub fn rfc3339(printed: &[u8]) -> Option<Bytes> {
+    if printed.get(10) == Some(&b'T') {
+        let time: jiff::Timestamp = str::from_utf8(printed).ok()?.parse().ok()?;
+        return Some(time.to_string().into());
+    }
     let time = printed.strip_suffix(b"+00").unwrap_or(printed);
     let date = time.get(..10)?;
     let clock = time.get(11..)?;
@@ -35,6 +40,8 @@ mod tests {
             ("2026-12-17 13:18:20.123456+00", Some("2026-12-17T13:18:20.123456Z")),
             ("2026-12-17 13:18:20+00", Some("2026-12-17T13:18:20Z")),
             ("2026-12-17 13:18:20", Some("2026-12-17T13:18:20Z")),
+            ("2026-12-17T14:18:20.5+01:00", Some("2026-12-17T13:18:20.5Z")),
+            ("2026-12-17Tuesday", None),
             ("infinity", None),
             ("12026-12-17 13:18:20+00", None),
             ("0044-03-15 12:00:00+00 BC", None),

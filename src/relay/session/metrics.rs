@@ -53,9 +53,10 @@ impl<'a> StreamObserver<'a> {
         for run in self.delivered.chunk_by(|a, b| (a.topic, a.commit_time, a.age) == (b.topic, b.commit_time, b.age)) {
             let topic = &self.topics[run[0].topic.0 as usize];
             let messages = run.len() as u64;
-            let latency = run[0].commit_time.and_then(|at| now.duration_since(at).ok()).unwrap_or(Duration::ZERO);
-            let latency = latency.saturating_sub(run[0].age);
             topic.published(messages, run.iter().map(|record| record.bytes as u64).sum());
+            // A retried message has no commit time, because it waited for an operator.
+            let Some(commit_time) = run[0].commit_time else { continue };
+            let latency = now.duration_since(commit_time).unwrap_or(Duration::ZERO).saturating_sub(run[0].age);
             topic.observe_end_to_end(latency, messages);
             self.metrics.observe_finely(latency, messages);
         }
@@ -125,7 +126,8 @@ mod tests {
         assert_eq!(metrics.publish_latency.get_sample_count(), 6);
         let sum = metrics.publish_latency.get_sample_sum();
         assert!((sum - 0.010).abs() < 1e-9, "{sum}");
+        // The delivery without a commit time is a retry, which has no end-to-end latency.
         let observed = topics.each_ref().map(|topic| topic.observed());
-        assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (2, 7.0)]);
+        assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (1, 7.0)]);
     }
 }

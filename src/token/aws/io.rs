@@ -25,13 +25,16 @@ use crate::units::human_bytes;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The variables that name the files of a profile.
+const PROFILE_FILES: [&str; 2] = ["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
+
 /// The I/O of the credential chain. It remembers a failure that the chain might discard.
 #[derive(Clone, Debug, Default)]
 struct CredentialIo {
     failure: Arc<OnceLock<String>>,
 }
 
-/// Returns a context, and the cell in which it records that a command has failed or a file is too large.
+/// Returns a context, and the cell in which it records why a configured profile gave no credentials.
 pub fn context() -> (Context, Arc<OnceLock<String>>) {
     let io = CredentialIo::default();
     let context = Context::new().with_env(OsEnv).with_file_read(io.clone()).with_http_send(io.clone());
@@ -42,7 +45,9 @@ impl FileRead for CredentialIo {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
         read_limited(path.as_ref(), SETTINGS_BYTES_MAX).map_err(|error| {
             let why = format!("{}: {error}", redact::path(path.as_ref()));
-            if error.kind() == ErrorKind::FileTooLarge {
+            // The default files are often out of reach, for example under systemd's `ProtectHome`.
+            let is_named = PROFILE_FILES.into_iter().any(|name| variable(name).is_some_and(|named| named == path));
+            if error.kind() == ErrorKind::FileTooLarge || is_named && error.kind() == ErrorKind::PermissionDenied {
                 self.failure.get_or_init(|| why.clone());
             }
             Error::config_invalid(why)
@@ -54,6 +59,8 @@ impl CommandExecute for CredentialIo {
     async fn command_execute(&self, program: &str, arguments: &[&str]) -> Result<CommandOutput> {
         let why = match output_limited(Command::new(program).args(arguments)) {
             Ok(output) if output.status.success() => {
+                // This is reported only if the chain cannot use the output.
+                self.failure.get_or_init(|| "credential_process printed no valid credentials".to_owned());
                 return Ok(CommandOutput { status: 0, stdout: output.stdout, stderr: Vec::new() });
             }
             Ok(output) => format!("{}: {}", output.status, without_secrets(&output.stderr, arguments.iter().copied())),

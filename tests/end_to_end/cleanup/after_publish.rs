@@ -188,8 +188,14 @@ fn daily_partitions_are_created_ahead_and_dropped_only_when_fully_published() {
     let last = sql.value(newest);
     relay.stop();
     sql.execute(&format!("drop table {last}"));
-    let _relay = walpost("run").spawn();
+    let relay = walpost("run").spawn();
     wait_for(seconds(40), "the last daily partition to be recreated", || sql.value(newest) == last);
+
+    // The command creates partitions even if it cannot prune, here because the publication has changed.
+    relay.stop();
+    sql.execute(&format!("drop table {last}; alter publication walpost set (publish = 'update')"));
+    assert_ne!(walpost("prune --older-than 7d --yes").output(seconds(30)).code, 0);
+    assert_eq!(sql.value(newest), last);
 }
 
 #[test]

@@ -85,3 +85,28 @@ fn logical_messages_prevent_sharding_and_arrive_again_after_a_merge() {
     assert_eq!(values, [b"1", b"2"]);
     assert_eq!(slots(), 1);
 }
+
+#[test]
+fn logical_messages_work_with_cloudevents_and_with_a_column_of_the_table_in_the_topic() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+    let topic = format!("orders.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    let with = |arguments: &str| {
+        let command = fixture.walpost(arguments).env("WALPOST_MESSAGES_PREFIX", "app.outbox");
+        command.env("WALPOST_TOPIC", "orders.{region}").env("WALPOST_HEADERS_PROFILE", "cloudevents")
+    };
+    let sql = fixture.sql();
+    sql.execute("alter table outbox_messages add region text; set timezone = 'Asia/Kolkata'");
+    with("setup --install emit").succeeds(seconds(30));
+    // The first message names no topic, and has no region for the template.
+    sql.execute("select walpost.emit('order', 'a', 'Placed', '1')");
+    sql.execute(&format!("select walpost.emit('order', 'b', 'Placed', '2', topic => '{topic}')"));
+    with("run --until-caught-up").succeeds(seconds(60));
+    assert_eq!(sql.value("select string_agg(reason, ' ') from walpost.parked_messages"), "bad_topic");
+    let records = kafka.read(&[topic.as_str()]);
+    let [record] = &records[..] else { panic!("expected one record: {records:?}") };
+    let time = record.header("ce_time").expect("a time");
+    assert!(time.ends_with('Z'), "{time}");
+    assert!(sql.is_true(&format!("select '{time}' between now() - interval '1 hour' and now()")), "{time}");
+}

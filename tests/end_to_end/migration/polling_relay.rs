@@ -275,3 +275,28 @@ fn a_formerly_sharded_outbox_is_handed_back_with_all_rows_marked() {
     assert_eq!(sql.value(slots), "0");
     kafka.verify_shards(2, &workload, &expected).assert_at_least_once();
 }
+
+#[test]
+fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Laravel);
+    let workload = fixture.workload().rows(20);
+    let expected = workload.run();
+    let said = fixture.walpost("setup --shards 2").succeeds(seconds(60)).stdout;
+    assert_eq!(said.matches("older than the slot and have no published_at: 20").count(), 1, "{said}");
+    fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
+    assert_eq!(kafka.count(&workload.topics().each_ref().map(String::as_str)), expected.len() as u64);
+    fixture.walpost("teardown --yes").succeeds(seconds(30));
+
+    // This role can create the slot, but cannot read the table.
+    fixture.sql().execute("create role relay login replication");
+    fixture.walpost("setup --grants relay").succeeds(seconds(30));
+    let as_relay = |arguments: &str| {
+        let command = fixture.walpost(arguments).env("WALPOST_DATABASE_URL", postgres.url_as("relay", &fixture.name));
+        command.succeeds(seconds(30)).stdout
+    };
+    as_relay("teardown --yes");
+    fixture.sql().execute("revoke select on outbox_messages from relay");
+    let said = as_relay("setup");
+    assert!(said.contains("could not be counted") && said.contains("walpost backfill"), "{said}");
+}

@@ -63,6 +63,9 @@ fn a_large_value_from_a_path_is_parked_by_reference_and_retried() {
     assert!(outbox.sql.number("select value_bytes from walpost.parked_messages") < 1_000);
     outbox.sql.execute(r#"update outbox_messages set payload = '{"v": "corrected"}'"#);
     outbox.run("parked retry --all");
-    let _relay = outbox.walpost("run").spawn();
+    let relay = outbox.walpost("run").spawn();
     outbox.wait_published("corrected");
+    // The time that a message was parked is not a latency of the relay.
+    relay.wait_published(1, seconds(40));
+    assert_eq!(relay.metric("walpost_end_to_end_latency_seconds_count", ""), Some(0.0));
 }

@@ -65,3 +65,32 @@ fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
     assert_eq!(all.last().and_then(|record| record.value.clone()).as_deref(), Some(&b"4"[..]));
     assert_eq!(all.len(), 7 + 3 + 1);
 }
+
+/// Rows reach the same topic with the same key, although their columns differ.
+#[test]
+fn a_replay_follows_the_topic_and_key_of_the_records() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+    let topic = format!("orders.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    fixture.sql().execute(&format!(
+        "alter table outbox_messages add new_key text, add region text;
+         insert into outbox_messages (aggregate_type, aggregate_id, new_key, topic, region, event_type, payload) values
+             ('order', 'a', null, null, '{name}', 'n', '1'),
+             ('order', 'a', null, '{topic}', null, 'n', '2'),
+             ('refund', 'a', null, '', '{name}', 'n', '3'),
+             ('order', 'old', 'a', null, '{name}', 'n', '4'),
+             ('order', 'a', 'b', null, '{name}', 'n', '5'),
+             ('order', 'a', null, null, 'elsewhere', 'n', '6')",
+        name = fixture.name
+    ));
+    let walpost = |arguments: &str, template: &str| {
+        let command = fixture.walpost(arguments).env("WALPOST_TOPIC", template);
+        command.env("WALPOST_COLUMNS_AGGREGATE_ID", "new_key,aggregate_id").succeeds(seconds(60))
+    };
+    walpost("setup", "orders.{region}");
+    assert_eq!(walpost("replay --ids 1..1 --yes --json", "orders.{region}").json()["published"], 4);
+    assert_eq!(replayed(kafka, &topic), ["a=1", "a=2", "a=3", "a=4"]);
+    // SQL cannot compute a topic with a filter, so the key is followed through all topics.
+    assert_eq!(walpost("replay --ids 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
+}

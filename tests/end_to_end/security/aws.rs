@@ -70,6 +70,9 @@ fn iam_tokens_are_signed_with_each_source_of_credentials_and_renewed_under_load(
     // A source that fails is not replaced by the next one, which has another role.
     let check = web("missing").output(seconds(60)).check("kafka.reach");
     assert!(check.saw.contains("from the web identity"), "{check:?}");
+    std::fs::write(home.join("process"), "[default]\ncredential_process = /bin/echo nothing\n").expect("a file");
+    let check = doctor().env_path("AWS_CONFIG_FILE", &home.join("process")).output(seconds(60)).check("kafka.reach");
+    assert!(check.saw.contains("credential_process printed no valid credentials"), "{check:?}");
     assert_eq!(take_logins(), BTreeSet::new());
 
     let workload = fixture.workload().transactions_per_second(20).largest_transaction(5);

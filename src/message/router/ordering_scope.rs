@@ -1,0 +1,39 @@
+//! Expresses a row's topic and key in SQL, so that a query can find the rows whose records are ordered among each
+//! other.
+
+use super::Router;
+use super::binding::{RelationRouting, ResolvedTemplatePart};
+use crate::message::outbox::{Field, FieldReader, Mapping, MappingError};
+use crate::names::quote_literal;
+use crate::pgoutput::Relation;
+
+impl Router {
+    /// Returns an SQL expression that is equal for all rows with the same topic and key. If SQL cannot compute the
+    /// topic or the key, the expression omits that part, and is therefore equal for more rows.
+    pub fn ordering_scope_sql(&mut self, relation: &Relation, mapping: &Mapping) -> Result<String, MappingError> {
+        self.bind(relation, mapping)?;
+        let topic = self.of(relation).bindings.get(&relation.oid).and_then(|binding| topic_sql(binding, mapping));
+        let key = mapping.found(Field::AggregateId).and_then(text_sql);
+        Ok(format!("ROW({})::text", Vec::from_iter(topic.into_iter().chain(key)).join(", ")))
+    }
+}
+
+/// Returns the SQL equivalent of [`super::binding::topic_name`].
+fn topic_sql(binding: &RelationRouting, mapping: &Mapping) -> Option<String> {
+    let parts = binding.topic.iter().map(|part| match part {
+        ResolvedTemplatePart::Literal(text) => Some(format!("{}::text", quote_literal(text))),
+        ResolvedTemplatePart::Field(reader) => text_sql(reader),
+        ResolvedTemplatePart::Absent(_) => Some("NULL::text".to_owned()),
+    });
+    let template = parts.collect::<Option<Vec<String>>>()?.join(" || ");
+    match mapping.found(Field::Topic).filter(|_| binding.uses_row_topic) {
+        Some(topic) => Some(format!("coalesce(nullif({}, ''), {template})", text_sql(topic)?)),
+        None => Some(template),
+    }
+}
+
+/// Returns the first value among the reader's alternatives, as text.
+fn text_sql(reader: &FieldReader) -> Option<String> {
+    let values = reader.alternatives().map(|reader| Some(format!("{}::text", reader.sql()?)));
+    Some(format!("coalesce({})", values.collect::<Option<Vec<String>>>()?.join(", ")))
+}
