@@ -40,18 +40,17 @@ Each entry on this page gives a setting's key and its default, followed in paren
   section `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
   row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if
-  the column `body` is missing or NULL. The exception is `columns.published_at`, which takes a
-  [column or a condition](tables.md#the-published-mark).
+  the column `body` is missing or NULL. `columns.published_at` has [its own syntax](tables.md#the-published-mark).
 - A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
   or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
   also use a TOML array or table.
+- walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
+  because they are SQL syntax.
 - In an environment variable, a `#` after a space starts a comment. To keep the `#`, enclose the whole value in quotes.
-  SQL strings and SQL operators such as `#>>` need no extra quotes. Comments are not removed from passwords.
-- walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, double quotes are not
-  removed, because they are SQL syntax.
-- If a secret begins or ends with a space, enclose it in an extra pair of quotes, as in `"' secret '"`. TOML or the
-  shell removes the outer pair. walpost removes the inner pair and keeps the spaces.
+  SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
+- If a secret begins or ends with a space, or has a `#` after a space, quote it twice, as in `password = "' secret '"`.
+  TOML or the shell removes the outer quotes, and walpost removes the inner ones.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.

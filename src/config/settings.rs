@@ -262,8 +262,8 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of Kafka producers. walpost adds producers when its requests to Kafka have to wait for \
-         each other. Each producer opens one connection to each broker",
+        "The maximum number of Kafka producers for each slot. walpost adds producers when requests queue up on the \
+         existing ones. Each producer opens one connection to each broker",
     )
     .default("8"),
     Setting::new(
@@ -290,7 +290,7 @@ pub static SETTINGS: &[Setting] = &[
         "route.topic",
         text!(printable, route.topic),
         "The template for the topic of a row. A name in braces is replaced with a value from the row. For example, \
-         `{aggregate_type}` stands for the column that columns.aggregate_type selects. You can also name a column \
+         `{aggregate_type}` is the row's aggregate type (see columns.aggregate_type). You can also name a column \
          directly, as in `{region}`. `{env:NAME}` stands for an environment variable. If a row names its own topic \
          (see columns.topic), walpost uses that topic instead",
     )
@@ -308,9 +308,9 @@ pub static SETTINGS: &[Setting] = &[
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
         "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
-         `stop` refuses to publish, and `continue` publishes anyway. The relay compares the partitions when it runs on \
-         a slot for the first time. The migration commands `walpost take-over` and `walpost backfill` also compare \
-         them. `walpost backfill` skips the comparison once the relay has streamed from the slot",
+         `stop` refuses to publish, and `continue` publishes anyway. The check takes place during a migration: in \
+         `walpost take-over`, in `walpost backfill`, and in the first minute of the relay's first run. It examines a \
+         sample of the records in up to 20 topics",
     )
     .default("stop"),
     Setting::new(
@@ -343,8 +343,8 @@ pub static SETTINGS: &[Setting] = &[
         ]),
         "The set of default header names. With `debezium`, the headers for the message id and the event type are named \
          id and eventType. With `plain`, they are named message_id and event_type. With `cloudevents`, they are named \
-         ce_id and ce_type, as in the binary content mode of CloudEvents. Each of the next five settings overrides the \
-         name of one header, and is shown with its default for `debezium`",
+         ce_id and ce_type, as in the binary content mode of CloudEvents. The next five settings each rename one \
+         header. This page shows their defaults for the profile `debezium`",
     )
     .default("debezium"),
     header!(id, "The name of the header that contains the message id"),
@@ -388,10 +388,10 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
-        "The maximum total size of the rows in the window (see window.messages). walpost pauses reading when the \
-         window reaches this size. A row that Kafka has acknowledged still counts toward the size until all older rows \
-         are acknowledged too. A second limit applies to the unacknowledged rows alone: walpost also pauses when they \
-         reach half of window.bytes",
+        "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
+         bytes. walpost pauses reading when the window reaches this size, or when the rows that Kafka has not \
+         acknowledged reach half of it. If a process relays several shards, they share this limit and \
+         window.messages",
     )
     .default("32MiB"),
     Setting::new(
@@ -404,9 +404,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "parked.max_bytes",
         Kind::Size { min: 1 << 20, max: 1 << 40, set: |c, value| c.parked.max_bytes = value },
-        "The maximum total size of the parked messages. Normally walpost stores and counts a message's payload. If it \
-         could not build a record from a row, it stores and counts the whole row instead. If parking another message \
-         would exceed this limit, the relay stops publishing until messages are retried or discarded",
+        "The maximum total size of the parked messages. The size of a message is the size of the payload or row that \
+         walpost has stored for it. If parking another message would exceed this limit, the relay stops publishing \
+         until messages are retried or discarded",
     )
     .default("1GiB"),
     Setting::new(
@@ -433,8 +433,9 @@ pub static SETTINGS: &[Setting] = &[
             max: Duration::from_secs(3600),
             set: |c, value| c.shutdown.timeout = value,
         },
-        "The maximum time that the relay takes to deliver the rows in flight and exit after SIGTERM or SIGINT. Keep it \
-         below the time after which systemd or Kubernetes kills the process",
+        "The time that the relay has to deliver the rows in flight and exit after SIGTERM or SIGINT. Up to three \
+         seconds of it are reserved for closing the connections. Keep it below the time after which systemd or \
+         Kubernetes kills the process",
     )
     .default("25s"),
     Setting::new(

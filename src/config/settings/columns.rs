@@ -55,16 +55,18 @@ pub(super) const SCHEMA_ID: Setting = column!(
 
 pub(super) const PARTITION: Setting = column!(
     partition,
-    "The column that contains the record's partition. If the value is NULL, the key determines the partition"
+    "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
+     value is NULL, the key determines the partition"
 )
-.unset("walpost detects the column only in a few table layouts, so you usually have to name it", "[\"partition\"]")
-.empty("walpost detects the column only in a few table layouts, so you usually have to name it");
+.unset("walpost rarely detects the column, so name it if you want it to be used", "[\"partition\"]")
+.empty("walpost rarely detects the column, so name it if you want it to be used");
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,
-    "The column or condition that identifies a row as published. Examples are the column `processed_at` and the \
-     condition `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each row that it has \
-     published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the mark"
+    "The mark that identifies a row as published. It is either a column, such as `processed_at`, or a comparison of a \
+     column with a constant, such as `status = 'SENT'`. If after_publish is `mark`, the relay sets this mark on each \
+     row that it has published. The commands `backfill`, `recover`, `hand-back` and `tail --compare` also use the \
+     mark"
 )
 .unset("walpost uses the column published_at", "\"status = 'SENT'\"")
 .empty("walpost uses the column published_at");

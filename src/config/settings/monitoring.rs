@@ -19,11 +19,11 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. If http.listen is a loopback address, the server \
-     accepts the listed names, localhost and all loopback addresses. If http.listen is any other address, the server \
-     accepts the listed names and all IP addresses",
+    "The host names that the admin server accepts in the Host header. A server on a loopback address also accepts \
+     localhost and loopback addresses. A server on any other address also accepts IP addresses, and accepts every host \
+     name if this list is empty",
 )
-.unset("no names are listed, and a server on a non-loopback address accepts any name", "[\"walpost.example\"]")
+.unset("the list is empty", "[\"walpost.example\"]")
 .empty("no names are listed, and a server on a non-loopback address accepts any name");
 
 pub(super) const HTTP_TOKEN: Setting = Setting::new(
@@ -52,10 +52,10 @@ pub(super) const HTTP_TLS_KEY: Setting = Setting::new(
 pub(super) const TRACES_ENDPOINT: Setting = Setting::new(
     "traces.endpoint",
     text!(web_address, traces.endpoint),
-    "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each row that has a sampled traceparent \
-     header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The variable \
-     OTEL_EXPORTER_OTLP_HEADERS adds HTTP headers to the requests to the collector, and OTEL_SERVICE_NAME sets the \
-     service name of the spans",
+    "The URL of an OpenTelemetry collector that accepts OTLP over HTTP. For each streamed row that has a sampled \
+     traceparent header, walpost exports a span that begins at the commit and ends at Kafka's acknowledgement. The \
+     variable OTEL_EXPORTER_OTLP_HEADERS adds HTTP headers to the requests to the collector, and OTEL_SERVICE_NAME \
+     sets the service name of the spans",
 )
 .unset("no spans are exported", "\"http://localhost:4318\"");
 

@@ -32,11 +32,16 @@ fn the_steps_work_as_written() {
     let steps: Vec<&str> =
         section.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("sh")).collect();
     assert_eq!(steps.len(), 4, "{steps:?}");
+    let mut exported_url = None;
     for line in steps.iter().flat_map(|step| step.trim().lines()) {
         let line = line.trim().replace("db.example:5432", &format!("127.0.0.1:{}", postgres.port));
         let line = line.replace("kafka.example:9092", &Kafka::shared().bootstrap());
-        if let Some(arguments) = line.strip_prefix("walpost ") {
-            let output = walpost(arguments).kafka(Kafka::shared()).succeeds(seconds(60));
+        if let Some(url) = line.strip_prefix("export WALPOST_DATABASE_URL=") {
+            exported_url = Some(url.to_owned());
+        } else if let Some(arguments) = line.strip_prefix("walpost ") {
+            let command = walpost(arguments).kafka(Kafka::shared());
+            let command = exported_url.iter().fold(command, |command, url| command.env("WALPOST_DATABASE_URL", url));
+            let output = command.succeeds(seconds(60));
             assert!(!output.stdout.contains("also needs the replication privilege"), "{}", output.stdout);
         } else {
             let (url, statement) = line.strip_prefix("psql ").and_then(|rest| rest.split_once(" -c ")).expect("psql");

@@ -26,7 +26,7 @@ spec:
     {{- if .Values.strategy }}
     {{- toYaml .Values.strategy | nindent 4 }}
     {{- else }}
-    # An old pod is removed only after a new one is ready, so wrong settings cannot stop the relay.
+    # An old pod is removed only after a new one is ready, so a pod that cannot start does not stop the relay.
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 0
