@@ -124,7 +124,7 @@ pub enum Command {
     ///
     /// The command deletes a few thousand rows at a time, and only rows that are known to be in Kafka. For example, it
     /// keeps the rows of parked messages and the rows from before the slot. If prune.older_than is set, a running relay
-    /// does the same once a minute.
+    /// does the same, normally once a minute.
     Prune(prune::PruneArgs),
     /// Continue from the position of a Debezium connector's slot
     ///

@@ -347,7 +347,10 @@ pub static SETTINGS: &[Setting] = &[
          header. This page shows their defaults for the profile `debezium`",
     )
     .default("debezium"),
-    header!(id, "The name of the header that contains the message id"),
+    header!(
+        id,
+        "The name of the header that contains the message id. Read-back, cleanup, `walpost replay` and `walpost hand-back` require this header"
+    ),
     header!(event_type, "The name of the header that contains the event type"),
     header!(token, "The name of the header that contains the row's position in the replication stream"),
     header!(created_at, "The name of the header that contains the row's creation time"),
@@ -389,9 +392,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. walpost pauses reading when the window reaches this size, or when the rows that Kafka has not \
-         acknowledged reach half of it. If a process relays several shards, they share this limit and \
-         window.messages",
+         bytes. walpost pauses reading when the window reaches this size. The window can include rows that Kafka has \
+         already acknowledged, and walpost also pauses when the unacknowledged rows alone reach half of this size. If \
+         a process relays several shards, they share this limit and window.messages",
     )
     .default("32MiB"),
     Setting::new(
@@ -446,7 +449,7 @@ pub static SETTINGS: &[Setting] = &[
             set: |c, value| c.prune.older_than = Some(value),
         },
         "The age at which a published row is deleted, measured from the row's creation time. A running relay deletes \
-         such rows once a minute, and `walpost prune` uses this age by default",
+         such rows, normally once a minute, and `walpost prune` uses this age by default",
     )
     .unset("the relay does not prune", "\"7d\""),
     Setting::new(

@@ -50,7 +50,7 @@ Exit codes:
    70  walpost encountered an internal error.
    75  A temporary failure occurred, and you can try again.
    77  Postgres rejected the login, or a privilege or an ACL is missing.
-   78  The configuration is invalid.
+   78  A setting is invalid, or a precondition of the command is not met.
   100  An operator must make a decision, for example about a lost slot.";
 
 /// Ends the help of each command.

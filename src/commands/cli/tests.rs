@@ -152,7 +152,7 @@ fn the_help_contains_the_essential_information() {
         "-c, --config <FILE>",
         "Examples:",
         "Exit codes:",
-        "78 The configuration is invalid.",
+        "78 A setting is invalid, or a precondition of the command is not met.",
     ] {
         assert!(long.contains(line), "{line}: {long}");
     }

@@ -2,7 +2,7 @@
 
 use super::CheckResult;
 use crate::commands::connect;
-use crate::config::Config;
+use crate::config::{Config, OnMovedKeys};
 use crate::kafka::sample::TopicSample;
 use crate::relay::continuity::{self, Severity, TopicFinding, compare};
 use crate::store::definition;
@@ -11,14 +11,14 @@ const WHY: &str = "consumers may notice that the producer has changed";
 
 /// Checks the partitioning of a topic whose name matches the template. Returns `None` if the sample is too small.
 pub(super) fn check(config: &Config, topic: &str, sample: &TopicSample) -> Option<CheckResult> {
-    compare::placement(config, topic, sample).map(CheckResult::from)
+    compare::placement(config, topic, sample).map(|finding| result(config, finding))
 }
 
 /// Checks the topics of the rows that are in the tables. Other checks report an unreachable database.
 pub(super) async fn of_rows(config: &Config) -> Vec<CheckResult> {
     let Ok((_, session)) = connect::postgres(config, "walpost doctor").await else { return Vec::new() };
     let Ok(config) = definition::apply(&session, config).await else { return Vec::new() };
-    continuity::check_tables(&session, &config).await.into_iter().map(CheckResult::from).collect()
+    continuity::check_tables(&session, &config).await.into_iter().map(|finding| result(&config, finding)).collect()
 }
 
 /// Returns whether `check` is based only on a topic's name, and `of_rows` has a result for the same topic.
@@ -28,13 +28,14 @@ pub(super) fn is_superseded(check: &CheckResult, of_rows: &[CheckResult]) -> boo
     is_about_keys(&check) && of_rows.iter().filter(is_about_keys).any(|other| topic(other) == topic(check))
 }
 
-impl From<TopicFinding> for CheckResult {
-    fn from(TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
-        match severity {
-            Severity::Match => CheckResult::ok(check, diagnosis.reason),
-            Severity::Unchecked => CheckResult::skip(check, diagnosis.reason),
-            Severity::Differs => CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy),
-            Severity::KeysMove => CheckResult::fail(check, diagnosis.reason, WHY, diagnosis.remedy),
+/// A check fails only if the finding would also stop the relay.
+fn result(config: &Config, TopicFinding { check, severity, diagnosis }: TopicFinding) -> CheckResult {
+    match severity {
+        Severity::Match => CheckResult::ok(check, diagnosis.reason),
+        Severity::Unchecked => CheckResult::skip(check, diagnosis.reason),
+        Severity::KeysMove if config.route.on_moved_keys == OnMovedKeys::Stop => {
+            CheckResult::fail(check, diagnosis.reason, WHY, diagnosis.remedy)
         }
+        Severity::Differs | Severity::KeysMove => CheckResult::warn(check, diagnosis.reason, WHY, diagnosis.remedy),
     }
 }

@@ -53,13 +53,15 @@ pub(super) const SCHEMA_ID: Setting = column!(
 .unset("values have no prefix", "[\"schema_id\"]")
 .empty("values have no prefix");
 
+const PARTITION_DEFAULT: &str = "walpost tries to detect the column only in certain tables that have a topic column";
+
 pub(super) const PARTITION: Setting = column!(
     partition,
     "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
      value is NULL, the key determines the partition"
 )
-.unset("walpost rarely detects the column, so name it if you want it to be used", "[\"partition\"]")
-.empty("walpost rarely detects the column, so name it if you want it to be used");
+.unset(PARTITION_DEFAULT, "[\"partition\"]")
+.empty(PARTITION_DEFAULT);
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,

@@ -24,7 +24,7 @@ pub(super) const HTTP_HOSTS: Setting = Setting::new(
      name if this list is empty",
 )
 .unset("the list is empty", "[\"walpost.example\"]")
-.empty("no names are listed, and a server on a non-loopback address accepts any name");
+.empty("the list is empty");
 
 pub(super) const HTTP_TOKEN: Setting = Setting::new(
     "http.token",

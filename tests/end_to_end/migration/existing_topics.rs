@@ -110,6 +110,7 @@ fn the_user_can_allow_keys_to_change_partitions() {
     write_records(Kafka::shared(), &outbox.name, "consistent_random", "KEY");
     outbox.set("ROUTE_ON_MOVED_KEYS", "continue").run("setup");
     outbox.sql.execute(ROWS);
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("kafka.partitioner").outcome, "warn");
     assert!(outbox.catch_up().stderr.contains("crc32"));
     assert!(moved_keys(&outbox) > 10);
 }
