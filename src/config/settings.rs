@@ -349,7 +349,8 @@ pub static SETTINGS: &[Setting] = &[
     .default("debezium"),
     header!(
         id,
-        "The name of the header that contains the message id. Read-back, cleanup, `walpost replay` and `walpost hand-back` require this header"
+        "The name of the header that contains the message id. walpost needs this header to avoid duplicates (see \
+         read_back), to mark or delete published rows, and for `walpost replay`"
     ),
     header!(event_type, "The name of the header that contains the event type"),
     header!(token, "The name of the header that contains the row's position in the replication stream"),
@@ -392,9 +393,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. walpost pauses reading when the window reaches this size. The window can include rows that Kafka has \
-         already acknowledged, and walpost also pauses when the unacknowledged rows alone reach half of this size. If \
-         a process relays several shards, they share this limit and window.messages",
+         bytes. walpost pauses reading when the whole window reaches this size. Some rows in the window may already be \
+         acknowledged. A second limit applies to the unacknowledged rows: walpost also pauses when these reach half of \
+         this size. If a process relays several shards, they share this limit and window.messages",
     )
     .default("32MiB"),
     Setting::new(
@@ -437,8 +438,8 @@ pub static SETTINGS: &[Setting] = &[
             set: |c, value| c.shutdown.timeout = value,
         },
         "The time that the relay has to deliver the rows in flight and exit after SIGTERM or SIGINT. Up to three \
-         seconds of it are reserved for closing the connections. Keep it below the time after which systemd or \
-         Kubernetes kills the process",
+         seconds of it are reserved for closing the connections. With a very short timeout, the relay may still take \
+         one second to exit. Keep it below the time after which systemd or Kubernetes kills the process",
     )
     .default("25s"),
     Setting::new(
