@@ -21,7 +21,7 @@ pub mod exit {
     pub const DONE: u8 = 0;
     /// A check failed, or the confirmation was declined.
     pub const CHECK_FAILED: u8 = 1;
-    /// The command line is invalid.
+    /// The command was used incorrectly.
     pub const USAGE: u8 = 2;
     /// Postgres or Kafka is unreachable, or Kafka rejected the login.
     pub const UNREACHABLE: u8 = 69;

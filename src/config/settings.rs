@@ -393,9 +393,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. walpost pauses reading when the whole window reaches this size. Some rows in the window may already be \
-         acknowledged. A second limit applies to the unacknowledged rows: walpost also pauses when these reach half of \
-         this size. If a process relays several shards, they share this limit and window.messages",
+         bytes. walpost pauses reading when the unacknowledged rows reach half of this size, or when the whole window, \
+         including its acknowledged rows, reaches the full size. If a process relays several shards, they share this \
+         limit and window.messages",
     )
     .default("32MiB"),
     Setting::new(

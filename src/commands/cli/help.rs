@@ -45,7 +45,7 @@ Configuration:
 Exit codes:
     0  The command succeeded, or the relay was stopped by a signal.
     1  A check failed, or the confirmation was declined.
-    2  The command line is invalid, or --yes is needed because there is no terminal.
+    2  The command was used incorrectly, for example without --yes in a script.
    69  Postgres or Kafka is unreachable, or Kafka rejected the login.
    70  walpost encountered an internal error.
    75  A temporary failure occurred, and you can try again.
