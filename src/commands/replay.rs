@@ -164,7 +164,7 @@ async fn run(config: &Config, args: &ReplayArgs, out: &mut Console<'_>) -> Comma
 
     let version = session.server_version();
     // The publications of all shards include the same columns.
-    let shards = shards::of(&session, config).await?;
+    let shards = shards::of(&session, &Config { shard: None, ..config.clone() }).await?;
     let name = &shards.first().unwrap_or(config).postgres.publication;
     let publication = catalog::publication(&session, version, name, Some(table)).await?;
     let missing = format!("there is no publication {name}");

@@ -47,11 +47,11 @@ Each entry on this page gives a setting's key and its default, followed in paren
   also use a TOML array or table.
 - walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
   because they are SQL syntax.
-- In an environment variable, a `#` after a space normally starts a comment. To keep the `#`, enclose the whole value in
-  quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
-- If a secret begins or ends with a space, or has a `#` after a space, quote it twice, as in `password = "' secret '"`.
-  TOML or the shell removes the outer quotes, and walpost removes the inner ones.
-"#;
+- In an environment variable, a `#` after a space starts a comment, unless the value is a password or a token. To keep
+  the `#`, enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as
+  comments.
+- If a secret begins or ends with a space, or contains a `#` between spaces, quote it twice, as in
+  `password = "' secret '"`. TOML or the shell removes the outer quotes, and walpost removes the inner ones. "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.
 const GROUPS: &[(&str, &[&str])] = &[

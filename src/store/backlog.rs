@@ -16,6 +16,10 @@ pub const REMEDY: &str = "after the polling relay has stopped, publish them with
                           --where-unpublished` (preferably before the first `walpost run`, because they would \
                           otherwise follow newer messages with the same keys)";
 
+/// The same remedy for an outbox with shards, which allows no backfill after it has streamed.
+pub const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publish them with `walpost backfill \
+                                      --where-unpublished`, which with shards works only before the first `walpost run`";
+
 /// Returns the warning for this many unpublished rows.
 pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
     let table = table.sql();

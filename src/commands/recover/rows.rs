@@ -61,8 +61,9 @@ impl Recovery<'_> {
         let publication = working_publication(config, database)?;
         let mapping = columns::mapping(config, table)?;
         if self.args.unmarked_only && mapping.mark().is_none() {
+            let name = table.sql();
             let reason =
-                "the table has no column published_at, so it is unknown which rows another relay has published";
+                format!("{name} has no column published_at, so it is unknown which rows another relay has published");
             return Err(CommandError::new(
                 exit::USAGE,
                 reason,

@@ -85,7 +85,7 @@ impl Setup<'_> {
         if let Err(error) = backlog::note(self.client, &config.postgres.slot, table.oid, backlog).await {
             writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
         }
-        self.print_backlog(config, &table, backlog).await
+        self.print_backlog(config, &table, backlog, backlog::REMEDY).await
     }
 
     /// Prints how many rows of the table the new slots will never send.
@@ -94,20 +94,20 @@ impl Setup<'_> {
         config: &Config,
         table: &TableFacts,
         backlog: &SlotCreationSnapshot,
+        remedy: &str,
     ) -> CommandResult {
         let name = table.sql();
         let line = match (backlog.count(self.client, config, table).await, backlog::mark(config, table)) {
             (Some(..=0), _) => return Ok(()),
             (Some(rows), Some(mark)) => {
-                format!("warning: {}; {}", backlog::description(table, &mark, rows), backlog::REMEDY)
+                format!("warning: {}; {remedy}", backlog::description(table, &mark, rows))
             }
             (Some(rows), None) => {
                 format!("note: rows of {name} that are older than the slot and will not be published: {rows}")
             }
             (None, Some(_)) => format!(
                 "warning: {name} may have unpublished rows that are older than the slot, but they could not be \
-                 counted. `walpost run` does not publish them; {}",
-                backlog::REMEDY
+                 counted. `walpost run` does not publish them; {remedy}"
             ),
             (None, None) => format!("note: any rows of {name} that are older than the slot will not be published"),
         };

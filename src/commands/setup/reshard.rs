@@ -23,7 +23,7 @@ use crate::commands::{CommandError, CommandResult, exit};
 use crate::config::Config;
 use crate::message::outbox::Field;
 use crate::postgres::Client;
-use crate::store::backlog::SlotCreationSnapshot;
+use crate::store::backlog::{self, SlotCreationSnapshot};
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
@@ -136,7 +136,7 @@ impl Setup<'_> {
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
         if old.is_empty() {
-            self.print_backlog(config, &table, &existing_rows).await?;
+            self.print_backlog(config, &table, &existing_rows, backlog::REMEDY_WITH_SHARDS).await?;
         }
         self.wait_until_drained(config, &old).await
     }

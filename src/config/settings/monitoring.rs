@@ -19,9 +19,9 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. A server on a loopback address also accepts \
-     localhost and loopback addresses. A server on any other address also accepts IP addresses, and accepts every host \
-     name if this list is empty",
+    "The host names that the admin server accepts in the Host header. If http.listen is a loopback address, the header \
+     may also be localhost or a loopback address. Otherwise, the header may also be any IP address, and an empty list \
+     allows every host name",
 )
 .unset("the list is empty", "[\"walpost.example\"]")
 .empty("the list is empty");

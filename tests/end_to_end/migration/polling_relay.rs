@@ -284,6 +284,7 @@ fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
     let expected = workload.run();
     let said = fixture.walpost("setup --shards 2").succeeds(seconds(60)).stdout;
     assert_eq!(said.matches("older than the slot and have no published_at: 20").count(), 1, "{said}");
+    assert!(said.contains("only before the first `walpost run`"), "{said}");
     fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
     assert_eq!(kafka.count(&workload.topics().each_ref().map(String::as_str)), expected.len() as u64);
     fixture.walpost("teardown --yes").succeeds(seconds(30));
