@@ -47,11 +47,12 @@ Each entry on this page gives a setting's key and its default, followed in paren
   also use a TOML array or table.
 - walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
   because they are SQL syntax.
-- In an environment variable, a `#` after a space starts a comment, unless the value is a password or a token. To keep
-  the `#`, enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as
-  comments.
-- If a secret begins or ends with a space, or contains a `#` between spaces, quote it twice, as in
-  `password = "' secret '"`. TOML or the shell removes the outer quotes, and walpost removes the inner ones. "#;
+- In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
+  enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
+- walpost trims spaces from the ends of a password, and rejects a password that contains a `#` between two spaces. To
+  use such a password, quote it twice, as in `password = "' secret '"`. TOML or the shell removes the outer quotes, and
+  walpost removes the inner ones.
+"#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.
 const GROUPS: &[(&str, &[&str])] = &[

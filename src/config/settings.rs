@@ -275,7 +275,7 @@ pub static SETTINGS: &[Setting] = &[
         "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
          must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates the \
          topics with that number of partitions and that replication factor. To use the broker's default replication \
-         factor, write `replication=-1`",
+         factor, write -1 as the factor, as in `partitions=6,replication=-1`",
     )
     .flag("topics-create")
     .default("broker"),

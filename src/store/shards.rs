@@ -33,7 +33,7 @@ pub enum ShardError {
     Name { what: &'static str, name: String },
     #[error(
         "rows cannot be sharded by column \"{column}\", because a row filter cannot hash its type {type_name}; change \
-         it to text, varchar, char, name, smallint, integer, bigint, oid, numeric, uuid or bytea, or use a single slot"
+         it to text, varchar, char, name, smallint, integer, bigint, numeric, uuid or bytea, or use a single slot"
     )]
     KeyType { column: String, type_name: String },
 }
@@ -154,7 +154,6 @@ fn hash(column: &str, type_oid: u32) -> Option<String> {
         21 => "hashint2",
         23 => "hashint4",
         25 | 1043 => "hashtext",
-        26 => "hashoid",
         1042 => "hashbpchar",
         1700 => "hash_numeric",
         2950 => "uuid_hash",

@@ -19,9 +19,9 @@ pub(super) const HTTP_LISTEN: Setting = Setting::new(
 pub(super) const HTTP_HOSTS: Setting = Setting::new(
     "http.hosts",
     Kind::List(|c, names| c.http.hosts = names),
-    "The host names that the admin server accepts in the Host header. If http.listen is a loopback address, the header \
-     may also be localhost or a loopback address. Otherwise, the header may also be any IP address, and an empty list \
-     allows every host name",
+    "The host names that the admin server accepts in the Host header. A server that listens on loopback accepts the \
+     listed names, localhost and loopback addresses. A server that listens elsewhere accepts the listed names and all \
+     IP addresses, or every name if the list is empty",
 )
 .unset("the list is empty", "[\"walpost.example\"]")
 .empty("the list is empty");
