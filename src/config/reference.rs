@@ -16,8 +16,8 @@ Postgres connection string and the Kafka brokers, and no configuration file.
 
 `walpost config template --markdown` prints this page, and `walpost config template` prints a commented
 [configuration file](../walpost.example.toml). `walpost config show` prints the effective value and the source of each
-setting. `walpost config check` lists the errors in the settings. To also check column expressions and SQL conditions
-against the table, run `walpost doctor`.
+setting. `walpost config check` validates the settings without connecting to a server. To check them against your table
+and your servers, run `walpost doctor`.
 
 ## Sources and syntax
 
@@ -41,8 +41,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
   row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if
   the column `body` is missing or NULL. `columns.published_at` has [its own syntax](tables.md#the-published-mark).
-- A duration needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit, as in `32MiB`
-  or `64MB`.
+- A duration other than 0 needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit,
+  as in `32MiB` or `64MB`.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
   also use a TOML array or table.
 - walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
@@ -50,8 +50,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
   enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
 - walpost trims spaces from the ends of a password, and rejects a password that contains a `#` between two spaces. To
-  use such a password, quote it twice, as in `password = "' secret '"`. TOML or the shell removes the outer quotes, and
-  walpost removes the inner ones.
+  keep the spaces or the `#`, quote the password twice, as in `password = "'a # b'"`. TOML or the shell removes the
+  outer quotes, and walpost removes the inner ones.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.
