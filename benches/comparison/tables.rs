@@ -178,8 +178,11 @@ fn transaction(results: &Results) -> Option<String> {
     rows.extend(of("`pg_recvlogical` with streaming", Peer::PgRecvlogicalStreaming));
     rows.extend(of("`pg_recvlogical` without streaming", Peer::PgRecvlogical));
     let table = table(1, &["Reader", "Longest delay of an event, ms", "Spilled by Postgres, MB"], &rows);
-    let conditions =
-        format!("The transaction inserts {} rows, beside {} events per second.", integer(spec.rows), spec.rate);
+    let conditions = format!(
+        "The transaction inserts {} rows while other connections commit {} events per second.",
+        integer(spec.rows),
+        spec.rate
+    );
     Some(with_caption(table, &conditions, results, [spec].into_iter()))
 }
 

@@ -90,7 +90,10 @@ const FALSE: &[&str] = &["false", "f", "0"];
 
 /// The properties that cannot be set, each with the reason.
 pub(super) const OWNED: &[(&str, &str)] = &[
-    ("bootstrap.servers", "walpost takes the brokers from the setting kafka.brokers (--brokers or WALPOST_BROKERS)"),
+    (
+        "bootstrap.servers",
+        "walpost takes the brokers from the setting kafka.brokers, which the variable WALPOST_KAFKA_BOOTSTRAP_SERVERS also sets",
+    ),
     ("partitioner", "walpost chooses the partition itself, with the hash function in route.partitioner"),
     (
         "transactional.id",

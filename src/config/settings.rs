@@ -308,9 +308,8 @@ pub static SETTINGS: &[Setting] = &[
         "route.on_moved_keys",
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
         "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
-         `stop` refuses to publish, and `continue` publishes anyway. The check takes place during a migration: in \
-         `walpost take-over`, in `walpost backfill`, and in the first minute of the relay's first run. It examines a \
-         sample of the records in up to 20 topics",
+         `stop` refuses to publish, and `continue` publishes anyway. walpost checks this when you switch to it from \
+         another producer, by examining a sample of the existing records in up to 20 topics",
     )
     .default("stop"),
     Setting::new(
@@ -393,9 +392,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. walpost pauses reading when the unacknowledged rows reach half of this size, or when the whole window, \
-         including its acknowledged rows, reaches the full size. If a process relays several shards, they share this \
-         limit and window.messages",
+         bytes. The window also contains acknowledged rows that follow an unacknowledged one. walpost pauses reading \
+         when all rows in the window reach this size, or when the unacknowledged rows alone reach half of it. If a \
+         process relays several shards, they share this limit and window.messages",
     )
     .default("32MiB"),
     Setting::new(

@@ -13,7 +13,7 @@ use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
 use crate::config::{Config, TopicsCreate};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::context::QuietContext;
+use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::metadata::{ClusterIdentity, ProbeResult, TopicInfo, UnderMinIsr, topics_by_name};
 use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
@@ -46,14 +46,14 @@ pub struct ClusterOverview {
 
 /// A librdkafka admin client whose methods block.
 pub struct AdminClient {
-    client: AuthenticatedClient<rdkafka::admin::AdminClient<QuietContext>>,
+    client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
     config: Config,
     runtime: tokio::runtime::Runtime,
 }
 
 impl AdminClient {
     pub(super) fn open(config: &Config) -> KafkaResult<AdminClient> {
-        let client = Credentials::of(config)?.open(properties::admin(config), QuietContext::create)?;
+        let client = Credentials::of(config)?.open(properties::admin(config), LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
         Ok(AdminClient { client, config: config.clone(), runtime })

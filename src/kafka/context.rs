@@ -205,12 +205,12 @@ impl ProducerContext for ReportingContext {
 /// The callbacks of all other clients. They keep the latest connection error, and log at debug level, because the
 /// producer already warns about the same brokers.
 #[derive(Default)]
-pub struct QuietContext(Mutex<Option<String>>);
+pub struct LastErrorContext(Mutex<Option<String>>);
 
-impl QuietContext {
+impl LastErrorContext {
     /// Creates a client with this context.
-    pub fn create<T: FromClientConfigAndContext<QuietContext>>(settings: &ClientConfig) -> KafkaResult<T> {
-        settings.create_with_context(QuietContext::default())
+    pub fn create<T: FromClientConfigAndContext<LastErrorContext>>(settings: &ClientConfig) -> KafkaResult<T> {
+        settings.create_with_context(LastErrorContext::default())
     }
 
     pub fn last_error(&self) -> Option<String> {
@@ -218,7 +218,7 @@ impl QuietContext {
     }
 }
 
-impl ClientContext for QuietContext {
+impl ClientContext for LastErrorContext {
     fn log(&self, _: Level, facility: &str, text: &str) {
         tracing::debug!(target: "librdkafka", facility, "{}", without_secrets(text));
     }
@@ -235,9 +235,9 @@ impl ClientContext for QuietContext {
     }
 }
 
-impl ConsumerContext for QuietContext {}
+impl ConsumerContext for LastErrorContext {}
 
-impl ProducerContext for QuietContext {
+impl ProducerContext for LastErrorContext {
     type DeliveryOpaque = ();
     fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
 }

@@ -10,7 +10,7 @@ use rdkafka::producer::BaseProducer;
 
 use crate::config::kafka::{self, PROTOCOL};
 use crate::config::{Config, TopicsCreate};
-use crate::kafka::context::QuietContext;
+use crate::kafka::context::LastErrorContext;
 
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
@@ -74,7 +74,7 @@ pub fn check(config: &Config) -> Result<(), InvalidKafkaSettings> {
         let protocol = if client.get(PROTOCOL) == Some("sasl_ssl") { "ssl" } else { "plaintext" };
         client.set(PROTOCOL, protocol).remove("sasl.mechanism");
     }
-    Ok(client.create_with_context(QuietContext::default()).map(drop::<BaseProducer<QuietContext>>)?)
+    Ok(client.create_with_context(LastErrorContext::default()).map(drop::<BaseProducer<LastErrorContext>>)?)
 }
 
 /// Adds the defaults of all clients to those in `client`, and then the user's properties.
@@ -272,7 +272,7 @@ mod tests {
         let config = config(&[("enable.gapless.guarantee", "true"), ("enable.idempotence", "true"), ("acks", "all")]);
         check(&config).unwrap();
         for client in [admin(&config), tail(&config)] {
-            let _: BaseProducer<QuietContext> = client.create_with_context(QuietContext::default()).unwrap();
+            let _: BaseProducer<LastErrorContext> = client.create_with_context(LastErrorContext::default()).unwrap();
         }
     }
 

@@ -13,7 +13,7 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 
 use crate::config::Config;
-use crate::kafka::context::QuietContext;
+use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::properties;
@@ -240,8 +240,9 @@ impl TailWorker {
         let headers = self.headers.as_ref().map_err(|setting| TailError::NoHeader(setting))?;
         let consumer = match &mut self.consumer {
             Some(consumer) => consumer,
-            none => none
-                .insert(self.credentials.open(self.settings.clone(), QuietContext::create).map_err(TailError::Client)?),
+            none => none.insert(
+                self.credentials.open(self.settings.clone(), LastErrorContext::create).map_err(TailError::Client)?,
+            ),
         };
         Ok(scan::read_tails(consumer, batch, headers, self.limits, &|| self.requests.is_cancelled()))
     }

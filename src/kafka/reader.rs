@@ -10,7 +10,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::mpsc;
 
 use crate::config::Config;
-use crate::kafka::context::QuietContext;
+use crate::kafka::context::LastErrorContext;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::refusal::{code_of, is_missing, is_unreachable};
 use crate::kafka::{ffi, properties, worker};
@@ -20,7 +20,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// A librdkafka consumer that is polled by its owner.
-pub(super) type Consumer = BaseConsumer<QuietContext>;
+pub(super) type Consumer = BaseConsumer<LastErrorContext>;
 
 /// The reasons why a [`TopicReader`] could not read all records.
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +160,7 @@ fn consumer(brokers: &str) -> KafkaResult<Consumer> {
         .set("reconnect.backoff.max.ms", "500")
         .set("fetch.wait.max.ms", "100")
         .set("topic.metadata.refresh.fast.interval.ms", "50")
-        .create_with_context(QuietContext::default())
+        .create_with_context(LastErrorContext::default())
 }
 
 fn assign_if_available(consumer: &Consumer, topic: &str) -> Option<()> {

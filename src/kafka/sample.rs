@@ -8,7 +8,7 @@ use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
 use crate::config::Config;
-use crate::kafka::context::QuietContext;
+use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
 use crate::kafka::reader::{ConsumedRecord, Consumer, positions};
@@ -69,7 +69,7 @@ impl From<KafkaError> for SampleError {
 fn metadata_client(config: &Config) -> KafkaResult<AuthenticatedClient<Consumer>> {
     let mut settings = properties::tail(config);
     settings.remove("group.id");
-    Credentials::of(config)?.open(settings, QuietContext::create)
+    Credentials::of(config)?.open(settings, LastErrorContext::create)
 }
 
 /// Returns the number of partitions of each topic that the principal can see.
@@ -122,7 +122,7 @@ pub fn read(config: &Config, topic: &str, size: SampleSize) -> Result<TopicSampl
     if !open.iter().any(has_records) {
         return Ok(sample);
     }
-    let consumer = Credentials::of(config)?.open(properties::tail(config), QuietContext::create::<Consumer>)?;
+    let consumer = Credentials::of(config)?.open(properties::tail(config), LastErrorContext::create::<Consumer>)?;
     let tails = open.iter().map(|partition| (topic, *partition, Offset::OffsetTail(size.records_per_partition)));
     consumer.assign(&positions(tails)?)?;
     let mut bytes = 0;

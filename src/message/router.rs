@@ -76,7 +76,7 @@ enum RecordProvenance {
 
 /// The result of routing a valid message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RouteResult {
+pub enum PublishOrSkip {
     Publish(Record),
     /// The settings specify that the message is not published.
     Skip(SkipReason),
@@ -262,7 +262,7 @@ impl Router {
         message: &OutboxMessage,
         row: &Row,
         token: PositionToken,
-    ) -> Result<RouteResult, PoisonError> {
+    ) -> Result<PublishOrSkip, PoisonError> {
         self.of(&row.relation).record(message, row, RecordProvenance::Wal(token))
     }
 
@@ -277,7 +277,7 @@ impl Router {
         message: &OutboxMessage,
         row: &Row,
         origin: PublishingCommand,
-    ) -> Result<RouteResult, PoisonError> {
+    ) -> Result<PublishOrSkip, PoisonError> {
         self.of(&row.relation).record(message, row, RecordProvenance::Table(origin))
     }
 
@@ -286,9 +286,9 @@ impl Router {
         message: &OutboxMessage,
         row: &Row,
         read: RecordProvenance,
-    ) -> Result<RouteResult, PoisonError> {
+    ) -> Result<PublishOrSkip, PoisonError> {
         if message.payload.is_none() && self.on_null_payload == OnNullPayload::Skip {
-            return Ok(RouteResult::Skip(SkipReason::NullPayload));
+            return Ok(PublishOrSkip::Skip(SkipReason::NullPayload));
         }
         let binding = bound(&self.bindings, row);
         if message.aggregate_id.as_ref().is_none_or(Bytes::is_empty) && self.on_null_key == OnNullKey::Error {
@@ -303,14 +303,14 @@ impl Router {
             let key = message.aggregate_id.clone();
             let value = message.payload.clone();
             let record = Record { topic, key, value, headers, partition_hash: 0, timestamp: None };
-            return self.converted(connect, record, message, row).map(RouteResult::Publish);
+            return self.converted(connect, record, message, row).map(PublishOrSkip::Publish);
         }
         let partition_hash = match &message.partition {
             None => self.partition_hash(message.aggregate_id.as_ref(), &message.message_id),
             // The partition is the hash modulo the number of partitions, so a valid partition number is its own hash.
             Some(number) => partition_number(number)?,
         };
-        Ok(RouteResult::Publish(Record {
+        Ok(PublishOrSkip::Publish(Record {
             topic,
             key: message.aggregate_id.clone(),
             value: framed(message.payload.as_ref(), message.schema_id.as_ref())?,

@@ -17,7 +17,7 @@ use crate::config::{Config, OnMovedKeys};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::sample::{self, SampleError, SampleSize};
 use crate::message::outbox::Mapping;
-use crate::message::router::{PublishingCommand, Record, RouteResult, Router};
+use crate::message::router::{PublishOrSkip, PublishingCommand, Record, Router};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, Connector};
@@ -128,7 +128,7 @@ async fn first_record_of_each_topic(
         let routed = mapping
             .message(&read.row)
             .and_then(|message| router.route_from_table(&message, &read.row, PublishingCommand::Backfill));
-        if let Ok(RouteResult::Publish(record)) = routed
+        if let Ok(PublishOrSkip::Publish(record)) = routed
             && records.len() < TOPICS_MAX
         {
             records.entry(record.topic.clone()).or_insert(record);

@@ -14,7 +14,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
 use crate::message::outbox::Mapping;
-use crate::message::router::{PublishingCommand, Record, RouteResult, Router};
+use crate::message::router::{PublishOrSkip, PublishingCommand, Record, Router};
 use crate::pgoutput::Row;
 use crate::relay::ack::{AckTracker, DeliveredRows, ROW_OVERHEAD};
 use crate::relay::continuity::{TopicGate, TopicGateDecision};
@@ -220,21 +220,21 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         row: &Row,
         mapping: &Mapping,
         position: StreamPosition,
-        routed: Result<RouteResult, Box<PoisonRow>>,
+        routed: Result<PublishOrSkip, Box<PoisonRow>>,
         now: Instant,
     ) {
         match routed {
-            Ok(RouteResult::Publish(record)) if self.is_held(&record, position) => {
+            Ok(PublishOrSkip::Publish(record)) if self.is_held(&record, position) => {
                 self.park_behind(row, mapping, position, record)
             }
-            Ok(RouteResult::Publish(record)) => {
+            Ok(PublishOrSkip::Publish(record)) => {
                 let ticket = self.ticket(row, position);
                 self.remember_if_large(ticket, row, mapping);
                 self.observer.sent(ticket, &record);
                 self.sink.on_row(weight(row), now);
                 self.send(ticket, record, now);
             }
-            Ok(RouteResult::Skip(reason)) => {
+            Ok(PublishOrSkip::Skip(reason)) => {
                 tracing::debug!(
                     reason = reason.as_str(),
                     token = self.token_text(position),

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{KafkaSink, SinkWaitReason};
 use crate::message::outbox::{Field, Mapping, is_ahead};
-use crate::message::router::{PublishingCommand, RouteResult, Router};
+use crate::message::router::{PublishOrSkip, PublishingCommand, Router};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
@@ -144,7 +144,7 @@ impl<'a> ValidatedTable<'a> {
 
 /// Whether a row from the table was routed, must be queued behind its parked table, or is omitted.
 enum PreparedRow {
-    Routed(Result<RouteResult, Box<PoisonRow>>),
+    Routed(Result<PublishOrSkip, Box<PoisonRow>>),
     WaitsWithTable { message_id: Bytes },
     LeftOut,
 }
@@ -243,11 +243,11 @@ impl<'a> TablePublisher<'a> {
             reader.fetch().await?;
             while let Some(row) = reader.row().await? {
                 match self.prepare(&row, &source.layout, &mut source.router, queues, &mut tally) {
-                    PreparedRow::Routed(Ok(RouteResult::Publish(record))) => {
+                    PreparedRow::Routed(Ok(PublishOrSkip::Publish(record))) => {
                         tally.waiting +=
                             u64::from(queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST));
                     }
-                    PreparedRow::Routed(Ok(RouteResult::Skip(_))) => tally.skipped += 1,
+                    PreparedRow::Routed(Ok(PublishOrSkip::Skip(_))) => tally.skipped += 1,
                     PreparedRow::Routed(Err(poison)) => {
                         tally.unsendable += 1;
                         tally.first_unsendable.get_or_insert_with(|| poison.to_string());
@@ -384,7 +384,7 @@ impl<'a> TablePublisher<'a> {
         let contents = || {
             let message = message.as_ref().ok();
             let value = match message.map(|message| router.route_from_table(message, row, self.origin)) {
-                Some(Ok(RouteResult::Publish(record))) => record.value,
+                Some(Ok(PublishOrSkip::Publish(record))) => record.value,
                 _ => None,
             };
             message.and_then(|it| it.payload.clone()).into_iter().chain(value).chain([row.to_json().into()]).collect()
@@ -404,7 +404,7 @@ impl<'a> TablePublisher<'a> {
             return PreparedRow::WaitsWithTable { message_id: message.message_id };
         }
         let mut routed = router.route_from_table(&message, row, self.origin);
-        if let Ok(RouteResult::Publish(record)) = &mut routed {
+        if let Ok(PublishOrSkip::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {
                 // In its own topic, the record would follow newer records with the same key.
                 if record.topic == *to {

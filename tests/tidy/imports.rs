@@ -72,7 +72,7 @@ fn kafka_clients_are_created_with_the_current_credentials() {
     const EXEMPT: [&str; 3] = ["src/kafka/context.rs", "src/kafka/properties.rs", "src/kafka/reader.rs"];
     let bypasses = |file: &RepositoryFile| {
         let code = production_code(file);
-        code.matches("create_with_context").count() + code.matches("QuietContext::create").count()
+        code.matches("create_with_context").count() + code.matches("LastErrorContext::create").count()
             > code.matches(".open(").count() + code.matches(".open_with(").count()
     };
     let sources = files(&["src/kafka"], &[".rs"]).into_iter().filter(|file| !file.path.ends_with("tests.rs"));

@@ -10,7 +10,7 @@ use serde_json::{Map, json};
 
 use crate::config::Config;
 use crate::message::outbox::{EscapedText, Mapping, MappingError, PoisonError, row_json};
-use crate::message::router::{PositionToken, Record, RouteResult, Router, TemplateError};
+use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
 use crate::pgoutput::{JsonColumnValue, Relation, Row};
 use crate::units::Lsn;
 
@@ -82,8 +82,8 @@ impl Previewer {
         };
         let token = PositionToken { epoch: 0, commit_lsn: place.commit_lsn, ordinal: place.ordinal };
         let outcome = match self.router.route(&message, row, token) {
-            Ok(RouteResult::Publish(record)) => RoutingOutcome::Publish(record),
-            Ok(RouteResult::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
+            Ok(PublishOrSkip::Publish(record)) => RoutingOutcome::Publish(record),
+            Ok(PublishOrSkip::Skip(reason)) => RoutingOutcome::Skip { reason: reason.as_str(), row: row_json(row) },
             Err(poison) => poisoned(poison),
         };
         let mut preview = RowPreview { place, outcome, message_id: Some(message.message_id), partition: None };

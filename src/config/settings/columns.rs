@@ -53,15 +53,12 @@ pub(super) const SCHEMA_ID: Setting = column!(
 .unset("values have no prefix", "[\"schema_id\"]")
 .empty("values have no prefix");
 
-const PARTITION_DEFAULT: &str = "walpost tries to detect the column only in certain tables that have a topic column";
-
 pub(super) const PARTITION: Setting = column!(
     partition,
     "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
-     value is NULL, the key determines the partition"
-)
-.unset(PARTITION_DEFAULT, "[\"partition\"]")
-.empty(PARTITION_DEFAULT);
+     value is NULL, the key determines the partition. Set this if your table has such a column, because detection \
+     finds it only in a few table layouts"
+);
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,

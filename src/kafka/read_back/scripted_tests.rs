@@ -150,7 +150,7 @@ fn a_response_carries_the_id_of_its_request() {
 /// Reads the topics together, and returns for each partition the LSNs below 10,000 that were found.
 fn together(fixture: &ReadBackFixture, requests: &[(&str, &[u32])], limits: TailLimits) -> Vec<Option<Vec<Vec<u64>>>> {
     let consumer: Consumer =
-        properties::tail(&fixture.config).create_with_context(QuietContext::default()).expect("a client");
+        properties::tail(&fixture.config).create_with_context(LastErrorContext::default()).expect("a client");
     let names = IdentityHeaders::of(&fixture.config.headers).expect("both headers are on");
     let request = |(topic, partitions): &(&str, &[u32])| TailRequest {
         topic: (*topic).into(),

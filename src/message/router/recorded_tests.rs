@@ -14,7 +14,7 @@ fn recorded_records(server: &str, scenario: &str, config: &Config) -> Vec<String
         if let Some(SourceEvent::Row(row)) = decoder.decode(Bytes::from(bytes.clone())).unwrap() {
             let mapping = Mapping::resolve(&row.relation, &config.columns, config.preset).unwrap();
             router.bind(&row.relation, &mapping).unwrap();
-            let Ok(RouteResult::Publish(record)) = router.route(&mapping.message(&row).unwrap(), &row, TOKEN) else {
+            let Ok(PublishOrSkip::Publish(record)) = router.route(&mapping.message(&row).unwrap(), &row, TOKEN) else {
                 panic!("{row:?}")
             };
             let shown = |bytes: &Option<Bytes>| {

@@ -33,7 +33,7 @@ fn without<'a>(name: &str) -> Vec<(&'a str, &'a [u8])> {
     usual(&[]).into_iter().filter(|(other, _)| *other != name).collect()
 }
 
-fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result<RouteResult, PoisonError> {
+fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result<PublishOrSkip, PoisonError> {
     let relation = relation(names);
     let mapping = Mapping::resolve(&relation, &config.columns, config.preset).unwrap();
     let mut router = Router::new(config).unwrap();
@@ -44,7 +44,7 @@ fn route_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Result
 
 fn record_in(config: &Config, names: &[&str], values: &[(&str, &[u8])]) -> Record {
     match route_in(config, names, values) {
-        Ok(RouteResult::Publish(record)) => record,
+        Ok(PublishOrSkip::Publish(record)) => record,
         other => panic!("expected a record: {other:?}"),
     }
 }
@@ -120,7 +120,7 @@ fn a_table_row_gives_the_streamed_record_with_an_origin_instead_of_a_token() {
     router.bind(&relation, &mapping).unwrap();
     let row = row(&relation, &values);
     let routed = router.route_from_table(&mapping.message(&row).unwrap(), &row, PublishingCommand::Recover).unwrap();
-    let RouteResult::Publish(mut read) = routed else { panic!("expected a record: {routed:?}") };
+    let PublishOrSkip::Publish(mut read) = routed else { panic!("expected a record: {routed:?}") };
     assert_eq!(headers(&read)[2], some("origin", "recover"));
     read.headers[2] = streamed.headers[2].clone();
     assert_eq!(read, streamed);
@@ -307,7 +307,7 @@ fn a_null_payload_follows_the_configured_policy() {
     assert_eq!(record_in(&config, &WALPOST, &without("payload")).value, None);
     config.on_null_payload = OnNullPayload::Skip;
     let routed = route_in(&config, &WALPOST, &without("payload"));
-    assert_eq!(routed, Ok(RouteResult::Skip(SkipReason::NullPayload)));
+    assert_eq!(routed, Ok(PublishOrSkip::Skip(SkipReason::NullPayload)));
     // An empty value is a value.
     assert_eq!(record(&usual(&[("payload", b"")])).value.unwrap(), "");
 }
@@ -451,7 +451,7 @@ fn rows_of_several_relations_are_each_routed_by_their_own_columns() {
         let mapping = Mapping::resolve(relation, &config.columns, None).unwrap();
         let message = mapping.message(&row).unwrap();
         assert_eq!(&*router.topic(&message, &row).unwrap(), "outbox.event.order");
-        let Ok(RouteResult::Publish(record)) = router.route(&message, &row, TOKEN) else { panic!() };
+        let Ok(PublishOrSkip::Publish(record)) = router.route(&message, &row, TOKEN) else { panic!() };
         assert_eq!((&*record.topic, record.key.as_deref()), ("outbox.event.order", Some(b"key".as_slice())));
     }
 }
@@ -466,7 +466,7 @@ fn topics_and_header_names_are_shared_between_records() {
     let mut record = || {
         let row = row(&relation, &usual(&[("headers", br#"{"traceparent": "x"}"#)]));
         match router.route(&mapping.message(&row).unwrap(), &row, TOKEN) {
-            Ok(RouteResult::Publish(record)) => record,
+            Ok(PublishOrSkip::Publish(record)) => record,
             other => panic!("{other:?}"),
         }
     };
@@ -497,11 +497,11 @@ proptest! {
             }
             let Ok(message) = mapping.message(&row) else { continue };
             match router.route(&message, &row, TOKEN) {
-                Ok(RouteResult::Publish(record)) => {
+                Ok(PublishOrSkip::Publish(record)) => {
                     prop_assert!(topic::check(record.topic.as_bytes()).is_ok());
                     prop_assert!(allow || record.key.is_some_and(|key| !key.is_empty()));
                 }
-                Ok(RouteResult::Skip(_)) => prop_assert!(false, "nothing was to be skipped"),
+                Ok(PublishOrSkip::Skip(_)) => prop_assert!(false, "nothing was to be skipped"),
                 Err(poison) => prop_assert!(!poison.sentence.is_empty()),
             }
         }
@@ -580,7 +580,7 @@ fn a_value_with_a_schema_id_has_the_schema_registry_prefix() {
     config.columns.schema_id = vec!["schema_id".to_owned()];
     let names: Vec<&str> = WALPOST.into_iter().chain(["schema_id"]).collect();
     let route = |schema_id: &[u8]| route_in(&config, &names, &usual(&[("schema_id", schema_id), ("payload", b"avro")]));
-    let Ok(RouteResult::Publish(record)) = route(b"258") else { panic!("it is published") };
+    let Ok(PublishOrSkip::Publish(record)) = route(b"258") else { panic!("it is published") };
     assert_eq!(record.value.as_deref(), Some(&b"\0\0\0\x01\x02avro"[..]));
     for wrong in [&b"-1"[..], b"4294967295", b"x"] {
         assert_eq!(route(wrong).unwrap_err().reason, PoisonReason::BadPayload);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
 use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes};
-use crate::message::router::{Header, PositionToken, Record, RouteResult};
+use crate::message::router::{Header, PositionToken, PublishOrSkip, Record};
 use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_gate::ReadPauseReasons;
@@ -205,9 +205,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     row.set_text(index, &text);
                 }
                 match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
-                    RouteResult::Publish(record) => record,
-                    RouteResult::Skip(_) if with_table => return Ok(None),
-                    RouteResult::Skip(_) => {
+                    PublishOrSkip::Publish(record) => record,
+                    PublishOrSkip::Skip(_) if with_table => return Ok(None),
+                    PublishOrSkip::Skip(_) => {
                         let why =
                             "the current settings skip such rows: discard the parked message (walpost parked discard)";
                         return Err(PoisonError::new(PoisonReason::BadHeaders, why));
