@@ -197,8 +197,8 @@ groups:
         annotations:
           summary: "{{ $value }} events are parked at {{ $labels.instance }}"
           description: >-
-            These events could not be sent, or are waiting behind such an event with the same key. Other keys are not
-            affected. Run `walpost parked list` to see the reasons, and then retry or discard the events.
+            These events could not be sent, or are waiting behind such an event with the same key. Other keys are
+            normally not affected. Run `walpost parked list` to see the reasons, and then retry or discard the events.
           runbook: docs/alerts.md#walpostparked
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostparked'
 

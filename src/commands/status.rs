@@ -20,7 +20,7 @@ pub struct StatusArgs {
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
-    /// Exit with code 1 unless a relay responds and is ready; on a standby, also if its leader cannot publish
+    /// Exit with code 1 if no relay responds, if it is not ready, or if it is a standby whose leader cannot publish
     #[arg(long)]
     pub check: bool,
 }

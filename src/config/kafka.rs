@@ -92,7 +92,8 @@ const FALSE: &[&str] = &["false", "f", "0"];
 pub(super) const OWNED: &[(&str, &str)] = &[
     (
         "bootstrap.servers",
-        "walpost takes the brokers from the setting kafka.brokers, which the variable WALPOST_KAFKA_BOOTSTRAP_SERVERS also sets",
+        "walpost takes the brokers from the setting kafka.brokers, which the variable \
+         WALPOST_KAFKA_BOOTSTRAP_SERVERS also sets",
     ),
     ("partitioner", "walpost chooses the partition itself, with the hash function in route.partitioner"),
     (

@@ -18,7 +18,8 @@ pub const REMEDY: &str = "after the polling relay has stopped, publish them with
 
 /// The same remedy for an outbox with shards, which allows no backfill after it has streamed.
 pub const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publish them with `walpost backfill \
-                                      --where-unpublished`, which with shards works only before the first `walpost run`";
+                                      --where-unpublished`. With shards, this works only before the first `walpost \
+                                      run`";
 
 /// Returns the warning for this many unpublished rows.
 pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {

@@ -154,6 +154,7 @@ fn hash(column: &str, type_oid: u32) -> Option<String> {
         21 => "hashint2",
         23 => "hashint4",
         25 | 1043 => "hashtext",
+        26 => "hashoid",
         1042 => "hashbpchar",
         1700 => "hash_numeric",
         2950 => "uuid_hash",

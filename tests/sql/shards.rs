@@ -26,6 +26,7 @@ const KEYS: &[(&str, &str)] = &[
     ("smallint", "n - 100"),
     ("integer", "n * 10000019 - 1000000000"),
     ("bigint", "(n - 100) * 10000000000000019"),
+    ("oid", "n::oid"),
     ("numeric", "n / 7.0 - 10"),
     ("uuid", "md5(n::text)::uuid"),
     ("bytea", "decode(md5(n::text), 'hex')"),

@@ -196,7 +196,10 @@ fn every_command_handles_a_sharded_outbox() {
     assert_eq!(slots(&fixture).len(), 2, "the former slot is closed");
     fixture.walpost("setup").succeeds(seconds(30));
     assert_eq!(publications(&fixture), 2, "the former publication is gone");
-    fixture.walpost("replay --all --yes").succeeds(seconds(60));
+    // A replay covers all shards, even if the process's settings select one that does not exist.
+    fixture.workload().rows(20).run();
+    catch_up(&fixture);
+    assert_eq!(fixture.walpost("replay --all --yes --json --shard 7").succeeds(seconds(60)).json()["published"], 20);
     let status = fixture.walpost("status").succeeds(seconds(30)).stdout;
     assert!(status.contains("not_running") && status.contains("_1_"), "{status}");
     let parked = fixture.walpost("parked list").succeeds(seconds(30)).stdout;
