@@ -45,6 +45,7 @@ pub mod read_coalescer;
 mod read_gate;
 pub mod receipts;
 mod server_watch;
+mod slot_watch;
 pub mod table_publisher;
 pub mod session;
 pub mod shutdown;
@@ -161,9 +162,16 @@ impl Relay {
 
     /// Streams until told to stop, until caught up, or until the outbox is resharded.
     pub async fn run(mut self) -> Result<RunOutcome, CatchUpError> {
-        if !self.wait_for_kafka().await? {
+        let (connector, config, telemetry) = (self.starter.connector(), self.config.clone(), self.telemetry.clone());
+        let has_kafka = tokio::select! {
+            has_kafka = self.wait_for_kafka() => has_kafka?,
+            never = slot_watch::run(&connector, &config, &telemetry) => match never {},
+        };
+        if !has_kafka {
             return Ok(RunOutcome::Done);
         }
+        // From here on, the sessions report the slot. If the outbox is sharded, each shard reports its own.
+        session::show_slot(&self.telemetry, None);
         loop {
             let cluster =
                 self.sink.cluster().and_then(|cluster| cluster.as_ref().ok()).map(|cluster| cluster.id.clone());

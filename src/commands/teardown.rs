@@ -7,6 +7,7 @@ use std::io::Write;
 use super::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use super::{CommandError, CommandResult, Console};
 use crate::catalog::history::ResumeVerdict;
+use crate::catalog::slot::SlotFacts;
 use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::Config;
 use crate::names::quote_ident;
@@ -51,7 +52,12 @@ impl TeardownArgs {
         }
         if !self.yes {
             let slots = counted(layout.places.len() as u64, "slot");
-            writeln!(console, "This drops the outbox's {slots}. Rows that have not been sent will not be published.")?;
+            writeln!(console, "This drops the outbox's {slots}:")?;
+            for shard in &layout.places {
+                if let Some(slot) = slot::facts(client, &shard.slot).await? {
+                    writeln!(console, "  {}", self.describe_slot(client, &slot, Some(&shard.publication)).await)?;
+                }
+            }
             console.confirm(outbox, "tear it down")?;
         }
         for shard in &layout.places {
@@ -95,18 +101,8 @@ impl TeardownArgs {
 
         writeln!(out, "This drops:")?;
         if let Some(slot) = &database.slot {
-            let waiting = match &database.publication {
-                Some(publication) if !self.handed_back => slot::waiting_rows(client, name, &publication.name).await,
-                _ => None,
-            };
-            let rows = match waiting {
-                _ if self.handed_back => "the polling relay will publish its rows",
-                None => "its rows will not be published",
-                Some(0) => "it contains no outbox rows",
-                Some(rows) => &format!("rows in it that will not be published: {rows}"),
-            };
-            let unsent = slot.lag_bytes().unwrap_or(0).div_ceil(1 << 10);
-            writeln!(out, "  slot {name}: {unsent} KiB of WAL is unconfirmed; {rows}")?;
+            let publication = database.publication.as_ref().map(|publication| publication.name.as_str());
+            writeln!(out, "  {}", self.describe_slot(client, slot, publication).await)?;
         }
         if let Some(checkpoint) = &database.checkpoint {
             writeln!(out, "  its checkpoint, confirmed up to {}", checkpoint.confirmed_lsn)?;
@@ -144,6 +140,22 @@ impl TeardownArgs {
             "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove \
              it, run DROP SCHEMA walpost CASCADE)"
         )?)
+    }
+
+    /// Describes what is lost with the slot.
+    async fn describe_slot(&self, client: &Client, slot: &SlotFacts, publication: Option<&str>) -> String {
+        let waiting = match publication {
+            Some(publication) if !self.handed_back => slot::waiting_rows(client, &slot.name, publication).await,
+            _ => None,
+        };
+        let rows = match waiting {
+            _ if self.handed_back => "the polling relay will publish its rows",
+            None => "its rows will not be published",
+            Some(0) => "it contains no outbox rows",
+            Some(rows) => &format!("rows in it that will not be published: {rows}"),
+        };
+        let unconfirmed = slot.lag_bytes().unwrap_or(0).div_ceil(1 << 10);
+        format!("slot {}: {unconfirmed} KiB of WAL is unconfirmed; {rows}", slot.name)
     }
 
     /// Deletes the evidence of published rows and the column mapping. A failure is ignored, because streaming does not

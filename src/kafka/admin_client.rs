@@ -15,7 +15,7 @@ use crate::config::{Config, TopicsCreate};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::metadata::{ClusterIdentity, ProbeResult, TopicInfo, UnderMinIsr, topics_by_name};
+use crate::kafka::metadata::{ClusterIdentity, TopicHealthReport, TopicInfo, UnderMinIsr, topics_by_name};
 use crate::kafka::refusal::{CreationObstacle, TopicProblem, is_missing};
 use crate::kafka::rights::{self, TopicAccess};
 use crate::kafka::{InvalidKafkaSettings, contact, creation, properties, worker};
@@ -223,15 +223,15 @@ impl AdminClient {
     }
 
     /// Checks the health of these topics. The check uses a new client, because this one may hang like the producer.
-    pub(super) fn probe(&self, names: &[Arc<str>]) -> ProbeResult {
-        let Ok(fresh) = AdminClient::open(&self.config) else { return ProbeResult::default() };
+    pub(super) fn probe(&self, names: &[Arc<str>]) -> TopicHealthReport {
+        let Ok(fresh) = AdminClient::open(&self.config) else { return TopicHealthReport::default() };
         let metadata = fresh.metadata(None).ok().filter(|metadata| !metadata.brokers().is_empty());
-        let Some(topics) = metadata.as_ref().map(topics_by_name) else { return ProbeResult::default() };
+        let Some(topics) = metadata.as_ref().map(topics_by_name) else { return TopicHealthReport::default() };
         let mut found = Vec::from_iter(names.iter().filter_map(|name| topics.get(&**name)));
         found.sort_by_key(|topic| topic.partitions().iter().all(|it| it.isr().len() >= it.replicas().len()));
         let settings = fresh.settings(found.iter().take(PROBED_TOPICS_MAX).map(|topic| topic.name()));
         let under_min_isr = found.iter().filter_map(|topic| UnderMinIsr::find(topic, settings.get(topic.name())?.1?));
-        ProbeResult {
+        TopicHealthReport {
             healthy: found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok()),
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),
             under_min_isr: under_min_isr.max_by_key(UnderMinIsr::is_certain),

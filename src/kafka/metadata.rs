@@ -25,7 +25,7 @@ pub enum MetadataRequest {
 pub enum MetadataResponse {
     Cluster(Result<ClusterIdentity, String>),
     Topic { name: Arc<str>, info: Result<TopicInfo, TopicProblem> },
-    Probe(ProbeResult),
+    Probe(TopicHealthReport),
 }
 
 /// The id and the size of a Kafka cluster.
@@ -83,7 +83,7 @@ impl TopicInfo {
 
 /// What a new client has found out about the topics with records in flight. The default means that no broker responded.
 #[derive(Debug, Default)]
-pub struct ProbeResult {
+pub struct TopicHealthReport {
     /// Whether all topics exist and have leaders.
     pub healthy: bool,
     pub missing: Option<Arc<str>>,

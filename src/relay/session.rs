@@ -35,7 +35,7 @@ mod tables;
 
 use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
-use metrics::StreamObserver;
+use metrics::PublishMetricsRecorder;
 use reporter::StateReporter;
 pub use reporter::{show_slot, slot_status};
 pub use tables::KnownTables;
@@ -47,7 +47,7 @@ const YIELD_EVERY: Duration = Duration::from_millis(1);
 const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
 
 /// The publisher for rows from the replication stream.
-type StreamPublisher<'a> = Publisher<'a, StreamObserver<'a>>;
+type StreamPublisher<'a> = Publisher<'a, PublishMetricsRecorder<'a>>;
 
 /// Runs the relay over one replication connection, until the connection fails or the relay has a reason to end it.
 pub struct Session<'a, S = Socket> {
@@ -78,7 +78,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let SessionContext { config, telemetry, sink, router, topics, shutdown, unreadable } = context;
         let SessionStart { epoch, confirmed, remembered, quiet_until, ends_before, .. } = start;
         let source = RowSource::Stream { epoch };
-        let metrics = StreamObserver::new(config, telemetry, topics);
+        let metrics = PublishMetricsRecorder::new(config, telemetry, topics);
         let mut publisher =
             Publisher::new(config, router, sink, source, metrics, ParkingBuffer::new(start.queues), confirmed)
                 .with_receipts(start.receipts)

@@ -153,6 +153,10 @@ impl SessionStarter {
         self.config.clone()
     }
 
+    pub fn connector(&self) -> Connector {
+        self.connector.clone()
+    }
+
     /// Returns the slot as the last inspection found it, or None if there was no inspection since the previous call.
     pub fn take_seen_slot(&mut self) -> Option<Option<SlotFacts>> {
         self.seen_slot.take()

@@ -143,7 +143,7 @@ impl<'a> ValidatedTable<'a> {
 }
 
 /// Whether a row from the table was routed, must be queued behind its parked table, or is omitted.
-enum PreparedRow {
+enum TableRowRouting {
     Routed(Result<PublishOrSkip, Box<PoisonRow>>),
     WaitsWithTable { message_id: Bytes },
     LeftOut,
@@ -243,17 +243,17 @@ impl<'a> TablePublisher<'a> {
             reader.fetch().await?;
             while let Some(row) = reader.row().await? {
                 match self.prepare(&row, &source.layout, &mut source.router, queues, &mut tally) {
-                    PreparedRow::Routed(Ok(PublishOrSkip::Publish(record))) => {
+                    TableRowRouting::Routed(Ok(PublishOrSkip::Publish(record))) => {
                         tally.waiting +=
                             u64::from(queues.holds(&record.topic, record.key.as_ref(), StreamPosition::LAST));
                     }
-                    PreparedRow::Routed(Ok(PublishOrSkip::Skip(_))) => tally.skipped += 1,
-                    PreparedRow::Routed(Err(poison)) => {
+                    TableRowRouting::Routed(Ok(PublishOrSkip::Skip(_))) => tally.skipped += 1,
+                    TableRowRouting::Routed(Err(poison)) => {
                         tally.unsendable += 1;
                         tally.first_unsendable.get_or_insert_with(|| poison.to_string());
                     }
-                    PreparedRow::WaitsWithTable { .. } => tally.waiting += 1,
-                    PreparedRow::LeftOut => {}
+                    TableRowRouting::WaitsWithTable { .. } => tally.waiting += 1,
+                    TableRowRouting::LeftOut => {}
                 }
             }
         }
@@ -354,11 +354,11 @@ impl<'a> TablePublisher<'a> {
         self.next_row.ordinal = (position.ordinal + 1).min(u32::MAX - 1);
         let (router, queues, counts) = publisher.routing();
         match self.prepare(read, layout, router, queues, counts) {
-            PreparedRow::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
-            PreparedRow::WaitsWithTable { message_id } => {
+            TableRowRouting::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
+            TableRowRouting::WaitsWithTable { message_id } => {
                 publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
             }
-            PreparedRow::LeftOut => {}
+            TableRowRouting::LeftOut => {}
         }
     }
 
@@ -370,7 +370,7 @@ impl<'a> TablePublisher<'a> {
         router: &mut Router,
         queues: &ParkedQueues,
         tally: &mut RowCounts,
-    ) -> PreparedRow {
+    ) -> TableRowRouting {
         let id_or = |fallback: &[u8]| {
             let id = layout.id_column.and_then(|column| row.text(column));
             String::from_utf8_lossy(id.as_deref().unwrap_or(fallback)).into_owned()
@@ -391,17 +391,17 @@ impl<'a> TablePublisher<'a> {
         };
         if self.parked_ids.contains(&id, contents) {
             tally.parked += 1;
-            return PreparedRow::LeftOut;
+            return TableRowRouting::LeftOut;
         }
         let unreadable = |poison| {
             PoisonRow::unreadable(format!("id {}", id_or(b"unknown")), Some(id).filter(|id| !id.is_empty()), poison)
         };
         let message = match message {
             Ok(message) => message,
-            Err(poison) => return PreparedRow::Routed(Err(unreadable(poison))),
+            Err(poison) => return TableRowRouting::Routed(Err(unreadable(poison))),
         };
         if layout.scope.as_ref().is_some_and(|scope| queues.has(scope)) {
-            return PreparedRow::WaitsWithTable { message_id: message.message_id };
+            return TableRowRouting::WaitsWithTable { message_id: message.message_id };
         }
         let mut routed = router.route_from_table(&message, row, self.origin);
         if let Ok(PublishOrSkip::Publish(record)) = &mut routed {
@@ -409,7 +409,7 @@ impl<'a> TablePublisher<'a> {
                 // In its own topic, the record would follow newer records with the same key.
                 if record.topic == *to {
                     tally.in_own_topic += 1;
-                    return PreparedRow::LeftOut;
+                    return TableRowRouting::LeftOut;
                 }
                 record.topic = to.clone();
             }
@@ -423,7 +423,7 @@ impl<'a> TablePublisher<'a> {
                 *tally.topic(&record.topic) += 1;
             }
         }
-        PreparedRow::Routed(routed.map_err(|poison| PoisonRow::unroutable(&message, poison)))
+        TableRowRouting::Routed(routed.map_err(|poison| PoisonRow::unroutable(&message, poison)))
     }
 }
 

@@ -234,12 +234,12 @@ mod tests {
     const SOON: Duration = Duration::from_secs(10);
 
     /// A writer that blocks until the test releases it.
-    struct BlockingWriter {
+    struct BlockingTestWriter {
         open: mpsc::Receiver<()>,
         written: mpsc::Sender<Vec<u8>>,
     }
 
-    impl Write for BlockingWriter {
+    impl Write for BlockingTestWriter {
         fn write(&mut self, line: &[u8]) -> io::Result<usize> {
             // Once the test drops the sender, `recv` fails and the writer no longer blocks.
             let _ = self.open.recv();
@@ -267,7 +267,7 @@ mod tests {
     fn gated() -> (Arc<LogQueue>, mpsc::Sender<()>, mpsc::Receiver<Vec<u8>>) {
         let (opener, open) = mpsc::channel();
         let (written, lines) = mpsc::channel();
-        (LogQueue::start(BlockingWriter { open, written }).unwrap(), opener, lines)
+        (LogQueue::start(BlockingTestWriter { open, written }).unwrap(), opener, lines)
     }
 
     /// Returns the output that `log` produces.

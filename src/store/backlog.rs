@@ -21,6 +21,10 @@ pub const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publi
                                       --where-unpublished`. With shards, this works only before the first `walpost \
                                       run`";
 
+/// The remedy if the slot is replaced by shards before these rows were backfilled.
+pub const REMEDY_AFTER_SHARDING: &str = "`walpost backfill` cannot publish them after the slot has been divided into \
+                                         shards, so select the rows that you need with `walpost replay`";
+
 /// Returns the warning for this many unpublished rows.
 pub fn description(table: &TableFacts, mark: &PublishedMark, rows: i64) -> String {
     let table = table.sql();

@@ -107,6 +107,11 @@ impl Setup<'_> {
             require_unused_names(client, config, shard).await?;
         }
         let existing_rows = SlotCreationSnapshot::now(client).await?;
+        if let [ShardSlot { count: 1, .. }] = old[..]
+            && let Some(rows) = backlog::of_slot(client, config, &table).await?
+        {
+            writeln!(self.out, "warning: {rows}; {}", backlog::REMEDY_AFTER_SHARDING)?;
+        }
         let switched = async {
             let mut kafka_cluster = None;
             for shard in &old {

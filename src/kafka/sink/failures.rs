@@ -12,7 +12,7 @@ use super::pending::PendingRecords;
 use super::{KafkaSink, SinkPhase, backoff};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::mailbox::FailedReport;
-use crate::kafka::metadata::{MetadataRequest, ProbeResult};
+use crate::kafka::metadata::{MetadataRequest, TopicHealthReport};
 use crate::kafka::refusal::{FailureCause, TOO_LARGE, TopicProblem, classify};
 use crate::kafka::{Delivery, Ticket};
 use crate::units::counted;
@@ -252,7 +252,7 @@ impl KafkaSink {
         }
     }
 
-    pub(super) fn on_probe(&mut self, result: ProbeResult, now: Instant) {
+    pub(super) fn on_probe(&mut self, result: TopicHealthReport, now: Instant) {
         self.brokers.finish_probe(result.under_min_isr, now);
         if self.pending.is_idle() {
             return;

@@ -147,6 +147,7 @@ impl Mapping {
         let free: Vec<&str> = free.map(|column| column.name.as_str()).collect();
         let missing = missing.into_iter().map(|(field, candidates)| {
             let looked_for: Vec<String> = match (field, field.configured(columns)) {
+                (Field::MessageId, []) if self.found(Field::Id).is_some() => vec!["message_id".to_owned()],
                 (Field::MessageId, []) => vec!["message_id".to_owned(), "id".to_owned()],
                 (_, []) => field.preset_names(self.preset).iter().map(|name| (*name).to_owned()).collect(),
                 (_, names) => names.to_vec(),
@@ -179,6 +180,11 @@ impl Mapping {
                 if !config.postgres.others.is_empty() && mapping.found(Field::Payload).is_none() {
                     // With several tables, this error parks all rows of this table in order.
                     return Err(mapping.error(relation, &config.columns, vec![(Field::Payload, Vec::new())]));
+                }
+                if config.postgres.first_table.is_some() && mapping.found(Field::MessageId).is_none() {
+                    // Only the main table may fall back on its `id`. If two tables did, their ids would collide, and
+                    // consumers would discard new events as duplicates.
+                    return Err(mapping.error(relation, &config.columns, vec![(Field::MessageId, Vec::new())]));
                 }
                 for column in config.headers.columns.values() {
                     if matches!(mapping.place(relation, column), Ok(None)) {

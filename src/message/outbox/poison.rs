@@ -4,7 +4,7 @@
 use std::fmt;
 
 /// The remedy for an invalid value. An UPDATE does not help, because walpost keeps the row as it was inserted.
-pub(crate) const REPLACE_ROW: &str = "insert a corrected row and discard this one";
+pub(crate) const REPLACE_ROW: &str = "insert a corrected row (and discard this message if it is parked)";
 
 /// An error that is caused by the message itself, whether walpost or the broker has detected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub enum PoisonReason {
     InvalidRecord,
     /// A parked value was left in the outbox because of its size, and can no longer be read from there.
     ValueGone,
-    /// The row belongs to one of several tables, whose columns cannot be read as an outbox.
+    /// The row's table is not configured, or its columns do not match the settings.
     BadTable,
 }
 

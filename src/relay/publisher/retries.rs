@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::kafka::Ticket;
 use crate::message::outbox::{PoisonError, PoisonReason, QuotedBytes};
-use crate::message::router::{Header, PositionToken, PublishOrSkip, Record};
+use crate::message::router::{Header, PositionToken, PublishOrSkip, Record, SkipReason};
 use crate::relay::ack::ROW_OVERHEAD;
 use crate::relay::control::ControlConnectionRequest;
 use crate::relay::read_gate::ReadPauseReasons;
@@ -207,10 +207,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
                     PublishOrSkip::Publish(record) => record,
                     PublishOrSkip::Skip(_) if with_table => return Ok(None),
-                    PublishOrSkip::Skip(_) => {
-                        let why =
-                            "the current settings skip such rows: discard the parked message (walpost parked discard)";
-                        return Err(PoisonError::new(PoisonReason::BadHeaders, why));
+                    PublishOrSkip::Skip(SkipReason::NullPayload) => {
+                        let why = "the payload is NULL, and on_null_payload is \"skip\": discard the parked message \
+                                   (walpost parked discard), or change the setting";
+                        return Err(PoisonError::new(PoisonReason::NullPayload, why));
                     }
                 }
             }

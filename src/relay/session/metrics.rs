@@ -15,7 +15,7 @@ use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, TraceExporter};
 const FLUSH_AT: usize = 512;
 
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
-pub(super) struct StreamObserver<'a> {
+pub(super) struct PublishMetricsRecorder<'a> {
     config: &'a Config,
     pub(super) metrics: &'a Metrics,
     /// The metrics of each topic, indexed by [`TopicIndex`].
@@ -27,11 +27,11 @@ pub(super) struct StreamObserver<'a> {
     delivered: Vec<DeliveredRecord>,
 }
 
-impl<'a> StreamObserver<'a> {
+impl<'a> PublishMetricsRecorder<'a> {
     pub(super) fn new(config: &'a Config, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
         let metrics = &telemetry.metrics;
         let traces = telemetry.traces();
-        StreamObserver { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
+        PublishMetricsRecorder { config, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
     }
 
     /// Returns the metrics of a topic, which are looked up only on first use.
@@ -64,7 +64,7 @@ impl<'a> StreamObserver<'a> {
     }
 }
 
-impl PublishObserver for StreamObserver<'_> {
+impl PublishObserver for PublishMetricsRecorder<'_> {
     fn sent(&mut self, ticket: Ticket, record: &Record) {
         let Some(traces) = &self.traces else { return };
         let text = |name| record.header(name).and_then(|value| str::from_utf8(value).ok());
@@ -110,7 +110,7 @@ mod tests {
         let topics = [metrics.topic("a"), metrics.topic("b")];
         let mut known = topics.to_vec();
         let clock = SystemTime::now();
-        let mut observer = StreamObserver::new(&config, &telemetry, &mut known);
+        let mut observer = PublishMetricsRecorder::new(&config, &telemetry, &mut known);
         let at = |seconds| Some(clock - Duration::from_secs(seconds));
         let added = [(0, at(9), 1), (0, at(9), 1), (0, at(8), 1), (1, at(8), 2), (1, None, 2), (0, at(9), 3)];
         for (topic, commit_time, millis) in added {

@@ -18,7 +18,7 @@ pub fn read(
     router: &mut Router,
     called: impl FnOnce(&Relation) -> Option<TableName>,
 ) -> Result<(Row, Mapping), PoisonError> {
-    let unreadable = |why: String| PoisonError::new(PoisonReason::BadHeaders, why);
+    let unreadable = |why: String| PoisonError::new(PoisonReason::BadTable, why);
     let row = Row::from_json(columns)
         .ok_or_else(|| unreadable("the parked row is not valid JSON in the format that walpost writes".into()))?;
     let mut relation = Relation::clone(&row.relation);
@@ -29,7 +29,7 @@ pub fn read(
                 "it is a row of {schema}.{name}, which is no longer a configured table: add the table to the settings, \
                  or discard the message"
             );
-            return Err(PoisonError::new(PoisonReason::BadTable, why));
+            return Err(unreadable(why));
         };
         (relation.schema, relation.name) = (now.schema.unwrap_or_default(), now.name);
     }

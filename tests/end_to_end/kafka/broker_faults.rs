@@ -106,6 +106,26 @@ fn an_idle_relay_reports_that_kafka_is_unreachable() {
     });
 }
 
+/// The alerts about WAL need these metrics most when a relay is restarted during an outage of Kafka.
+#[test]
+fn a_relay_that_starts_without_kafka_reports_the_retained_wal() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    for setup in ["setup", "setup --shards 2"] {
+        let fixture = OutboxFixture::without_setup(&postgres, kafka, TablePreset::Walpost);
+        fixture.walpost(setup).succeeds(seconds(60));
+        let relay = fixture.walpost("run").env("WALPOST_BROKERS", format!("127.0.0.1:{}", free_port())).spawn();
+        wait_for(seconds(30), "the relay to report the unreachable broker", || {
+            relay.get("/readyz").is_ok_and(|(_, said)| said.contains("no broker answers"))
+        });
+        let retained = || relay.metric("walpost_slot_retained_wal_bytes", "").filter(|bytes| !bytes.is_nan());
+        wait_for(seconds(40), "the retained WAL", || retained().is_some());
+        fixture.sql().execute("select pg_logical_emit_message(true, 'other', repeat('x', 5000000))");
+        wait_for(seconds(40), "the retained WAL to grow", || retained() > Some(5e6));
+        assert_eq!(relay.state(), "starting");
+        relay.stop();
+    }
+}
+
 /// The bootstrap brokers respond, but they advertise an address at which nothing listens.
 #[test]
 fn a_wrong_advertised_listener_is_named() {

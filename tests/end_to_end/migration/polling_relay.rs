@@ -289,6 +289,15 @@ fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
     assert_eq!(kafka.count(&workload.topics().each_ref().map(String::as_str)), expected.len() as u64);
     fixture.walpost("teardown --yes").succeeds(seconds(30));
 
+    // Dividing an existing slot makes its backfill impossible.
+    fixture.sql().execute("update outbox_messages set published_at = null");
+    fixture.walpost("setup").succeeds(seconds(30));
+    let said = fixture.walpost("setup --shards 2").succeeds(seconds(60)).stdout;
+    assert!(said.contains("have no published_at: 20") && said.contains("with `walpost replay`"), "{said}");
+    fixture.catch_up(seconds(60));
+    assert_eq!(fixture.walpost("replay --all --yes --json").succeeds(seconds(60)).json()["published"], 20);
+    fixture.walpost("teardown --yes").succeeds(seconds(30));
+
     // This role can create the slot, but cannot read the table.
     fixture.sql().execute("create role relay login replication");
     fixture.walpost("setup --grants relay").succeeds(seconds(30));

@@ -170,6 +170,12 @@ fn a_row_that_cannot_be_converted_to_a_record_is_parked() {
     reasons.sort();
     assert_eq!(reasons, ["bad_headers", "null_key", "null_payload"]);
     relay.stop();
+    // A retry under settings that skip the row keeps it parked, and still names the payload as the reason.
+    let relay = parking.fixture.walpost("run").env("WALPOST_ON_NULL_PAYLOAD", "skip").spawn();
+    parking.fixture.walpost(&format!("parked retry {}", parking.list("")[0]["id"])).succeeds(seconds(20));
+    wait_for(seconds(20), "the retry", || parking.list("")[0]["attempts"] == 1);
+    assert_eq!(parking.list("")[0]["reason"], "null_payload");
+    relay.stop();
     let relay = parking
         .fixture
         .walpost("run")

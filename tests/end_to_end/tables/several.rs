@@ -196,6 +196,40 @@ fn tables_in_one_slot_have_their_own_settings_and_fail_independently() {
     relay.stop();
 }
 
+/// If both tables used their column `id` instead, a consumer would discard one table's rows as duplicates.
+#[test]
+fn tables_that_lose_their_message_id_column_do_not_share_ids() {
+    let shared = TablesSharingSlot::new();
+    let (sql, walpost) = (&shared.sql, |arguments: &str| shared.walpost(arguments));
+    walpost("setup").succeeds(seconds(30));
+    let relay = walpost("run").spawn();
+    relay.wait_streaming();
+    sql.execute(
+        "alter table outbox_messages rename message_id to renamed; alter table odd rename message_id to renamed",
+    );
+    shared.insert(1, "payload");
+    shared.wait_arrived([&[1], &[1], &[]]);
+    wait_for(seconds(40), "the parked row", || relay.metric("walpost_parked_messages", "") == Some(1.0));
+
+    // A retry fails for the same reason, until the settings name the column.
+    walpost("parked retry --all").succeeds(seconds(30));
+    let parked = || walpost("parked list --json").succeeds(seconds(30)).json()["messages"][0].clone();
+    wait_for(seconds(40), "the retry", || parked()["attempts"] == 1);
+    assert_eq!(parked()["reason"], "bad_table");
+    assert!(parked()["error"].as_str().is_some_and(|error| error.contains("columns.message_id")), "{}", parked());
+    relay.stop();
+    let settings = fs::read_to_string(&shared.settings).expect("the settings");
+    let names = "message_id = [\"renamed\", \"message_id\"]";
+    let settings = settings.replace("columns = { ", &format!("columns = {{ {names}, "));
+    fs::write(&shared.settings, format!("columns.{names}\n{settings}")).expect("a settings file");
+    let relay = walpost("run").spawn();
+    walpost("parked retry --all").succeeds(seconds(30));
+    shared.wait_arrived([&[1], &[1], &[1]]);
+    let records = shared.kafka.read(&[&format!("{}.odd", shared.name)]);
+    assert_eq!(records[0].header("id"), Some(sql.value("select renamed from odd")));
+    relay.stop();
+}
+
 /// The rows of a parked table keep their order, even if one of them must wait for a message that was parked
 /// individually before.
 #[test]

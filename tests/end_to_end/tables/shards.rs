@@ -207,6 +207,12 @@ fn every_command_handles_a_sharded_outbox() {
     let said = fixture.walpost("recover --yes").succeeds(seconds(30)).stdout;
     assert_eq!(said.matches("continues from").count(), 2, "{said}");
     assert_eq!(fixture.walpost("teardown --yes --shard 1").output(seconds(30)).code, 78);
+    // The unpublished rows of all shards are counted before the confirmation.
+    fixture.workload().rows(30).run();
+    let unconfirmed = fixture.walpost("teardown").output(seconds(30));
+    let counts = unconfirmed.stdout.lines().filter_map(|line| line.rsplit_once("will not be published: "));
+    let unpublished: u32 = counts.map(|(_, rows)| rows.parse::<u32>().expect("a number")).sum();
+    assert_eq!((unconfirmed.code, unpublished), (2, 30), "{unconfirmed:?}");
     fixture.walpost("teardown --yes").succeeds(seconds(30));
     assert_eq!((slots(&fixture).len(), publications(&fixture)), (0, 0));
     // The teardown has removed the shard layout, so `setup` creates an unsharded outbox.

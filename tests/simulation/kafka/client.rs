@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::mailbox::Mailbox;
-use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, ProbeResult, TopicInfo};
+use walpost::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataResponse, TopicHealthReport, TopicInfo};
 use walpost::kafka::properties::ProducerKind;
 use walpost::kafka::read_back::TailRequest;
 use walpost::kafka::refusal::TopicProblem;
@@ -246,7 +246,7 @@ impl WorldState {
                 let exists =
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
                 let missing = names.iter().find(|name| is_healthy && !exists(name)).cloned();
-                MetadataResponse::Probe(ProbeResult {
+                MetadataResponse::Probe(TopicHealthReport {
                     healthy: is_healthy && missing.is_none(),
                     missing,
                     under_min_isr: None,

@@ -1,0 +1,39 @@
+//! Reports the slot's lag and retained WAL while the relay waits for Kafka at startup. No session exists yet, but the
+//! slot of an earlier run is retaining WAL, and the alerts about WAL depend on these metrics.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::{control, session};
+use crate::catalog::slot::{self, SlotFacts};
+use crate::config::Config;
+use crate::postgres::Connector;
+use crate::status::Telemetry;
+use crate::store::shard_layout;
+
+/// The pause before each query. Kafka normally responds sooner, so a normal start runs no query.
+const PAUSE: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Updates the slot's status and metrics until the future is dropped.
+pub(super) async fn run(connector: &Connector, config: &Config, telemetry: &Telemetry) -> Infallible {
+    loop {
+        sleep(PAUSE).await;
+        let slot = timeout(QUERY_TIMEOUT, read(connector, config)).await.ok().flatten();
+        session::show_slot(telemetry, slot.as_ref());
+    }
+}
+
+/// Reads the slot or, if the outbox is sharded, the slot that retains the most WAL. Errors are not reported here,
+/// because the relay reports them when it starts its first session.
+async fn read(connector: &Connector, config: &Config) -> Option<SlotFacts> {
+    let client = connector.sql(control::APPLICATION_NAME).await.ok()?;
+    let outbox = &config.postgres.slot;
+    let mut slots = Vec::from_iter(slot::facts(&client, outbox).await.ok()?);
+    for shard in shard_layout::read(&client, outbox).await.into_iter().flat_map(|layout| layout.places) {
+        slots.extend(slot::facts(&client, &shard.slot).await.ok()?);
+    }
+    slots.into_iter().max_by_key(SlotFacts::retained_bytes)
+}
