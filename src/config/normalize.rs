@@ -58,7 +58,9 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
     if text.contains(['\n', '\r']) {
         return Err("contains a line break, but a secret must be a single line");
     }
-    if text.contains("://") {
+    // A password may contain `://` too, and must not be cut at a `#`.
+    let scheme = text.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+    if scheme.is_some_and(|scheme| scheme.contains("postg") || scheme.contains("pg")) {
         return Ok(without_comment(text));
     }
     if serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
@@ -229,7 +231,7 @@ mod tests {
         ] {
             assert_eq!(secret(written), Ok("hunter2"), "{written:?}");
         }
-        for kept in ["a b", "a=b==", "AB=", "a#b", "it's"] {
+        for kept in ["a b", "a=b==", "AB=", "a#b", "it's", "a://b #c"] {
             assert_eq!(secret(kept), Ok(kept));
         }
         assert_eq!(secret("\" a # b \""), Ok(" a # b "));
@@ -239,6 +241,7 @@ mod tests {
         for unclear in [
             "hunter2\nhunter3",
             "hunter2 # note",
+            "a://b # c",
             "{\"username\": \"u\", \"password\": \"hunter2\"}",
             "*:*:*:relay:hunter2",
         ] {

@@ -50,8 +50,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
 - In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
   enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
 - walpost trims spaces from the ends of a password, and rejects a password that contains a `#` between two spaces. To
-  keep the spaces or the `#`, put the password in two pairs of quotes, one inside the other, as in
-  `password = "'a # b'"`. TOML or the shell removes the outer quotes, and walpost removes the inner ones.
+  keep the spaces or the `#`, enclose the password in quotes, which walpost removes. TOML and the shell remove one pair
+  of quotes themselves, so add a second pair there, as in `password = "'a # b'"`.
 "#;
 
 /// The headings of the page, each with the keys of its settings. A key that ends with a dot stands for a whole section.

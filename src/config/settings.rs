@@ -393,8 +393,8 @@ pub static SETTINGS: &[Setting] = &[
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
          bytes. The window also contains acknowledged rows that follow an unacknowledged one. walpost pauses reading \
-         when the total size of the window reaches this limit, or when the unacknowledged rows alone take up half of \
-         it. If a process relays several shards, they share this limit and window.messages",
+         when all rows in the window together reach this limit, or when the unacknowledged rows alone reach half of \
+         the limit. If a process relays several shards, they share this limit and window.messages",
     )
     .default("32MiB"),
     Setting::new(
