@@ -53,6 +53,7 @@ pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
+pub(crate) use normalize::names_postgres;
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_config::TableConfig;

@@ -59,8 +59,7 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
         return Err("contains a line break, but a secret must be a single line");
     }
     // A password may contain `://` too, and must not be cut at a `#`.
-    let scheme = text.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
-    if scheme.is_some_and(|scheme| scheme.contains("postg") || scheme.contains("pg")) {
+    if text.split_once("://").is_some_and(|(scheme, _)| names_postgres(scheme)) {
         return Ok(without_comment(text));
     }
     if serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
@@ -77,6 +76,14 @@ pub fn secret(text: &str) -> Result<&str, &'static str> {
         ),
         false => Ok(text),
     }
+}
+
+/// Returns whether the scheme of a URL denotes Postgres, as do `postgresql+psycopg`, `pdo_pgsql` and `ecto`.
+pub fn names_postgres(scheme: &str) -> bool {
+    const PARTS: [&str; 7] = ["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
+    const NAMES: [&str; 5] = ["pg", "pgx", "pgx4", "pgx5", "ecto"];
+    let name = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
+    NAMES.contains(&name.as_str()) || PARTS.iter().any(|part| name.contains(part))
 }
 
 /// Extracts the value from a line of an `.env` file, such as `POSTGRES_PASSWORD=...`.
@@ -235,7 +242,9 @@ mod tests {
             assert_eq!(secret(kept), Ok(kept));
         }
         assert_eq!(secret("\" a # b \""), Ok(" a # b "));
-        assert_eq!(secret("postgres://h/d # note"), Ok("postgres://h/d"));
+        for url in ["postgres://h/d", "ecto://h/d", "jdbc:postgresql://h/d"] {
+            assert_eq!(secret(&format!("{url} # note")), Ok(url));
+        }
         let pem = "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----";
         assert_eq!(secret(&format!("{pem}\n")), Ok(pem));
         for unclear in [

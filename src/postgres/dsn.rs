@@ -4,16 +4,12 @@
 
 use std::net::Ipv6Addr;
 
-use crate::config::redact;
+use crate::config::{names_postgres, redact};
 use crate::postgres::address_error::AddressError;
 use crate::postgres::keys;
 
 /// The settings of a connection string, in the order in which they were written.
 type KeyValuePairs = Vec<(String, String)>;
-
-/// Substrings that identify a Postgres scheme, as in `postgresql`, `django.db.backends.postgresql` and `pdo_pgsql`.
-const IN_SCHEMES: &[&str] = &["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
-const SCHEMES: &[&str] = &["pg", "pgx", "pgx4", "pgx5", "ecto"];
 
 /// Schemes of other systems. An error may quote only these, because any other text could be part of a secret.
 const OTHER_SCHEMES: &[&str] = &[
@@ -84,9 +80,7 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, AddressError> {
 
 /// Returns whether a scheme denotes Postgres, with or without a driver as in `postgresql+psycopg`.
 fn is_scheme(text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    let name = text.split('+').next().unwrap_or_default();
-    SCHEMES.contains(&name) || (is_name(name) && IN_SCHEMES.iter().any(|part| name.contains(part)))
+    is_name(text.split('+').next().unwrap_or_default()) && names_postgres(text)
 }
 
 /// Detects a mistyped scheme such as `postgres:/host`, `postgres//host` or `postgres:user:password@host`, which would

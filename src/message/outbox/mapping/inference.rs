@@ -53,6 +53,8 @@ pub(super) fn topic_column(relation: &Relation, stored: Option<&InferredMapping>
 
 impl Mapping {
     /// If the payload is a field of a larger JSON object, looks for the message's id, topic and headers next to it.
+    /// Settings and the preset take precedence over these JSON fields, and the fields over columns with common names.
+    /// A topic that is found here applies only if `route.topic` has its default and there is no aggregate type.
     pub(super) fn look_into_envelope(&mut self, columns: &Columns) {
         let Some(payload) = self.found(Field::Payload).cloned() else { return };
         for (field, names) in [
