@@ -392,9 +392,9 @@ pub static SETTINGS: &[Setting] = &[
         "window.bytes",
         Kind::Size { min: WINDOW_BYTES_MIN, max: WINDOW_BYTES_MAX, set: |c, value| c.window.bytes = to_usize(value) },
         "The maximum total size of the rows in the window (see window.messages). Each row counts as its size plus 768 \
-         bytes. walpost pauses reading when the unacknowledged rows reach half of this limit. Acknowledged rows stay \
-         in the window while an older row is unacknowledged, so walpost also pauses when both kinds together reach the \
-         full limit. If a process relays several shards, this limit and window.messages are divided among them",
+         bytes. The window holds unacknowledged rows, and acknowledged rows that follow an unacknowledged one. walpost \
+         pauses reading when the unacknowledged rows reach half of this limit, or when all rows in the window reach \
+         the full limit. If a process relays several shards, this limit and window.messages are divided among them",
     )
     .default("32MiB"),
     Setting::new(

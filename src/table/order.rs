@@ -50,8 +50,8 @@ pub async fn of_old_rows(
 
 /// Returns an SQL expression that is equal for the rows of one aggregate.
 fn aggregate(mapping: &Mapping) -> String {
-    let key =
-        [Field::Topic, Field::AggregateType, Field::AggregateId].into_iter().filter_map(|field| mapping.sql(field));
+    let fields = [Field::Topic, Field::AggregateType, Field::AggregateId];
+    let key = fields.into_iter().filter_map(|field| mapping.found(field)?.first_value_sql("text"));
     format!("ROW({})::text", key.collect::<Vec<_>>().join(", "))
 }
 

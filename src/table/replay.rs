@@ -30,29 +30,29 @@ pub struct ReplayFilter {
 }
 
 impl ReplayFilter {
-    /// Builds the SQL condition. The error is the field for which the table has no column.
-    fn sql(&self, column: impl Fn(Field) -> Option<String>) -> Result<String, Field> {
-        let of = |field| column(field).ok_or(field);
+    /// Builds the SQL condition. `value` returns the expression of a field as the given SQL type. The error is the field
+    /// for which the table has no column.
+    fn sql(&self, value: impl Fn(Field, &str) -> Option<String>) -> Result<String, Field> {
+        let of = |field, sql_type| value(field, sql_type).ok_or(field);
         let one_of = |texts: &[String]| texts.iter().map(|text| quote_literal(text)).collect::<Vec<_>>().join(", ");
         let mut conditions = vec!["true".to_owned()];
         if let Some(since) = &self.since {
-            conditions.push(format!("{} >= {}::timestamptz", of(Field::CreatedAt)?, quote_literal(since)));
+            conditions.push(format!("{} >= {}", of(Field::CreatedAt, "timestamptz")?, quote_literal(since)));
         }
         if let Some(until) = &self.until {
-            conditions.push(format!("{} < {}::timestamptz", of(Field::CreatedAt)?, quote_literal(until)));
+            conditions.push(format!("{} < {}", of(Field::CreatedAt, "timestamptz")?, quote_literal(until)));
         }
         if let Some((first, last)) = self.ids {
-            conditions.push(format!("{} BETWEEN {first} AND {last}", of(Field::Id)?));
+            conditions.push(format!("{} BETWEEN {first} AND {last}", of(Field::Id, "bigint")?));
         }
         if let Some(aggregate_type) = &self.aggregate_type {
-            conditions.push(format!("{}::text = {}", of(Field::AggregateType)?, quote_literal(aggregate_type)));
+            conditions.push(format!("{} = {}", of(Field::AggregateType, "text")?, quote_literal(aggregate_type)));
         }
         if !self.aggregate_ids.is_empty() {
-            conditions.push(format!("{}::text IN ({})", of(Field::AggregateId)?, one_of(&self.aggregate_ids)));
+            conditions.push(format!("{} IN ({})", of(Field::AggregateId, "text")?, one_of(&self.aggregate_ids)));
         }
         if !self.message_ids.is_empty() {
-            let column = of(Field::MessageId).or_else(|_| of(Field::Id))?;
-            conditions.push(format!("{column}::text IN ({})", one_of(&self.message_ids)));
+            conditions.push(format!("{} IN ({})", of(Field::MessageId, "text")?, one_of(&self.message_ids)));
         }
         Ok(conditions.join(" AND "))
     }
@@ -106,8 +106,12 @@ pub async fn rows(
     let InspectedOutbox { table, mapping, .. } = outbox;
     let name = table.sql();
     let row_id = integer_id(table, mapping).ok_or_else(|| ReplayFilterError::NoIntegerId(name.clone()))?;
-    let column = |field| mapping.sql(field);
-    let chosen = choice.sql(column).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
+    let value = |field, sql_type: &str| match field {
+        Field::Id => Some(row_id.clone()),
+        Field::MessageId => mapping.message_id_sql(),
+        _ => mapping.found(field)?.first_value_sql(sql_type),
+    };
+    let chosen = choice.sql(value).map_err(|field| ReplayFilterError::NoColumn { table: name.clone(), field })?;
     let columns = recovery::columns(client, table.oid).await?;
     let order_by = order::of_old_rows(client, table, mapping, &columns, "true").await?;
     let order_by = order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned());
@@ -177,11 +181,13 @@ mod tests {
             aggregate_ids: vec!["a".to_owned(), "b\\".to_owned()],
             ..ReplayFilter::default()
         };
-        let column = |field: Field| (field != Field::AggregateType).then(|| field.name().to_owned());
+        let column = |field: Field, sql_type: &str| {
+            (field != Field::AggregateType).then(|| format!("{}::{sql_type}", field.name()))
+        };
         assert_eq!(
             choice.sql(column).unwrap(),
-            "true AND created_at >= '2026-12-01'''::timestamptz AND id BETWEEN -3 AND 9 AND aggregate_id::text IN \
-             ('a', E'b\\\\')"
+            "true AND created_at::timestamptz >= '2026-12-01''' AND id::bigint BETWEEN -3 AND 9 AND \
+             aggregate_id::text IN ('a', E'b\\\\')"
         );
         let choice = ReplayFilter { aggregate_type: Some("order".to_owned()), ..ReplayFilter::default() };
         assert_eq!(choice.sql(column), Err(Field::AggregateType));

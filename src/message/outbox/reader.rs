@@ -123,6 +123,12 @@ impl FieldReader {
         })
     }
 
+    /// Like [`FieldReader::sql`], but returns the first value among the alternatives, cast to an SQL type.
+    pub fn first_value_sql(&self, sql_type: &str) -> Option<String> {
+        let values = self.alternatives().map(|reader| Some(format!("{}::{sql_type}", reader.sql()?)));
+        Some(format!("coalesce({})", values.collect::<Option<Vec<String>>>()?.join(", ")))
+    }
+
     /// Reads the value, which for a plain column is the text that Postgres prints. Returns `None` for NULL, for a
     /// missing field and for `->>` of JSON null. The error is a message for the user.
     #[inline(always)]

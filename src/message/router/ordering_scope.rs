@@ -32,8 +32,6 @@ fn topic_sql(binding: &RelationRouting, mapping: &Mapping) -> Option<String> {
     }
 }
 
-/// Returns the first value among the reader's alternatives, as text.
 fn text_sql(reader: &FieldReader) -> Option<String> {
-    let values = reader.alternatives().map(|reader| Some(format!("{}::text", reader.sql()?)));
-    Some(format!("coalesce({})", values.collect::<Option<Vec<String>>>()?.join(", ")))
+    reader.first_value_sql("text")
 }

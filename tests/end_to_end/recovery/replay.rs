@@ -91,6 +91,8 @@ fn a_replay_follows_the_topic_and_key_of_the_records() {
     walpost("setup", "orders.{region}");
     assert_eq!(walpost("replay --ids 1..1 --yes --json", "orders.{region}").json()["published"], 4);
     assert_eq!(replayed(kafka, &topic), ["a=1", "a=2", "a=3", "a=4"]);
+    // The selection also finds the rows whose key is in the second listed column.
+    assert_eq!(walpost("replay --key a --dry-run --json", "orders.{region}").json()["would_publish"], 5);
     // SQL cannot compute a topic with a filter, so the key is followed through all topics.
     assert_eq!(walpost("replay --ids 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
 }
