@@ -37,7 +37,7 @@ mod condition;
 mod dead_letter;
 pub mod history_check;
 mod repeated_failure;
-mod checkpointer;
+mod checkpoint_tracker;
 mod parking;
 pub mod protocol;
 mod publisher;

@@ -31,13 +31,13 @@ pub mod standby;
 pub mod table;
 mod report;
 
-pub use report::{CheckGroup, CheckResult, CheckSeverity, DoctorReport};
+pub use report::{CheckResult, CheckSeverity, DoctorReport, ServerCheckResults};
 
 /// Runs all checks and writes the report. Returns false if a check failed.
 pub async fn run(
     config: &Config,
     args: &DoctorArgs,
-    kafka: impl Future<Output = CheckGroup>,
+    kafka: impl Future<Output = ServerCheckResults>,
     out: &mut (dyn Write + Send),
 ) -> std::io::Result<bool> {
     let (postgres, mut kafka) = tokio::join!(all_shards_and_tables(config), kafka);
@@ -59,8 +59,8 @@ pub async fn run(
 
 /// Runs the Postgres checks for every shard and table. The result contains all checks of the first one, and those
 /// checks of the others that differ.
-async fn all_shards_and_tables(config: &Config) -> CheckGroup {
-    let mut all: Option<CheckGroup> = None;
+async fn all_shards_and_tables(config: &Config) -> ServerCheckResults {
+    let mut all: Option<ServerCheckResults> = None;
     let shards = shards::each(config).await;
     let shards = shards.iter().map(|shard| (shard, &shard.postgres.slot, shard.postgres.slot != config.postgres.slot));
     let tables = Vec::from_iter(config.additional_tables.iter().map(|table| config.for_table(table)));
@@ -78,7 +78,7 @@ async fn all_shards_and_tables(config: &Config) -> CheckGroup {
 
 /// Runs the Postgres checks for one slot and table, in the order in which the problems would stop a relay. `is_shard`
 /// tells whether the slot belongs to a shard, and thus receives only some of the rows.
-pub async fn postgres(config: &Config, is_shard: bool) -> CheckGroup {
+pub async fn postgres(config: &Config, is_shard: bool) -> ServerCheckResults {
     let connector = match Connector::new(&config.postgres) {
         Ok(connector) => connector,
         Err(error) => {
@@ -109,7 +109,7 @@ async fn inspect(
     config: &Config,
     is_shard: bool,
     replication: &connection::ReplicationResult,
-) -> Result<CheckGroup, QueryError> {
+) -> Result<ServerCheckResults, QueryError> {
     let config = &definition::apply(session, config).await?;
     if config.postgres.dropped_oid.is_some() {
         let why = "the other tables continue without it";
@@ -210,7 +210,10 @@ async fn inspect(
     }
     checks.extend(unpublished(session, config, table).await);
     checks.extend(after_publish::check(session, config).await);
-    Ok(CheckGroup { checks, kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id) })
+    Ok(ServerCheckResults {
+        checks,
+        kafka_cluster_id: inspection.checkpoint.and_then(|stored| stored.kafka_cluster_id),
+    })
 }
 
 /// Checks for parked messages and for rows from before the slot. If these cannot be read, other checks report the

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::kafka::admin_commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
 use crate::postgres::{QueryError, SqlSession};
-use crate::store::parked::{self, ParkedDetails, ParkedEntry};
+use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// The subcommands of `walpost parked`.
@@ -120,7 +120,7 @@ fn missing(error: QueryError) -> CommandError {
 }
 
 fn list(
-    found: &[ParkedEntry],
+    found: &[ParkedMessageSummary],
     slots: &[String],
     commands: &AdminCommands,
     as_json: bool,
@@ -221,7 +221,7 @@ async fn resolve(
     Ok(())
 }
 
-fn json_of(message: &ParkedEntry) -> Json {
+fn json_of(message: &ParkedMessageSummary) -> Json {
     json!({
         "id": message.id,
         "state": message.state,
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     fn listed(count: u64) -> String {
-        let entry = ParkedEntry {
+        let entry = ParkedMessageSummary {
             id: 7,
             state: "parked".into(),
             topic: Some("orders".into()),

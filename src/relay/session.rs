@@ -13,7 +13,7 @@ use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Stream, Transport};
 use crate::postgres::socket::Socket;
-use crate::relay::checkpointer::Checkpointer;
+use crate::relay::checkpoint_tracker::CheckpointTracker;
 use crate::relay::control::{ControlConnection, ControlConnectionRequest, ControlEvent};
 use crate::relay::history_check::HistoryCheck;
 use crate::relay::parking::ParkingBuffer;
@@ -62,7 +62,7 @@ pub struct Session<'a, S = Socket> {
     decoder: Decoder,
     mapper: RowMapper,
     publisher: StreamPublisher<'a>,
-    checkpointer: Checkpointer,
+    checkpoint_tracker: CheckpointTracker,
     server: ServerWatch,
     reporter: StateReporter,
     until: Option<Lsn>,
@@ -106,7 +106,7 @@ impl<'a, S: Transport> Session<'a, S> {
             decoder: start.protocol.decoder(config),
             mapper: RowMapper::new(start.tables, epoch),
             publisher,
-            checkpointer: Checkpointer::new(confirmed, Instant::now()),
+            checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
             server: ServerWatch::default(),
             reporter,
             until: start.until,
@@ -119,12 +119,12 @@ impl<'a, S: Transport> Session<'a, S> {
     /// Runs until the session is over, then releases the producer.
     pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
-        self.publisher.sink_mut().begin(self.checkpointer.confirmed);
+        self.publisher.sink_mut().begin(self.checkpoint_tracker.confirmed);
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
-        let Session { telemetry, stream, control, mut gate, mut history, publisher, checkpointer, .. } = self;
+        let Session { telemetry, stream, control, mut gate, mut history, publisher, checkpoint_tracker, .. } = self;
         history.advance(gate.read_to);
-        let confirmed = checkpointer.confirmed;
-        let recorded = checkpointer.committed;
+        let confirmed = checkpoint_tracker.confirmed;
+        let recorded = checkpoint_tracker.committed;
         // Parked messages are in the server's WAL, too.
         let received = stream.received().max(publisher.parking().flushed);
         gate.remembered.parked_until = gate.remembered.parked_until.max(publisher.parking().flushed);
@@ -166,7 +166,7 @@ impl<'a, S: Transport> Session<'a, S> {
             remembered,
             history,
             history_changed: matches!(end, SessionEnd::Failed(SessionError::OtherHistory(_))),
-            progressed: checkpointer.has_progressed(),
+            progressed: checkpoint_tracker.has_progressed(),
             makes_room: matches!(end, SessionEnd::RoomAgain),
             fallback_until: gate.switching.and_then(|(switch, _)| switch.fallback_until()),
             reservation,
@@ -255,19 +255,19 @@ impl<'a, S: Transport> Session<'a, S> {
 
     fn checkpoint(&mut self, now: Instant) {
         if self.publisher.take_rows_settled() {
-            self.checkpointer.on_rows_settled();
+            self.checkpoint_tracker.on_rows_settled();
         }
         let confirmable = self.confirmable();
         // If the relay counts as a synchronous standby, confirming without a checkpoint would release commits that no
         // real standby has received.
         if !self.server.counts_us_as_standby {
-            self.checkpointer.confirm_if_overdue(confirmable, now);
+            self.checkpoint_tracker.confirm_if_overdue(confirmable, now);
         }
-        let reaches = |end: Lsn| self.checkpointer.confirmed < end && confirmable >= end;
+        let reaches = |end: Lsn| self.checkpoint_tracker.confirmed < end && confirmable >= end;
         let ending = self.gate.is_ending() || self.until.is_some_and(reaches) || self.closes_at.is_some_and(reaches);
         // After a stop, this may be the last checkpoint before the process is replaced.
         let urgent = ending && self.publisher.tracker().is_idle() || self.publisher.stopped().is_some();
-        if self.checkpointer.begin_if_due(confirmable, urgent, now) {
+        if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
             self.control.request(ControlConnectionRequest::Checkpoint(confirmable));
         }
     }
@@ -277,7 +277,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let now = Instant::now();
         match event {
             ControlEvent::Checkpointed(lsn) => {
-                self.checkpointer.on_committed(lsn);
+                self.checkpoint_tracker.on_committed(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
             }
@@ -333,7 +333,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn send_status(&mut self, reply_requested: bool) -> Result<(), StreamError> {
-        let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpointer.confirmed);
+        let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpoint_tracker.confirmed);
         let update = StandbyStatusUpdate { reply_requested, ..update };
         self.stream.send_status(&update).await?;
         if self.server.counts_us_as_standby {
@@ -372,7 +372,7 @@ impl<'a, S: Transport> Session<'a, S> {
 
     fn report_state(&mut self, now: Instant) {
         self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
-        self.reporter.unreadable.take_if(|_| self.checkpointer.has_progressed());
+        self.reporter.unreadable.take_if(|_| self.checkpoint_tracker.has_progressed());
         let sink = self.publisher.sink_mut();
         self.telemetry.producers(sink.producer_count(), sink.is_throttled(), sink.take_throttled());
         self.reporter.report(self.telemetry, &self.publisher, &self.gate, &self.server);
@@ -408,8 +408,8 @@ impl<'a, S: Transport> Session<'a, S> {
             return Some(SessionEnd::RoomAgain);
         }
         let confirmable = self.confirmable();
-        let confirmed = self.checkpointer.confirmed;
-        let checkpointed = self.checkpointer.is_up_to_date(confirmable);
+        let confirmed = self.checkpoint_tracker.confirmed;
+        let checkpointed = self.checkpoint_tracker.is_up_to_date(confirmable);
         let is_delivered = checkpointed && self.publisher.tracker().in_flight().0 == 0;
         if let Some((error, _)) = self.unconvertible.take_if(|(_, deadline)| is_delivered || now >= *deadline) {
             return Some(SessionEnd::Failed(error.into()));

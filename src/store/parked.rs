@@ -312,7 +312,7 @@ impl FromRow for ActionableMessage {
 
 /// The summary of a parked message that `walpost parked list` shows.
 #[derive(Clone, Debug)]
-pub struct ParkedEntry {
+pub struct ParkedMessageSummary {
     pub id: i64,
     /// `parked`, `waiting`, `retry` or `discard`.
     pub state: String,
@@ -333,7 +333,7 @@ pub struct ParkedEntry {
 /// A parked message with its full contents.
 #[derive(Clone, Debug)]
 pub struct ParkedDetails {
-    pub message: ParkedEntry,
+    pub message: ParkedMessageSummary,
     pub value: Option<Vec<u8>>,
     /// JSON of the form `[[name, value], ...]`.
     pub headers: String,
@@ -344,7 +344,12 @@ pub struct ParkedDetails {
 }
 
 /// Lists the parked messages of these slots, with the oldest first. `all` includes those that wait behind others.
-pub async fn list(client: &Client, slots: &[String], all: bool, limit: i64) -> Result<Vec<ParkedEntry>, QueryError> {
+pub async fn list(
+    client: &Client,
+    slots: &[String],
+    all: bool,
+    limit: i64,
+) -> Result<Vec<ParkedMessageSummary>, QueryError> {
     read(client).all(statement!(parked, list), &[&slots, &all, &limit]).await
 }
 
@@ -377,14 +382,14 @@ impl FromRow for ParkedDetails {
     }
 }
 
-impl FromRow for ParkedEntry {
+impl FromRow for ParkedMessageSummary {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         entry(row, unsigned(row, 11)?)
     }
 }
 
-fn entry(row: &Row, behind: u64) -> Result<ParkedEntry, SqlError> {
-    Ok(ParkedEntry {
+fn entry(row: &Row, behind: u64) -> Result<ParkedMessageSummary, SqlError> {
+    Ok(ParkedMessageSummary {
         id: row.try_get(0)?,
         state: row.try_get(1)?,
         topic: row.try_get(2)?,

@@ -1,6 +1,6 @@
 //! Tests `doctor` on correctly and incorrectly configured databases.
 
-use walpost::commands::doctor::{self, CheckGroup, CheckResult, CheckSeverity, DoctorArgs};
+use walpost::commands::doctor::{self, CheckResult, CheckSeverity, DoctorArgs, ServerCheckResults};
 use walpost::commands::setup::SetupArgs;
 use walpost::config::{Secret, SecretSource};
 use walpost::postgres::Connector;
@@ -53,7 +53,9 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     );
     wrong.postgres.url = Some(SecretSource::Value(Secret::new("postgres://postgres@127.0.0.1:1/nowhere")));
     let mut out = Vec::new();
-    assert!(!doctor::run(&wrong, &DoctorArgs::default(), async { CheckGroup::default() }, &mut out).await.unwrap());
+    assert!(
+        !doctor::run(&wrong, &DoctorArgs::default(), async { ServerCheckResults::default() }, &mut out).await.unwrap()
+    );
     let text = String::from_utf8(out).unwrap();
     assert!(text.contains("fail  connection.sql") && text.contains("skip  postgres"), "{text}");
     database.clean_up().await;

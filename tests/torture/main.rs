@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use cluster::{STREAM_OUTCOMES, TortureCluster};
 use event_log::EventLog;
-use kit::{IdleTimer, RunningWorkload, Workload, pace, seconds};
+use kit::{IdleOnlyStopwatch, RunningWorkload, Workload, pace, seconds};
 use lanes::FaultScheduler;
 use plan::{FaultMix, FaultPlan};
 
@@ -104,7 +104,7 @@ fn torture(seed: u64, mix: FaultMix, duration: Duration, mut cluster: TortureClu
     cluster.event_log.note("no more faults: all components are restored");
     lanes.give_up_waiting();
     let restoring = Instant::now();
-    let idle = IdleTimer::start();
+    let idle = IdleOnlyStopwatch::start();
     while !lanes.is_quiet() {
         assert!(idle.elapsed() < RESTORE_WITHIN, "the components were not restored within {RESTORE_WITHIN:?}");
         run_iteration(&mut cluster, &mut lanes);
@@ -173,7 +173,7 @@ fn catch_up(cluster: &mut TortureCluster, lanes: &mut FaultScheduler) -> Option<
     let slot = &cluster.fixture.name;
     let confirmed =
         format!("select confirmed_flush_lsn > '{written}' from pg_replication_slots where slot_name = '{slot}'");
-    let idle = IdleTimer::start();
+    let idle = IdleOnlyStopwatch::start();
     while idle.elapsed() < CATCH_UP_WITHIN {
         if sql.is_true(&confirmed) {
             return Some(began.elapsed());

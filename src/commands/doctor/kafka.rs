@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::commands::doctor::{CheckGroup, CheckResult};
+use crate::commands::doctor::{CheckResult, ServerCheckResults};
 use crate::config::{Config, TopicsCreate};
 use crate::kafka::admin_client::AdminClient;
 use crate::kafka::admin_commands::AdminCommands;
@@ -22,7 +22,7 @@ const TOPICS_MAX: usize = 20;
 const READ_MAX: usize = 3;
 
 /// Runs the Kafka checks on a separate thread, because each request blocks.
-pub async fn look(config: &Config) -> CheckGroup {
+pub async fn look(config: &Config) -> ServerCheckResults {
     let config = config.clone();
     let looked = tokio::task::spawn_blocking(move || check_cluster(&config)).await;
     looked.unwrap_or_else(|error| {
@@ -30,7 +30,7 @@ pub async fn look(config: &Config) -> CheckGroup {
     })
 }
 
-fn check_cluster(config: &Config) -> CheckGroup {
+fn check_cluster(config: &Config) -> ServerCheckResults {
     let brokers = config.kafka.brokers.as_deref().unwrap_or_default();
     // A check must not create a topic.
     let mut asked = config.clone();
@@ -83,11 +83,11 @@ fn check_cluster(config: &Config) -> CheckGroup {
         checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
     }
     // Some compatible brokers have no id.
-    CheckGroup { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
+    ServerCheckResults { checks, kafka_cluster_id: Some(cluster.identity.id).filter(|id| !id.is_empty()) }
 }
 
 /// Checks that the brokers belong to the cluster in the checkpoint. Returns `None` if either cluster is unknown.
-pub fn same_cluster(slot: &str, postgres: &CheckGroup, kafka: &CheckGroup) -> Option<CheckResult> {
+pub fn same_cluster(slot: &str, postgres: &ServerCheckResults, kafka: &ServerCheckResults) -> Option<CheckResult> {
     let recorded = postgres.kafka_cluster_id.as_ref()?;
     let answering = kafka.kafka_cluster_id.as_ref()?;
     let name = "kafka.cluster";
@@ -321,8 +321,10 @@ mod tests {
 
     #[test]
     fn a_cluster_that_differs_from_the_recorded_cluster_fails() {
-        let findings =
-            |id: Option<&str>| CheckGroup { kafka_cluster_id: id.map(str::to_owned), ..CheckGroup::default() };
+        let findings = |id: Option<&str>| ServerCheckResults {
+            kafka_cluster_id: id.map(str::to_owned),
+            ..ServerCheckResults::default()
+        };
         let outcome = |recorded, answering| {
             same_cluster("s", &findings(recorded), &findings(answering)).map(|check| check.outcome)
         };

@@ -85,15 +85,15 @@ impl CheckResult {
 
 /// The checks of either Postgres or Kafka.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CheckGroup {
+pub struct ServerCheckResults {
     pub checks: Vec<CheckResult>,
     /// The id of the Kafka cluster, as the brokers report it or as the checkpoint records it.
     pub kafka_cluster_id: Option<String>,
 }
 
-impl From<Vec<CheckResult>> for CheckGroup {
-    fn from(checks: Vec<CheckResult>) -> CheckGroup {
-        CheckGroup { checks, kafka_cluster_id: None }
+impl From<Vec<CheckResult>> for ServerCheckResults {
+    fn from(checks: Vec<CheckResult>) -> ServerCheckResults {
+        ServerCheckResults { checks, kafka_cluster_id: None }
     }
 }
 

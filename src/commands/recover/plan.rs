@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::rows::TableRows;
+use super::rows::TableRowSelection;
 use super::{BACKFILL, RELEASE_TIMEOUT, Recovery};
 use crate::catalog::fingerprint::PublicationChange;
 use crate::catalog::history::ResumeVerdict;
@@ -26,16 +26,16 @@ pub(super) struct RecoveryPlan {
     pub checkpoint: Checkpoint,
     pub at_risk: RowsAtRisk,
     /// The rows of `postgres.table`.
-    pub first: TableRows,
-    others: Vec<TableRows>,
+    pub first: TableRowSelection,
+    others: Vec<TableRowSelection>,
 }
 
 impl RecoveryPlan {
-    pub fn tables(&self) -> impl Iterator<Item = &TableRows> {
+    pub fn tables(&self) -> impl Iterator<Item = &TableRowSelection> {
         std::iter::once(&self.first).chain(&self.others)
     }
 
-    /// Returns the sum of [`TableRows::given_up`] for all tables.
+    /// Returns the sum of [`TableRowSelection::given_up`] for all tables.
     pub fn given_up(&self) -> u64 {
         self.tables().map(|rows| rows.given_up).sum()
     }

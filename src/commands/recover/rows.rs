@@ -20,7 +20,7 @@ use crate::table::recovery::{self, RowSelection, RowsAtRisk};
 use crate::units::counted;
 
 /// The rows of one table that are to be published.
-pub(super) struct TableRows {
+pub(super) struct TableRowSelection {
     pub config: Config,
     pub table: TableFacts,
     pub mapping: Mapping,
@@ -32,7 +32,7 @@ pub(super) struct TableRows {
     pub given_up: u64,
 }
 
-impl TableRows {
+impl TableRowSelection {
     /// Opens the reader's cursor on these rows. The table stays locked until the reader's transaction ends.
     pub async fn open(&self, reader: &mut TableReader) -> CommandResult {
         let Err(error) = reader.open(&self.select, self.relation.clone()).await else { return Ok(()) };
@@ -56,7 +56,7 @@ impl Recovery<'_> {
         database: &Inspection,
         at_risk: RowsAtRisk,
         is_late: bool,
-    ) -> CommandResult<TableRows> {
+    ) -> CommandResult<TableRowSelection> {
         let table = database.usable_table()?;
         let publication = working_publication(config, database)?;
         let mapping = columns::mapping(config, table)?;
@@ -113,7 +113,15 @@ impl Recovery<'_> {
             unmarked_only: self.args.unmarked_only,
         }
         .sql();
-        Ok(TableRows { config: config.clone(), table: table.clone(), mapping, relation, select, row_filter, given_up })
+        Ok(TableRowSelection {
+            config: config.clone(),
+            table: table.clone(),
+            mapping,
+            relation,
+            select,
+            row_filter,
+            given_up,
+        })
     }
 
     /// Returns the condition that corresponds to the publication's row filter.

@@ -129,7 +129,7 @@ impl<S: Transport> Session<'_, S> {
                 if self.gate.remembered.contains(position.commit_lsn, position.ordinal) {
                     self.telemetry.metrics.messages_skipped.inc();
                     // The row is delivered but not checkpointed, and the checkpoint must not wait for a later row.
-                    self.checkpointer.on_rows_settled();
+                    self.checkpoint_tracker.on_rows_settled();
                 } else {
                     self.mapper.publish(&row, position, &mut self.publisher, now);
                 }

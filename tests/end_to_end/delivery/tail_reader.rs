@@ -360,7 +360,7 @@ fn reading_needs_the_read_acl_and_no_consumer_group() {
     kafka.allow("Write", "empty");
     let client = ReadBackClient::new(&config);
     let refused = |topic: &str| {
-        let begun = IdleTimer::start();
+        let begun = IdleOnlyStopwatch::start();
         let error = client.answer(topic, 2, 1).tails.expect_err("no tails");
         assert!(matches!(&error, TailError::NotAllowed { topic: named, .. } if **named == *topic), "{error:?}");
         assert!(error.to_string().contains("READ") && matches!(error, TailError::NotAllowed { .. }), "{error}");

@@ -27,15 +27,15 @@ static SHARED_SERVERS: Mutex<Vec<i32>> = Mutex::new(Vec::new());
 /// A timer for the timeouts of waits. It advances only while the test and all of its processes are idle, so a slow
 /// machine does not make a wait fail.
 #[derive(Clone, Copy)]
-pub struct IdleTimer {
+pub struct IdleOnlyStopwatch {
     started_at: usize,
 }
 
-impl IdleTimer {
-    pub fn start() -> IdleTimer {
+impl IdleOnlyStopwatch {
+    pub fn start() -> IdleOnlyStopwatch {
         static SAMPLER: Once = Once::new();
         SAMPLER.call_once(|| drop(thread::Builder::new().name("idle clock".into()).spawn(sample).expect("a thread")));
-        IdleTimer { started_at: idle_samples().len() }
+        IdleOnlyStopwatch { started_at: idle_samples().len() }
     }
 
     pub fn elapsed(&self) -> Duration {

@@ -38,7 +38,7 @@ mod workload;
 pub use broker::Broker;
 pub use browser::{Browser, RenderedPage};
 pub use certs::{Certificate, CertificateAuthority};
-pub use clock::IdleTimer;
+pub use clock::IdleOnlyStopwatch;
 pub use copies::ARCHIVING;
 pub use disk::SmallDisk;
 pub use fixture::OutboxFixture;

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use super::certs::Certificate;
-use super::clock::IdleTimer;
+use super::clock::IdleOnlyStopwatch;
 use super::programs::postgres_bindir;
 use super::proxy::Proxy;
 use super::run::{self, Process, free_port, new_dir};
@@ -182,10 +182,10 @@ impl Postgres {
     }
 
     /// Stops the server as `pg_ctl stop -m` does, and returns the idle time of the shutdown, measured by an
-    /// [`IdleTimer`].
+    /// [`IdleOnlyStopwatch`].
     #[track_caller]
     pub fn stop(&mut self, how: ShutdownMode, patience: Duration) -> Duration {
-        let asked = IdleTimer::start();
+        let asked = IdleOnlyStopwatch::start();
         self.ask_to_stop(how);
         self.process.take().expect("a running Postgres").wait_exit(patience);
         asked.elapsed()

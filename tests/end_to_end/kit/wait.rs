@@ -1,12 +1,12 @@
 //! Waiting for a state. This is the only file of the end-to-end tests that sleeps.
 //!
-//! The `patience` of a wait is measured by an [`IdleTimer`], so a wait fails when progress has stopped, and not because
+//! The `patience` of a wait is measured by an [`IdleOnlyStopwatch`], so a wait fails when progress has stopped, and not because
 //! the relay or a server is still working. Every duration that the kit takes for a wait has this meaning.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::clock::IdleTimer;
+use super::clock::IdleOnlyStopwatch;
 
 /// The pause between two polls is short at first and grows with the wait, because a poll may cost a connection.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -24,7 +24,7 @@ pub fn wait_for(patience: Duration, what: &str, mut condition: impl FnMut() -> b
 /// Waits until `poll` returns a value.
 #[track_caller]
 pub fn wait_some<T>(patience: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let (began, idle) = (Instant::now(), IdleTimer::start());
+    let (began, idle) = (Instant::now(), IdleOnlyStopwatch::start());
     loop {
         // The clocks are read before the poll, so that a wait always polls once more after its patience has run out.
         let (waited, was_idle) = (began.elapsed(), idle.elapsed());

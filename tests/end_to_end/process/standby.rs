@@ -23,7 +23,7 @@ fn a_standby_takes_over_from_a_killed_relay_and_from_a_stopped_one() {
     });
     assert_eq!(second.published(), 0);
 
-    let killed = IdleTimer::start();
+    let killed = IdleOnlyStopwatch::start();
     first.kill9();
     second.wait_streaming();
     second.wait_published(1, seconds(20));

@@ -19,7 +19,7 @@ const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
 
 /// Tracks the checkpointed and the confirmed position, and decides when the next checkpoint is due.
-pub(super) struct Checkpointer {
+pub(super) struct CheckpointTracker {
     /// The position that was confirmed before this session.
     start: Lsn,
     /// The last checkpoint that this session has committed.
@@ -32,9 +32,9 @@ pub(super) struct Checkpointer {
     owed: u8,
 }
 
-impl Checkpointer {
-    pub(super) fn new(start: Lsn, now: Instant) -> Checkpointer {
-        Checkpointer {
+impl CheckpointTracker {
+    pub(super) fn new(start: Lsn, now: Instant) -> CheckpointTracker {
+        CheckpointTracker {
             start,
             committed: Lsn::INVALID,
             confirmed: start,
@@ -106,39 +106,43 @@ mod tests {
     #[test]
     fn a_position_is_confirmed_only_after_its_checkpoint() {
         let now = Instant::now();
-        let mut checkpointer = Checkpointer::new(Lsn(10), now);
-        assert!(!checkpointer.begin_if_due(Lsn(10), true, now), "nothing has moved");
-        assert!(checkpointer.begin_if_due(Lsn(20), true, now));
-        assert!(!checkpointer.begin_if_due(Lsn(30), true, now), "one at a time");
-        assert!(!checkpointer.has_progressed());
-        checkpointer.on_committed(Lsn(20));
-        assert!(checkpointer.is_up_to_date(Lsn(20)) && !checkpointer.is_up_to_date(Lsn(30)));
+        let mut checkpoint_tracker = CheckpointTracker::new(Lsn(10), now);
+        assert!(!checkpoint_tracker.begin_if_due(Lsn(10), true, now), "nothing has moved");
+        assert!(checkpoint_tracker.begin_if_due(Lsn(20), true, now));
+        assert!(!checkpoint_tracker.begin_if_due(Lsn(30), true, now), "one at a time");
+        assert!(!checkpoint_tracker.has_progressed());
+        checkpoint_tracker.on_committed(Lsn(20));
+        assert!(checkpoint_tracker.is_up_to_date(Lsn(20)) && !checkpoint_tracker.is_up_to_date(Lsn(30)));
     }
 
     #[test]
     fn rows_are_followed_by_three_checkpoints_and_then_by_one_a_minute() {
         let start = Instant::now();
-        let mut checkpointer = Checkpointer::new(Lsn(0), start);
-        checkpointer.on_rows_settled();
+        let mut checkpoint_tracker = CheckpointTracker::new(Lsn(0), start);
+        checkpoint_tracker.on_rows_settled();
         let mut written = Vec::new();
         for second in 1..100 {
-            if checkpointer.begin_if_due(Lsn(second), false, start + Duration::from_secs(second)) {
-                checkpointer.on_committed(Lsn(second));
+            if checkpoint_tracker.begin_if_due(Lsn(second), false, start + Duration::from_secs(second)) {
+                checkpoint_tracker.on_committed(Lsn(second));
                 written.push(second);
             }
         }
         assert_eq!(written, [1, 2, 3, 63]);
-        assert!(checkpointer.begin_if_due(Lsn(63 + IDLE_CHECKPOINT_BYTES), false, start + Duration::from_secs(100)));
+        assert!(checkpoint_tracker.begin_if_due(
+            Lsn(63 + IDLE_CHECKPOINT_BYTES),
+            false,
+            start + Duration::from_secs(100)
+        ));
     }
 
     #[test]
     fn an_overdue_checkpoint_does_not_retain_wal() {
         let now = Instant::now();
-        let mut checkpointer = Checkpointer::new(Lsn(10), now);
-        checkpointer.begin_if_due(Lsn(20), true, now);
-        checkpointer.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN);
-        assert_eq!(checkpointer.confirmed, Lsn(10));
-        checkpointer.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN * 2);
-        assert_eq!((checkpointer.confirmed, checkpointer.committed), (Lsn(30), Lsn::INVALID));
+        let mut checkpoint_tracker = CheckpointTracker::new(Lsn(10), now);
+        checkpoint_tracker.begin_if_due(Lsn(20), true, now);
+        checkpoint_tracker.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN);
+        assert_eq!(checkpoint_tracker.confirmed, Lsn(10));
+        checkpoint_tracker.confirm_if_overdue(Lsn(30), now + CHECKPOINT_WITHIN * 2);
+        assert_eq!((checkpoint_tracker.confirmed, checkpoint_tracker.committed), (Lsn(30), Lsn::INVALID));
     }
 }
