@@ -48,7 +48,7 @@ struct TopLevelCommand {
 pub enum Command {
     /// Create the publication, the slot and the schema walpost
     ///
-    /// The command creates only the objects that are missing, so it is safe to run repeatedly.
+    /// The command creates or updates only what is necessary, so it is safe to run repeatedly.
     Setup(setup::SetupArgs),
     /// Check Postgres and Kafka, and print a remedy for each problem
     ///

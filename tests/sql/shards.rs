@@ -6,7 +6,7 @@ use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::SetupArgs;
 use walpost::names::quote_ident;
 use walpost::store::shard_layout::{self, RequiredShardAction, ShardSlot, ShardState};
-use walpost::store::shards::{Shard, ShardError, reopened};
+use walpost::store::shards::{InvalidShardingError, Shard, reopened};
 use walpost::table::recovery;
 use walpost::units::Lsn;
 
@@ -132,7 +132,10 @@ async fn a_user_defined_key_type_is_refused_by_walpost_and_by_the_server() {
     let column = database.key_column().await;
     let shard = Shard::new(1, 0, 2).unwrap();
     let refused = shard.row_filter(&column.name, column.type_oid, &column.type_name).unwrap_err();
-    assert!(matches!(&refused, ShardError::KeyType { type_name, .. } if type_name.contains("key_name")), "{refused:?}");
+    assert!(
+        matches!(&refused, InvalidShardingError::KeyType { type_name, .. } if type_name.contains("key_name")),
+        "{refused:?}"
+    );
     if database.version >= COLUMN_LISTS {
         let sql = "CREATE PUBLICATION p FOR TABLE outbox_messages WHERE (hashtext(\"Key\") % 2 = 0)";
         let error = database.client.batch_execute(sql).await.unwrap_err();

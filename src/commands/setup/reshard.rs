@@ -346,22 +346,15 @@ async fn require_replaceable(client: &Client, config: &Config, shard: &ShardSlot
     }
     // Without the setting, the new shards would include rows that the old ones exclude.
     let filter = RowFilter::parse(database.publication.as_ref().and_then(|it| it.row_filter())).own;
-    if let Some(filter) = filter.filter(|_| shard.count > 1 && config.route.row_filter.is_empty()) {
-        let reason = format!("the shards include only rows for which {filter}, but route.row_filter is not set");
-        return refuse(reason, "set route.row_filter as it was when the shards were created");
+    if let Some(filter) = filter.filter(|_| config.route.row_filter.is_empty()) {
+        let reason =
+            format!("publication {publication} includes only rows for which {filter}, but route.row_filter is not set");
+        return refuse(reason, "set route.row_filter to that condition, so that the new shards apply it too");
     }
     refuse_if(database.row_filter_mismatch(client, &config).await?)?;
-    let own = database.publication.filter(|found| found.in_itself && found.is_only_for(&database.table_name));
-    let Some(own) = own else {
+    if !database.publication.is_some_and(|found| found.in_itself && found.is_only_for(&database.table_name)) {
         let reason = format!("publication {publication} cannot be sharded, because it includes other tables");
         return refuse(reason, "give walpost its own publication that includes only the outbox");
-    };
-    if shard.count == 1 && own.row_filter().is_some() {
-        let reason = format!("publication {publication} cannot be sharded, because it has its own row filter");
-        return refuse(
-            reason,
-            "an outbox with route.row_filter can be sharded only if you pass --shards to its first `walpost setup`",
-        );
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ struct Calls {
 impl Client for Calls {
     fn producer(&self, kind: ProducerKind, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.producers.borrow_mut().push(kind);
-        Ok(Box::new(AcceptAll))
+        Ok(Box::new(AcceptingProducer))
     }
 
     fn request(&self, request: MetadataRequest) {
@@ -41,9 +41,9 @@ impl Client for Calls {
     }
 }
 
-pub(super) struct AcceptAll;
+pub(super) struct AcceptingProducer;
 
-impl RecordProducer for AcceptAll {
+impl RecordProducer for AcceptingProducer {
     fn send(&self, _: usize, _: &Record, _: u32) -> Result<(), Code> {
         Ok(())
     }

@@ -76,6 +76,38 @@ fn with_shards_filtered_rows_are_neither_deleted_nor_replayed() {
 }
 
 #[test]
+fn an_outbox_keeps_its_row_filter_when_it_is_divided_and_merged() {
+    let postgres = Postgres::start_major(MAJOR);
+    let rows = OutboxWithOldRows::new(&postgres);
+    let filter = "event_type = 'event' OR event_type LIKE 'wanted%'";
+    let filtered = |arguments: &str| rows.fixture.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter);
+    filtered("setup").succeeds(seconds(60));
+    let refused = rows.fixture.walpost("setup --shards 2").output(seconds(60));
+    assert!(refused.code == 78 && refused.stderr.contains("route.row_filter is not set"), "{refused:?}");
+    let other = filtered("setup --shards 2").env("WALPOST_ROUTE_ROW_FILTER", "event_type <> 'x'").output(seconds(60));
+    assert_eq!(other.code, 78, "{other:?}");
+
+    for (step, shards) in [2, 1, 3, 1].into_iter().enumerate() {
+        let wanted = format!("wanted{step}");
+        let insert = || ["mail", &wanted].map(|prefix| rows.insert_ten("outbox_messages", prefix));
+        insert();
+        filtered(&format!("setup --shards {shards}")).succeeds(seconds(60));
+        insert();
+        if shards == 3 {
+            // The single slot is lost before it is drained, so its rows come from the table.
+            rows.sql.execute(&format!("select pg_drop_replication_slot('{}')", rows.fixture.name));
+            filtered("recover --yes").succeeds(seconds(60));
+        }
+        rows.delete_published(filtered("run"));
+        rows.wait_deleted(&wanted);
+        // The recovery also publishes the rows that were inserted after the switch.
+        assert_eq!(rows.in_kafka(&wanted), if shards == 3 { 30 } else { 20 }, "step {step}");
+        assert_eq!((rows.in_table("mail"), rows.in_kafka("mail")), (20 * (step as i64 + 1), 0), "step {step}");
+    }
+    assert_eq!(filtered("prune --older-than 1d --yes --json").succeeds(seconds(30)).json()["deleted"], 0);
+}
+
+#[test]
 fn a_new_child_table_stops_the_relay_and_its_rows_are_recovered() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");

@@ -1,6 +1,6 @@
 //! Tests the pool with producers that accept every record.
 
-use super::super::component_tests::{AcceptAll, record};
+use super::super::component_tests::{AcceptingProducer, record};
 use super::*;
 
 const TOPIC: TopicIndex = TopicIndex(0);
@@ -23,7 +23,7 @@ impl Fixture {
     fn with_partitions(count: u32) -> Fixture {
         let mut fixture =
             Fixture { pool: ProducerPool::default(), now: Instant::now(), next_ticket: 0, is_replicated: true };
-        fixture.pool.open(Box::new(AcceptAll), 1, REQUESTS, LIMITS);
+        fixture.pool.open(Box::new(AcceptingProducer), 1, REQUESTS, LIMITS);
         for partition in 0..count {
             assert_eq!(fixture.send(partition), Ok(1));
             fixture.acknowledge(partition, 1);
@@ -40,7 +40,7 @@ impl Fixture {
 
     fn grow(&mut self) {
         assert!(self.pool.wants_producer(2, self.now));
-        self.pool.add(Box::new(AcceptAll), 2, REQUESTS, self.now);
+        self.pool.add(Box::new(AcceptingProducer), 2, REQUESTS, self.now);
         self.pool.resize(2, self.now);
         assert_eq!(self.pool.active_count(), 1, "a new producer has no id yet");
         self.now += WARM_UP;
